@@ -10,15 +10,15 @@ const SOURCE: &str = "sandbox/pause.rs";
 fn main() {
     println!("cargo:rerun-if-changed={SOURCE}");
     println!("cargo:rerun-if-changed=build.rs");
-    let variable = |name: &str| match std::env::var(name) {
+    let required_variable = |name: &str| match std::env::var(name) {
         Ok(value) => value,
-        Err(_) => fail(&format!("cargo did not set {name}")),
+        Err(_) => exit_with_error(&format!("cargo did not set {name}")),
     };
-    let out = PathBuf::from(variable("OUT_DIR")).join("pause");
-    let mut rustc = Command::new(variable("RUSTC"));
+    let out = PathBuf::from(required_variable("OUT_DIR")).join("pause");
+    let mut rustc = Command::new(required_variable("RUSTC"));
     rustc
         .args(["--edition=2024", "--crate-type=bin", "--crate-name=pause"])
-        .args(["--target", &variable("TARGET")])
+        .args(["--target", &required_variable("TARGET")])
         .args([
             "-C",
             "opt-level=s",
@@ -47,12 +47,14 @@ fn main() {
     }
     match rustc.status() {
         Ok(status) if status.success() => {}
-        Ok(status) => fail(&format!("cannot compile {SOURCE}: rustc ended with {status}")),
-        Err(error) => fail(&format!("cannot run rustc to compile {SOURCE}: {error}")),
+        Ok(status) => {
+            exit_with_error(&format!("cannot compile {SOURCE}: rustc ended with {status}"))
+        }
+        Err(error) => exit_with_error(&format!("cannot run rustc to compile {SOURCE}: {error}")),
     }
 }
 
-fn fail(message: &str) -> ! {
+fn exit_with_error(message: &str) -> ! {
     eprintln!("{message}");
     exit(1)
 }

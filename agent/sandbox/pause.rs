@@ -88,7 +88,7 @@ fn exit(code: usize) -> ! {
 }
 
 /// Joins the network namespace at `path`, a C string.
-fn enter_network(path: usize) {
+fn join_network_namespace(path: usize) {
     // SAFETY: `path` comes from the argument vector, which lives as long as
     // the process.
     let file = unsafe { syscall(nr::OPENAT, AT_FDCWD, path, 0, 0) };
@@ -103,19 +103,19 @@ fn enter_network(path: usize) {
 
 extern "C" fn main(stack: *const usize) -> ! {
     // SAFETY: the kernel puts the count there and as many pointers after it.
-    let (count, first) = unsafe { (*stack, *stack.add(2)) };
-    if count > 1 {
-        enter_network(first);
+    let (argument_count, first_argument) = unsafe { (*stack, *stack.add(2)) };
+    if argument_count > 1 {
+        join_network_namespace(first_argument);
     }
-    let set: u64 = 1 << (SIGINT - 1) | 1 << (SIGTERM - 1) | 1 << (SIGCHLD - 1);
-    let set_at = &raw const set as usize;
+    let signal_set: u64 = 1 << (SIGINT - 1) | 1 << (SIGTERM - 1) | 1 << (SIGCHLD - 1);
+    let signal_set_address = &raw const signal_set as usize;
     // Blocked signals stay pending even for process 1, so none is lost
     // between two waits.
     // SAFETY: `set_at` points to a signal set of eight bytes.
-    unsafe { syscall(nr::RT_SIGPROCMASK, SIG_BLOCK, set_at, 0, 8) };
+    unsafe { syscall(nr::RT_SIGPROCMASK, SIG_BLOCK, signal_set_address, 0, 8) };
     loop {
         // SAFETY: as above; no signal information is asked for.
-        let signal = unsafe { syscall(nr::RT_SIGTIMEDWAIT, set_at, 0, 0, 8) };
+        let signal = unsafe { syscall(nr::RT_SIGTIMEDWAIT, signal_set_address, 0, 0, 8) };
         if signal == SIGTERM as isize || signal == SIGINT as isize {
             exit(0);
         }

@@ -21,7 +21,7 @@ pub(crate) const CONDITIONS: [&str; 1] = [skiff_api::mesh::CONDITION];
 
 /// A step in the life of a sandbox's network. Each may come more than once.
 #[derive(Clone, Copy)]
-pub(crate) enum Step<'a> {
+pub(crate) enum SandboxStep<'a> {
     /// It is about to get its interface.
     Attaching,
     /// It has these addresses.
@@ -33,15 +33,15 @@ pub(crate) enum Step<'a> {
 }
 
 /// Makes a pod's worker plan again.
-pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
+pub(crate) type WakeWorker = Arc<dyn Fn() + Send + Sync>;
 
 #[async_trait]
 pub(crate) trait AddOn: Send + Sync {
     /// The pod's life goes on when this returns. An error fails the step, which is tried again.
-    async fn on_sandbox(&self, pod: &Pod, step: Step<'_>) -> Result<(), StepError>;
+    async fn on_sandbox(&self, pod: &Pod, step: SandboxStep<'_>) -> Result<(), StepError>;
 
     /// Completes a container before it is created.
-    async fn complete(
+    async fn extend_container_spec(
         &self,
         _: &Pod,
         _: &Container,
@@ -51,17 +51,22 @@ pub(crate) trait AddOn: Send + Sync {
     }
 
     /// The add-on's part in the worker of one pod.
-    fn companion(self: Arc<Self>, _: Wake) -> Option<Box<dyn Companion>> {
+    fn companion(self: Arc<Self>, _: WakeWorker) -> Option<Box<dyn Companion>> {
         None
     }
 }
 
 pub(crate) trait Companion: Send + Sync {
     /// Is called before each plan.
-    fn follow(&mut self, pod: &Pod, sandbox: &Sandbox<'_>, now: Timestamp) -> Wishes;
+    fn observe_pod(
+        &mut self,
+        pod: &Pod,
+        sandbox: &Sandbox<'_>,
+        now: Timestamp,
+    ) -> CompanionRequests;
 
     /// Completes the next `status` of the pod.
-    fn report(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp);
+    fn add_to_status(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp);
 }
 
 /// A worker's knowledge of its pod's sandbox.
@@ -79,7 +84,7 @@ pub(crate) struct Sandbox<'a> {
 }
 
 #[derive(Default)]
-pub(crate) struct Wishes {
+pub(crate) struct CompanionRequests {
     /// No container may start yet.
     pub(crate) holds_starts: bool,
     /// The grace period before a restart, in place of the pod's own.
@@ -92,12 +97,12 @@ pub(crate) struct Wishes {
 
 #[async_trait]
 impl AddOn for skiff_policy::Gate {
-    async fn on_sandbox(&self, pod: &Pod, step: Step<'_>) -> Result<(), StepError> {
+    async fn on_sandbox(&self, pod: &Pod, step: SandboxStep<'_>) -> Result<(), StepError> {
         match step {
-            Step::Attaching => self.before_attach(pod).await.map_err(StepError::other)?,
-            Step::Attached(addresses) => self.attached(pod, addresses).await,
-            Step::Ending => {}
-            Step::Detached => self.detached(uid(pod)).await,
+            SandboxStep::Attaching => self.before_attach(pod).await.map_err(StepError::other)?,
+            SandboxStep::Attached(addresses) => self.attached(pod, addresses).await,
+            SandboxStep::Ending => {}
+            SandboxStep::Detached => self.detached(uid(pod)).await,
         }
         Ok(())
     }

@@ -39,17 +39,17 @@ use crate::runtime::docker::Docker;
 use crate::runtime::{Runtime, daemon, labels, sandbox_image};
 use crate::server;
 use crate::shutdown::Shutdown;
-use crate::volume::shared::{InlineNfs, Shared};
-use crate::volume::transfer::Space;
+use crate::volume::shared::{InlineNfsDriver, Shared};
+use crate::volume::transfer::DiskSpace;
 use crate::volume::{csi::Csi, for_add_ons, local, persistent};
 use skiff_client::chain;
 
 /// Containers started at the same time. Docker gains nothing from more.
 const STARTS_PER_CPU: usize = 4;
 /// Time for tasks to end after a stop was requested.
-const SHUTDOWN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Wait between retries of calls that need a running container runtime.
-const RETRY: Duration = Duration::from_millis(500);
+const RUNTIME_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Error of [`run`] that asks for a new start: pools, routes and rules depend on the
 /// podCIDR.
@@ -110,18 +110,18 @@ pub async fn run_with_issuer(
 
     // Wait for Docker and the node's pod range.
     let (image, pod_cidr) = tokio::join!(
-        sandbox_image_ready(agent.runtime.as_ref(), &runtime_tx, &cancel),
+        wait_for_sandbox_image(agent.runtime.as_ref(), &runtime_tx, &cancel),
         node.pod_cidr(&cancel)
     );
-    let (Some(sandbox_image), Some(pod_cidr)) = (image, pod_cidr) else {
-        return tasks.shut_down().await;
-    };
+    let Some(sandbox_image) = image else { return tasks.shut_down().await };
+    let Some(pod_cidr) = pod_cidr else { return tasks.shut_down().await };
 
     // Start the network and the plug-ins, and then run pods.
     let ctx = Arc::new(agent.prepare_pods(pod_cidr, sandbox_image, objects, probes).await?);
     let workers = ctx.pods.clone();
     let manager = Manager::new(ctx, workers, runtime_tx, api_back, cancel.clone());
-    let manager = manager.with_static_pods(manifests).paused_while(node.runtime_hangs());
+    let manager =
+        manager.with_static_pods(manifests).paused_while_runtime_hangs(node.runtime_hangs());
     tasks.spawn("pods", manager.run());
     tasks.supervise(&node).await
 }
@@ -156,8 +156,9 @@ impl<'a> Agent<'a> {
     ) -> anyhow::Result<Option<Self>> {
         let docker =
             Docker::new(&config.docker_socket).with_seccomp_default(options.seccomp_default);
-        let runtime: Arc<dyn Runtime> =
-            Arc::new(docker.of_node(config.container_labels(), Layout::of(&config.data_dir)));
+        let runtime: Arc<dyn Runtime> = Arc::new(
+            docker.with_container_cache(config.container_labels(), Layout::of(&config.data_dir)),
+        );
         let metrics = Metrics::new().context("cannot set up metrics")?;
         let name = &config.node_name;
         let (recorder, events) = Recorder::new(client.clone(), name.clone(), tasks.token());
@@ -215,15 +216,16 @@ impl<'a> Agent<'a> {
             Shared::start(&config.data_dir, &config.node_name, self.node.ips[0]).await?;
         tasks.spawn_cancellable("shared volumes", sharing);
         workers.drivers.register(Arc::new(shared.clone()));
-        workers.drivers.register(Arc::new(InlineNfs(client.clone())));
+        workers.drivers.register(Arc::new(InlineNfsDriver(client.clone())));
         let shutdown =
             Shutdown::new(config, workers.clone(), recorder.clone(), self.shutdown_tx.clone());
         tasks.spawn("shutdown", shutdown.run(tasks.token()));
 
-        let backend = backend(config, self.runtime.clone(), workers.clone(), self.metrics.clone())
-            .with_shared_volumes(shared)
-            .with_images(self.images.clone())
-            .with_options(self.options);
+        let backend =
+            new_server_backend(config, self.runtime.clone(), workers.clone(), self.metrics.clone())
+                .with_shared_volumes(shared)
+                .with_images(self.images.clone())
+                .with_container_options(self.options);
         let listener = TcpListener::bind(config.listen).await.with_context(|| {
             format!("cannot serve logs and exec on {}: is another agent there?", config.listen)
         })?;
@@ -234,8 +236,8 @@ impl<'a> Agent<'a> {
             addresses: config.node_ips.iter().collect(),
         };
         let space =
-            Space::new(&config.data_dir, config.thresholds.clone(), Some(self.runtime.clone()));
-        let serving = server::run_with(
+            DiskSpace::new(&config.data_dir, config.thresholds.clone(), Some(self.runtime.clone()));
+        let serving = server::run_with_options(
             skiff_http::Listeners::with_private(listener, skiff_ip::Family::V4.private()),
             settings,
             client.clone(),
@@ -244,10 +246,10 @@ impl<'a> Agent<'a> {
             space,
             tasks.token(),
         );
-        let failed = |error: anyhow::Error| {
+        let log_failure = |error: anyhow::Error| {
             error!(error = format!("{error:#}"), "logs and exec are not served")
         };
-        tasks.spawn("server", serving.unwrap_or_else(failed));
+        tasks.spawn("server", serving.unwrap_or_else(log_failure));
         Ok(())
     }
 
@@ -317,20 +319,22 @@ impl<'a> Agent<'a> {
         let network =
             Arc::new(PodNetwork::open(settings).await.context("cannot open the pod network")?);
         self.workers.network.get_or_init(|| network.clone());
-        let ended = self.end_stray_sandboxes(&network).await;
-        ended.context("cannot move the pods to the node's new podCIDR")?;
+        let stopped = self.stop_sandboxes_outside_pod_cidr(&network).await;
+        stopped.context("cannot move the pods to the node's new podCIDR")?;
         Ok(network)
     }
 
     /// Ends the sandboxes whose addresses are of an earlier podCIDR. Their pods keep their
     /// volumes and restart with new addresses.
-    async fn end_stray_sandboxes(&self, network: &PodNetwork) -> anyhow::Result<()> {
+    async fn stop_sandboxes_outside_pod_cidr(&self, network: &PodNetwork) -> anyhow::Result<()> {
         for uid in self.config.pods_with_files().into_iter().filter(|uid| network.is_stray(uid)) {
             warn!(uid, "the pod's address is outside the node's podCIDR, ending its sandbox");
-            let mut wanted = self.config.container_labels();
-            wanted.insert(labels::POD_UID.into(), uid.clone());
-            wanted.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
-            for sandbox in self.runtime.list(&wanted).await?.iter().filter(|one| one.is_running()) {
+            let mut selector = self.config.container_labels();
+            selector.insert(labels::POD_UID.into(), uid.clone());
+            selector.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
+            for sandbox in
+                self.runtime.list(&selector).await?.iter().filter(|sandbox| sandbox.is_running())
+            {
                 self.runtime.stop(&sandbox.id, Duration::ZERO).await?;
             }
             network.detach(&uid).await?;
@@ -346,8 +350,8 @@ impl<'a> Agent<'a> {
         let devices = Arc::new(Devices::open(config, offers));
         let node = self.node.clone();
         node.set_devices(devices.clone());
-        let changed = move || node.devices_changed.notify_one();
-        tasks.spawn("device plug-ins", devices.plugins.clone().run(changed, tasks.token()));
+        let on_change = move || node.devices_changed.notify_one();
+        tasks.spawn("device plug-ins", devices.plugins.clone().run(on_change, tasks.token()));
         devices
     }
 
@@ -355,17 +359,18 @@ impl<'a> Agent<'a> {
     fn start_network(&mut self, network: Arc<PodNetwork>) -> skiff_policy::Gate {
         let Self { config, client, node, tasks, .. } = self;
         self.network_tx.send_replace(None);
-        tasks.spawn("routes", keep_routes(network, client.clone(), tasks.token()));
-        let protected = skiff_policy::Node {
+        tasks.spawn("routes", maintain_pod_network(network, client.clone(), tasks.token()));
+        let protected_node = skiff_policy::Node {
             name: config.node_name.clone(),
             addresses: node.ips.clone(),
             cluster_dns: config.cluster_dns,
             kernel_release: node.kernel_release().to_owned(),
             interface: network::interface_name,
         };
-        let (policies, enforcing) = skiff_policy::start(protected, client.clone(), tasks.token());
+        let (policies, enforcing) =
+            skiff_policy::start(protected_node, client.clone(), tasks.token());
         tasks.spawn("network policies", enforcing);
-        let reporting = node.clone().report_policies(policies.failures());
+        let reporting = node.clone().report_policy_failures(policies.failures());
         tasks.spawn("status of network policies", reporting);
         let mesh = Mesh::new(config, client.clone());
         let workers = self.workers.clone();
@@ -387,16 +392,16 @@ impl<'a> Agent<'a> {
         handlers.insert("CSIPlugin", Arc::new(csi));
         handlers.insert("DevicePlugin", devices.plugins.clone());
         let registry = Layout::of(&config.data_dir).plugins_registry();
-        tasks.spawn("plug-ins", plugins::watch(registry, handlers, tasks.token()));
+        tasks.spawn("plug-ins", plugins::watch_registry(registry, handlers, tasks.token()));
     }
 
     async fn start_cgroups(&mut self) -> HostCgroups {
         let Config { docker_socket, instance, .. } = &self.config;
         let mut cgroups = HostCgroups::new(self.runtime.clone(), docker_socket, instance);
         if !self.options.single_process_oom_kill
-            && let Some(keep) = cgroups.group_oom_kills().await
+            && let Some(oom_group_task) = cgroups.enable_oom_group_kills().await
         {
-            self.tasks.spawn_cancellable("OOM groups", keep);
+            self.tasks.spawn_cancellable("OOM groups", oom_group_task);
         }
         cgroups
     }
@@ -431,7 +436,7 @@ impl Tasks {
     /// Lets the parts run until one ends, a stop is requested or the node gets another podCIDR.
     async fn supervise(mut self, node: &NodeAgent) -> anyhow::Result<()> {
         tokio::select! {
-            () = self.until_one_ends() => self.shut_down().await,
+            () = self.wait_for_stop_or_task_exit() => self.shut_down().await,
             () = node.pod_cidr_changed() => {
                 self.cancel.cancel();
                 self.shut_down().await.and(Err(PodCidrChanged.into()))
@@ -440,7 +445,7 @@ impl Tasks {
     }
 
     /// Waits for a stop request, or for a part that ends without one.
-    async fn until_one_ends(&mut self) {
+    async fn wait_for_stop_or_task_exit(&mut self) {
         tokio::select! {
             () = self.cancel.cancelled() => {}
             ended = self.running.join_next() => match ended {
@@ -452,14 +457,18 @@ impl Tasks {
     }
 
     async fn shut_down(mut self) -> anyhow::Result<()> {
-        let asked = self.cancel.is_cancelled();
+        let was_stop_requested = self.cancel.is_cancelled();
         self.cancel.cancel();
         let drain = async { while self.running.join_next().await.is_some() {} };
-        if tokio::time::timeout(SHUTDOWN, drain).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, drain).await.is_err() {
             warn!(unfinished = self.running.len(), "grace period over, aborting");
             self.running.shutdown().await;
         }
-        if asked { Ok(()) } else { Err(anyhow::anyhow!("a part of the agent ended unexpectedly")) }
+        if was_stop_requested {
+            Ok(())
+        } else {
+            Err(anyhow::anyhow!("a part of the agent ended unexpectedly"))
+        }
     }
 }
 
@@ -473,12 +482,12 @@ fn open_data_dir(config: &Config) -> anyhow::Result<Option<ManifestDir>> {
             .with_context(|| format!("cannot watch static pods in {}", path.display()))
     });
     let manifests = manifests.transpose()?;
-    local::recover(&persistent::volumes_dir(&config.data_dir));
+    local::recover_after_restart(&persistent::volumes_dir(&config.data_dir));
     Ok(manifests)
 }
 
 /// Loads the sandbox image; retries until the runtime answers. `None` when cancelled.
-async fn sandbox_image_ready(
+async fn wait_for_sandbox_image(
     runtime: &dyn Runtime,
     runtime_tx: &watch::Sender<Option<String>>,
     cancel: &CancellationToken,
@@ -494,27 +503,27 @@ async fn sandbox_image_ready(
                 runtime_tx.send_replace(Some(error.reason().to_owned()));
             }
         }
-        cancel.run_until_cancelled(tokio::time::sleep(RETRY)).await?;
+        cancel.run_until_cancelled(tokio::time::sleep(RUNTIME_RETRY_DELAY)).await?;
     }
 }
 
 /// The node as its server sees it.
-fn backend(
+fn new_server_backend(
     config: &Config,
     runtime: Arc<dyn Runtime>,
     workers: Arc<PodWorkers>,
     metrics: Metrics,
 ) -> server::backend::Node {
-    let listed = workers.clone();
-    let counted = workers.clone();
+    let workers_for_pods = workers.clone();
+    let workers_for_metrics = workers.clone();
     let node = config.node_name.clone();
     let pods = move || {
-        let items = listed.pods();
+        let items = workers_for_pods.pods();
         let items: Vec<_> = items.iter().map(AsRef::as_ref).collect();
         serde_json::json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
     };
-    let numbers = move || metrics.render(&node, &counted.pods());
-    server::backend::Node::new(runtime, &config.instance, &config.node_name, pods, numbers)
+    let render_metrics = move || metrics.render(&node, &workers_for_metrics.pods());
+    server::backend::Node::new(runtime, &config.instance, &config.node_name, pods, render_metrics)
         .with_workers(workers, config)
         .configured(config)
 }
@@ -526,10 +535,14 @@ fn open_images(config: &Config, client: kube::Client, runtime: Arc<dyn Runtime>)
     Images::new(runtime)
         .with(Arc::new(peers), records)
         .within(config.image_gc)
-        .with_logins(config.data_dir.join("agent/config.json"))
+        .with_node_logins(config.data_dir.join("agent/config.json"))
 }
 
-async fn keep_routes(network: Arc<PodNetwork>, client: kube::Client, cancel: CancellationToken) {
+async fn maintain_pod_network(
+    network: Arc<PodNetwork>,
+    client: kube::Client,
+    cancel: CancellationToken,
+) {
     if let Err(error) = network.keep(client, cancel).await {
         error!(error = chain(&error), "the pod network is no longer monitored");
     }

@@ -9,30 +9,30 @@ use std::any::Any;
 use skiff_panics::Work;
 use tokio::task::{JoinError, JoinHandle};
 
-type Output = Box<dyn Any + Send>;
+type BoxedOutput = Box<dyn Any + Send>;
 
 /// [`skiff_panics::spawn_blocking`]: a panic becomes the error.
-pub(crate) fn guarded<T: Send + 'static>(
+pub(crate) fn spawn_catching_panics<T: Send + 'static>(
     work: Work,
     object: &'static str,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
-    output_of(skiff_panics::spawn_blocking(work, object, boxed(run)))
+    downcast_task_output(skiff_panics::spawn_blocking(work, object, box_closure_and_output(run)))
 }
 
 /// [`tokio::task::spawn_blocking`]: a panic aborts the process.
 pub(crate) fn spawn<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
-    output_of(tokio::task::spawn_blocking(boxed(run)))
+    downcast_task_output(tokio::task::spawn_blocking(box_closure_and_output(run)))
 }
 
-fn boxed<T: Send + 'static>(
+fn box_closure_and_output<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
-) -> Box<dyn FnOnce() -> Output + Send> {
+) -> Box<dyn FnOnce() -> BoxedOutput + Send> {
     Box::new(|| Box::new(run()))
 }
 
-async fn output_of<T: 'static>(task: JoinHandle<Output>) -> Result<T, JoinError> {
+async fn downcast_task_output<T: 'static>(task: JoinHandle<BoxedOutput>) -> Result<T, JoinError> {
     Ok(*task.await?.downcast().expect("the task returns the type of its closure"))
 }

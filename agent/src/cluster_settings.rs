@@ -18,16 +18,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 /// File of the node's copy in its data directory.
-const COPY: &str = "cluster.json";
+const LOCAL_COPY_FILE: &str = "cluster.json";
 /// Time-out for the first read, and the pause between its attempts.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Time-out of one attempt. A master that hangs still accepts connections.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reads the node's copy.
 pub fn remembered(data_dir: &Path) -> Option<ClusterSettings> {
-    serde_json::from_slice(&std::fs::read(data_dir.join(COPY)).ok()?).ok()
+    serde_json::from_slice(&std::fs::read(data_dir.join(LOCAL_COPY_FILE)).ok()?).ok()
 }
 
 /// Returns the masters from the node's copy.
@@ -38,13 +38,13 @@ pub fn remembered_masters(data_dir: &Path) -> Vec<SocketAddr> {
 
 /// Reads the settings from the cluster, or from the copy if no master answers.
 pub async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<ClusterSettings> {
-    let copy = data_dir.join(COPY);
+    let copy = data_dir.join(LOCAL_COPY_FILE);
     let deadline = skiff_clock::after(tokio::time::Instant::now(), FIRST_READ_TIMEOUT);
     loop {
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, read(client)).await;
-        match answer.unwrap_or_else(|late| Err(late.into())) {
+        let response = tokio::time::timeout(ATTEMPT_TIMEOUT, read(client)).await;
+        match response.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(info) => {
-                save(&info, &copy);
+                save_local_copy(&info, &copy);
                 return Ok(info);
             }
             Err(error) => {
@@ -75,8 +75,8 @@ pub async fn follow(
     cancel: CancellationToken,
 ) {
     let api: Api<ConfigMap> = Api::namespaced(client, NAMESPACE);
-    let only = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
-    let mut settings = Reflector::new(api, only);
+    let by_name = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
+    let mut settings = Reflector::new(api, by_name);
     let mut known = None;
     while let Some(change) = cancel.run_until_cancelled(settings.next()).await {
         // After a deletion the leader writes the settings again.
@@ -84,7 +84,7 @@ pub async fn follow(
         match ClusterSettings::parse(&map) {
             Ok(info) if known.as_ref() != Some(&info) => {
                 on_change(&info);
-                save(&info, &data_dir.join(COPY));
+                save_local_copy(&info, &data_dir.join(LOCAL_COPY_FILE));
                 known = Some(info);
             }
             Ok(_) => {}
@@ -94,7 +94,7 @@ pub async fn follow(
 }
 
 /// Updates the copy if it can. A node must start on a full disk, because it makes room.
-fn save(info: &ClusterSettings, copy: &Path) {
+fn save_local_copy(info: &ClusterSettings, copy: &Path) {
     let text = serde_json::to_vec(info).map_err(std::io::Error::from);
     if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Public)) {
         warn!(%error, file = %copy.display(), "the next start will not know the cluster's settings");

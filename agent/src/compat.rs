@@ -8,15 +8,15 @@ pub use crate::pod::restart_policy as restart;
 pub(crate) mod probe_http {
     use std::time::Duration;
 
-    use crate::probe::http::{Answer, Cause, Request, fetch};
+    use crate::probe::http::{Answer, GetErrorCause, Request, get_following_redirects};
 
     /// Sends the request, follows redirects and reads the response, all within `timeout`.
     pub async fn get(request: &Request, timeout: Duration) -> Result<Answer, String> {
-        fetch(request, timeout).await.map_err(|error| error.to_string())
+        get_following_redirects(request, timeout).await.map_err(|error| error.to_string())
     }
 
     /// Whether a request over TLS failed because the server speaks plain HTTP.
     pub fn is_plain_answer(error: &str) -> bool {
-        error.ends_with(&Cause::PlainAnswer.to_string())
+        error.ends_with(&GetErrorCause::PlainHttpResponse.to_string())
     }
 }

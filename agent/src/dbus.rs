@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use zbus::{Connection, connection};
 
 /// Time-out for answers over D-Bus.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the bus at `address`, or to the system bus.
 pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Connection> {
@@ -14,7 +14,7 @@ pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Connection>
         Some(address) => connection::Builder::address(address)?,
         None => connection::Builder::system()?,
     };
-    let built = builder.method_timeout(ANSWER_TIMEOUT).build();
+    let built = builder.method_timeout(REPLY_TIMEOUT).build();
     built.await.context("no system bus (D-Bus) answers")
 }
 

@@ -66,8 +66,8 @@ impl From<StepError> for String {
 }
 
 /// Treats an error of this kind as success, such as `NotFound` for a removal.
-pub(crate) fn tolerate(kind: io::ErrorKind, done: io::Result<()>) -> io::Result<()> {
-    done.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
+pub(crate) fn ignore_error_kind(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
 }
 
 #[cfg(test)]

@@ -36,17 +36,17 @@ impl About {
         let field_path = container.map(|name| {
             let spec = pod.spec.as_ref();
             let inits = spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-            let added = spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+            let ephemeral = spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
             let list = if inits.into_iter().any(|init| init.name == name) {
                 "initContainers"
-            } else if added.into_iter().any(|one| one.name == name) {
+            } else if ephemeral.into_iter().any(|container| container.name == name) {
                 "ephemeralContainers"
             } else {
                 "containers"
             };
             format!("spec.{list}{{{name}}}")
         });
-        Self { field_path, ..Self::of("Pod", &pod.metadata) }
+        Self { field_path, ..Self::from_metadata("Pod", &pod.metadata) }
     }
 
     /// Node events carry the name as UID, because kubectl looks them up by it.
@@ -54,7 +54,7 @@ impl About {
         Self { kind: "Node".into(), uid: name.into(), name: name.into(), ..Self::default() }
     }
 
-    pub(crate) fn of(kind: &str, meta: &ObjectMeta) -> Self {
+    pub(crate) fn from_metadata(kind: &str, meta: &ObjectMeta) -> Self {
         Self {
             kind: kind.into(),
             namespace: meta.namespace.clone().unwrap_or_default(),

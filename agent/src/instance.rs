@@ -22,49 +22,60 @@ use sha2::{Digest, Sha256};
 use skiff_files::{Access, is_same_place};
 
 use crate::boot::boot_id;
-use crate::runtime::docker::{Docker, PodFiles};
+use crate::runtime::docker::{ContainerWithPodFiles, Docker};
 use crate::runtime::{Runtime as _, RuntimeError};
 
-const FILE: &str = "agent/instance.json";
+const RECORD_FILE: &str = "agent/instance.json";
 
 /// The installation's id: the recorded one, or the first 8 hex digits of the SHA-256 of
 /// the data directory's absolute path.
 pub fn instance_of(data_dir: &Path) -> String {
-    recorded(data_dir).unwrap_or_else(|| hash_of(data_dir))
+    recorded_id(data_dir).unwrap_or_else(|| id_from_path_hash(data_dir))
 }
 
 /// Finds the id and records it, before an agent starts.
 pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     let docker = Docker::new(docker_socket);
-    if has_other_inode(data_dir) {
-        let found = docker.pod_files().await.context("cannot look for this node's containers")?;
-        refuse_copy(data_dir, &found)?;
+    if record_has_other_inode(data_dir) {
+        let pod_files = docker
+            .containers_with_pod_files()
+            .await
+            .context("cannot look for this node's containers")?;
+        check_original_has_no_running_pods(data_dir, &pod_files)?;
     }
-    let known = confirmed(data_dir, &docker).await;
+    let known = confirmed_id(data_dir, &docker).await;
     let id = match known.context("cannot look for this node's containers")? {
         Some(id) => id,
-        None => adopt(data_dir, &docker).await?,
+        None => choose_id_and_remove_duplicates(data_dir, &docker).await?,
     };
-    match record(data_dir, &id, docker_socket) {
+    match write_record(data_dir, &id, docker_socket) {
         // A node must start on a full disk.
         Err(error) if instance_of(data_dir) == id => {
             tracing::warn!(%error, "the record of the instance is outdated");
             Ok(())
         }
-        saved => saved.with_context(|| format!("cannot write {}", data_dir.join(FILE).display())),
+        saved => {
+            saved.with_context(|| format!("cannot write {}", data_dir.join(RECORD_FILE).display()))
+        }
     }
 }
 
 /// Whether another directory wrote the record. Device numbers hold only until a reboot.
-fn has_other_inode(data_dir: &Path) -> bool {
-    field(data_dir, "boot_id") == Some(boot_id()) && field(data_dir, "inode") != inode_of(data_dir)
+fn record_has_other_inode(data_dir: &Path) -> bool {
+    read_record_field(data_dir, "boot_id") == Some(boot_id())
+        && read_record_field(data_dir, "inode") != device_and_inode(data_dir)
 }
 
 /// Fails if pods of the directory that this one was copied from still run.
-fn refuse_copy(data_dir: &Path, found: &[PodFiles]) -> anyhow::Result<()> {
-    let id = field(data_dir, "id");
-    match found.iter().find(|pod| pod.is_running && Some(&pod.instance) == id.as_ref()) {
-        Some(pod) if is_elsewhere(data_dir, pod) => Err(original_runs(data_dir, pod)),
+fn check_original_has_no_running_pods(
+    data_dir: &Path,
+    pod_files: &[ContainerWithPodFiles],
+) -> anyhow::Result<()> {
+    let id = read_record_field(data_dir, "id");
+    match pod_files.iter().find(|pod| pod.is_running && Some(&pod.instance) == id.as_ref()) {
+        Some(pod) if is_in_other_data_dir(data_dir, pod) => {
+            Err(original_still_running_error(data_dir, pod))
+        }
         Some(_) => bail!(
             "{dir} was copied or moved to another disk while its pods ran, and they still use \
              the old files; end them with `skiff down --data-dir {quoted}`, and copy again what \
@@ -76,7 +87,7 @@ fn refuse_copy(data_dir: &Path, found: &[PodFiles]) -> anyhow::Result<()> {
     }
 }
 
-fn original_runs(data_dir: &Path, pod: &PodFiles) -> anyhow::Error {
+fn original_still_running_error(data_dir: &Path, pod: &ContainerWithPodFiles) -> anyhow::Error {
     anyhow::anyhow!(
         "{} is a copy of {original}, whose pods still run; end them with `skiff down \
          --data-dir {}`",
@@ -93,105 +104,117 @@ pub(crate) fn docker_socket(data_dir: &Path, given: &Path) -> PathBuf {
 
 /// The socket that the node last ran with, if that still exists.
 pub(crate) fn recorded_socket(data_dir: &Path) -> Option<PathBuf> {
-    field(data_dir, "docker_socket").map(PathBuf::from).filter(|socket| socket.exists())
+    read_record_field(data_dir, "docker_socket").map(PathBuf::from).filter(|socket| socket.exists())
 }
 
 /// The recorded id, unless this directory was moved and another one uses the id.
-async fn confirmed(data_dir: &Path, docker: &Docker) -> Result<Option<String>, RuntimeError> {
-    let Some(id) = recorded(data_dir) else { return Ok(None) };
-    let at_home =
-        field(data_dir, "path").is_some_and(|home| is_same_place(Path::new(&home), data_dir));
-    let is_own = at_home || !is_taken(data_dir, &id, &docker.pod_files().await?);
-    Ok(is_own.then_some(id))
+async fn confirmed_id(data_dir: &Path, docker: &Docker) -> Result<Option<String>, RuntimeError> {
+    let Some(id) = recorded_id(data_dir) else { return Ok(None) };
+    let is_at_recorded_path = read_record_field(data_dir, "path")
+        .is_some_and(|path| is_same_place(Path::new(&path), data_dir));
+    let is_confirmed = is_at_recorded_path
+        || !is_id_used_by_other_dir(data_dir, &id, &docker.containers_with_pod_files().await?);
+    Ok(is_confirmed.then_some(id))
 }
 
 /// Whether containers of another directory have this id.
-fn is_taken(data_dir: &Path, id: &str, found: &[PodFiles]) -> bool {
-    found.iter().any(|pod| pod.instance == id && is_elsewhere(data_dir, pod))
+fn is_id_used_by_other_dir(data_dir: &Path, id: &str, pod_files: &[ContainerWithPodFiles]) -> bool {
+    pod_files.iter().any(|pod| pod.instance == id && is_in_other_data_dir(data_dir, pod))
 }
 
 /// All ids that containers of this data directory have.
-pub(crate) async fn all(data_dir: &Path, docker: &Docker) -> Result<Vec<String>, RuntimeError> {
-    match confirmed(data_dir, docker).await? {
+pub(crate) async fn all_ids(data_dir: &Path, docker: &Docker) -> Result<Vec<String>, RuntimeError> {
+    match confirmed_id(data_dir, docker).await? {
         Some(id) => Ok(vec![id]),
-        None => Ok(ids_among(data_dir, &docker.pod_files().await?)),
+        None => Ok(candidate_ids(data_dir, &docker.containers_with_pod_files().await?)),
     }
 }
 
 /// Chooses the id of a directory without a record, so that no pod runs twice.
-async fn adopt(data_dir: &Path, docker: &Docker) -> anyhow::Result<String> {
-    let found = docker.pod_files().await.context("cannot look for this node's containers")?;
+async fn choose_id_and_remove_duplicates(
+    data_dir: &Path,
+    docker: &Docker,
+) -> anyhow::Result<String> {
+    let pod_files = docker
+        .containers_with_pod_files()
+        .await
+        .context("cannot look for this node's containers")?;
     // Only UIDs of the API, which have dashes, differ between unrelated nodes.
-    let mut running = found.iter().filter(|pod| pod.is_running && pod.uid.contains('-'));
-    if let Some(pod) = running.find(|pod| has_pod(data_dir, pod) && is_elsewhere(data_dir, pod)) {
-        return Err(original_runs(data_dir, pod));
+    let mut running = pod_files.iter().filter(|pod| pod.is_running && pod.uid.contains('-'));
+    if let Some(pod) =
+        running.find(|pod| has_pod_dir(data_dir, pod) && is_in_other_data_dir(data_dir, pod))
+    {
+        return Err(original_still_running_error(data_dir, pod));
     }
-    let mut ids = ids_among(data_dir, &found).into_iter();
-    let own = ids.next().context("no instance id is free")?;
-    for older in ids {
-        let wanted = [(crate::runtime::labels::INSTANCE.to_owned(), older)].into();
-        for container in docker.ids(&wanted).await? {
+    let mut ids = candidate_ids(data_dir, &pod_files).into_iter();
+    let chosen_id = ids.next().context("no instance id is free")?;
+    for duplicate_id in ids {
+        let selector = [(crate::runtime::labels::INSTANCE.to_owned(), duplicate_id)].into();
+        for container in docker.ids(&selector).await? {
             tracing::warn!(container, "removing a container of another spelling of --data-dir");
             docker.remove(&container).await?;
         }
     }
-    Ok(own)
+    Ok(chosen_id)
 }
 
 /// The ids of a directory without a record: those of its containers in the order of
-/// `found`, and last the one for a new directory.
-fn ids_among(data_dir: &Path, found: &[PodFiles]) -> Vec<String> {
-    let is_free = |id: &String| !is_taken(data_dir, id, found);
-    let is_ours =
-        |pod: &&PodFiles| is_same_place(&pod.data_dir, data_dir) || has_pod(data_dir, pod);
-    let used = found.iter().filter(is_ours).map(|pod| pod.instance.clone()).filter(is_free);
+/// `pod_files`, and last the one for a new directory.
+fn candidate_ids(data_dir: &Path, pod_files: &[ContainerWithPodFiles]) -> Vec<String> {
+    let is_free = |id: &String| !is_id_used_by_other_dir(data_dir, id, pod_files);
+    let is_ours = |pod: &&ContainerWithPodFiles| {
+        is_same_place(&pod.data_dir, data_dir) || has_pod_dir(data_dir, pod)
+    };
+    let used = pod_files.iter().filter(is_ours).map(|pod| pod.instance.clone()).filter(is_free);
     // A directory that was moved away from here has taken the first hash along.
-    let hashes = |id: &String| Some(hash_of(&data_dir.join(id)));
-    let new = std::iter::successors(Some(hash_of(data_dir)), hashes).find(is_free);
+    let next_hash = |id: &String| Some(id_from_path_hash(&data_dir.join(id)));
+    let new = std::iter::successors(Some(id_from_path_hash(data_dir)), next_hash).find(is_free);
     let mut seen = std::collections::BTreeSet::new();
     used.chain(new).filter(|id| seen.insert(id.clone())).collect()
 }
 
-fn has_pod(data_dir: &Path, pod: &PodFiles) -> bool {
+fn has_pod_dir(data_dir: &Path, pod: &ContainerWithPodFiles) -> bool {
     data_dir.join("pods").join(&pod.uid).exists()
 }
 
 /// Whether the container's files are in another directory.
-fn is_elsewhere(data_dir: &Path, pod: &PodFiles) -> bool {
-    has_pod(&pod.data_dir, pod) && !is_same_place(&pod.data_dir, data_dir)
+fn is_in_other_data_dir(data_dir: &Path, pod: &ContainerWithPodFiles) -> bool {
+    has_pod_dir(&pod.data_dir, pod) && !is_same_place(&pod.data_dir, data_dir)
 }
 
-fn field(data_dir: &Path, name: &str) -> Option<String> {
-    let record: Value = serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).ok()?).ok()?;
+fn read_record_field(data_dir: &Path, name: &str) -> Option<String> {
+    let record: Value =
+        serde_json::from_slice(&std::fs::read(data_dir.join(RECORD_FILE)).ok()?).ok()?;
     record[name].as_str().map(str::to_owned)
 }
 
 /// The recorded id, unless the record is damaged or a copy.
-fn recorded(data_dir: &Path) -> Option<String> {
-    let id = field(data_dir, "id")?;
-    let home = PathBuf::from(field(data_dir, "path")?);
-    let is_copy = home.join(FILE).exists() && !is_same_place(&home, data_dir);
+fn recorded_id(data_dir: &Path) -> Option<String> {
+    let id = read_record_field(data_dir, "id")?;
+    let recorded_path = PathBuf::from(read_record_field(data_dir, "path")?);
+    let is_copy =
+        recorded_path.join(RECORD_FILE).exists() && !is_same_place(&recorded_path, data_dir);
     (!is_copy && !id.is_empty()).then_some(id)
 }
 
-fn record(data_dir: &Path, id: &str, docker_socket: &Path) -> std::io::Result<()> {
+fn write_record(data_dir: &Path, id: &str, docker_socket: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(data_dir.join("agent"))?;
     let text = json!({
         "id": id,
         "path": data_dir.canonicalize()?.to_string_lossy(),
-        "inode": inode_of(data_dir),
+        "inode": device_and_inode(data_dir),
         "boot_id": boot_id(),
         "docker_socket": std::path::absolute(docker_socket)?.to_string_lossy(),
     })
     .to_string();
-    skiff_files::ensure(&data_dir.join(FILE), text.as_bytes(), Access::Public)
+    skiff_files::ensure(&data_dir.join(RECORD_FILE), text.as_bytes(), Access::Public)
 }
 
-fn inode_of(dir: &Path) -> Option<String> {
-    dir.metadata().ok().map(|found| format!("{}:{}", found.dev(), found.ino()))
+fn device_and_inode(dir: &Path) -> Option<String> {
+    dir.metadata().ok().map(|metadata| format!("{}:{}", metadata.dev(), metadata.ino()))
 }
 
-fn hash_of(data_dir: &Path) -> String {
+fn id_from_path_hash(data_dir: &Path) -> String {
     let path = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_path_buf());
     let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
     digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
@@ -206,33 +229,33 @@ mod tests {
     #[test]
     fn the_id_follows_the_directory_but_not_a_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name| dir.path().join(name);
-        record(&at("data"), "own", &at("socket")).unwrap();
-        std::os::unix::fs::symlink("data", at("link")).unwrap();
+        let path_of = |name| dir.path().join(name);
+        write_record(&path_of("data"), "own", &path_of("socket")).unwrap();
+        std::os::unix::fs::symlink("data", path_of("link")).unwrap();
         for spelling in ["data", "data/", "data/../data", "link"] {
-            assert_eq!(instance_of(&at(spelling)), "own", "{spelling}");
+            assert_eq!(instance_of(&path_of(spelling)), "own", "{spelling}");
         }
-        fs::create_dir_all(at("copy/agent")).unwrap();
-        fs::copy(at("data").join(FILE), at("copy").join(FILE)).unwrap();
-        assert_eq!(instance_of(&at("copy")), hash_of(&at("copy")));
-        fs::rename(at("data"), at("moved")).unwrap();
-        assert_eq!(instance_of(&at("moved")), "own");
+        fs::create_dir_all(path_of("copy/agent")).unwrap();
+        fs::copy(path_of("data").join(RECORD_FILE), path_of("copy").join(RECORD_FILE)).unwrap();
+        assert_eq!(instance_of(&path_of("copy")), id_from_path_hash(&path_of("copy")));
+        fs::rename(path_of("data"), path_of("moved")).unwrap();
+        assert_eq!(instance_of(&path_of("moved")), "own");
     }
 
     #[test]
     fn a_directory_without_a_record_is_known_by_its_containers() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path_of = |name: &str| dir.path().join(name);
         for pod in ["data/pods/a", "copy/pods/a", "moved/pods/b", "other/pods/d"] {
-            fs::create_dir_all(at(pod)).unwrap();
+            fs::create_dir_all(path_of(pod)).unwrap();
         }
-        let pod = |instance: &str, uid: &str, home| PodFiles {
+        let pod = |instance: &str, uid: &str, home| ContainerWithPodFiles {
             instance: instance.into(),
             uid: uid.into(),
-            data_dir: at(home),
+            data_dir: path_of(home),
             is_running: true,
         };
-        let taken = hash_of(&at("new"));
+        let taken = id_from_path_hash(&path_of("new"));
         let found = [
             pod("2", "a", "copy/../data"),
             pod("1", "a", "data"),
@@ -243,12 +266,15 @@ mod tests {
         let cases =
             [("data/", &["2", "1"][..]), ("copy", &[]), ("moved", &["3"]), ("gone/", &["4"])];
         for (name, expected) in cases {
-            let mut ids = ids_among(&at(name), &found);
-            assert_eq!(ids.pop(), Some(hash_of(&at(name))), "{name}");
+            let mut ids = candidate_ids(&path_of(name), &found);
+            assert_eq!(ids.pop(), Some(id_from_path_hash(&path_of(name))), "{name}");
             assert_eq!(ids, expected, "{name}");
         }
-        assert!(!ids_among(&at("new"), &found).contains(&taken));
-        assert!(is_taken(&at("copy"), "1", &found) && !is_taken(&at("moved"), "3", &found));
+        assert!(!candidate_ids(&path_of("new"), &found).contains(&taken));
+        assert!(
+            is_id_used_by_other_dir(&path_of("copy"), "1", &found)
+                && !is_id_used_by_other_dir(&path_of("moved"), "3", &found)
+        );
     }
 
     #[test]
@@ -256,25 +282,28 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [data, copy] = ["data", "copy"].map(|name| dir.path().join(name));
         for (place, pod) in [(&data, "pods/a"), (&copy, "pods/older")] {
-            record(place, "own", Path::new("socket")).unwrap();
+            write_record(place, "own", Path::new("socket")).unwrap();
             fs::create_dir_all(place.join(pod)).unwrap();
         }
-        let refusal = |at: &Path, instance: &str, is_running| {
+        let refusal = |dir: &Path, instance: &str, is_running| {
             let instance = instance.into();
             let uid = "a".into();
-            let pod = PodFiles { instance, uid, data_dir: data.clone(), is_running };
-            refuse_copy(at, &[pod]).err().map(|error| error.to_string())
+            let pod = ContainerWithPodFiles { instance, uid, data_dir: data.clone(), is_running };
+            check_original_has_no_running_pods(dir, &[pod]).err().map(|error| error.to_string())
         };
         assert!(refusal(&copy, "own", true).unwrap().contains("is a copy of"));
         assert!(refusal(&data, "own", true).unwrap().contains("still use the old files"));
         assert_eq!(refusal(&copy, "own", false), None);
         assert_eq!(refusal(&copy, "other", true), None);
 
-        let written = fs::read_to_string(data.join(FILE)).unwrap();
+        let written = fs::read_to_string(data.join(RECORD_FILE)).unwrap();
         for (record, differs) in [(written.replace(&boot_id(), "earlier"), false), (written, true)]
         {
-            fs::write(copy.join(FILE), record).unwrap();
-            assert_eq!((has_other_inode(&data), has_other_inode(&copy)), (false, differs));
+            fs::write(copy.join(RECORD_FILE), record).unwrap();
+            assert_eq!(
+                (record_has_other_inode(&data), record_has_other_inode(&copy)),
+                (false, differs)
+            );
         }
     }
 
@@ -282,7 +311,7 @@ mod tests {
     fn the_recorded_socket_counts_while_it_exists() {
         let dir = tempfile::tempdir().unwrap();
         let [data, used, given] = ["data", "used", "given"].map(|name| dir.path().join(name));
-        record(&data, "own", &used).unwrap();
+        write_record(&data, "own", &used).unwrap();
         assert_eq!(docker_socket(&data, &given), given);
         fs::write(&used, "").unwrap();
         assert_eq!(docker_socket(&data, &given), used);

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use skiff_files::Access;
 
 use crate::config::instance_of;
-use crate::error::tolerate;
+use crate::error::ignore_error_kind;
 use crate::runtime::docker::Docker;
 use crate::runtime::{Runtime, RuntimeError, labels};
 
@@ -28,62 +28,67 @@ pub async fn kept(data_dir: &Path, docker_socket: &Path) -> io::Result<Option<St
     if !data_dir.join("pods").exists() {
         return Ok(None);
     }
-    on_containers(&Docker::new(docker_socket), data_dir).await.map_err(io::Error::other)
+    name_from_container_labels(&Docker::new(docker_socket), data_dir)
+        .await
+        .map_err(io::Error::other)
 }
 
 /// Stores the name for the next start.
 pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
-    let file = file(data_dir);
-    if std::fs::read_to_string(&file).is_ok_and(|kept| kept.trim() == name) {
+    let file = name_file(data_dir);
+    if std::fs::read_to_string(&file).is_ok_and(|stored| stored.trim() == name) {
         return Ok(());
     }
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }
     skiff_files::replace(&file, format!("{name}\n").as_bytes(), Access::Public)?;
-    tolerate(io::ErrorKind::NotFound, std::fs::remove_file(last_file(data_dir)))
+    ignore_error_kind(io::ErrorKind::NotFound, std::fs::remove_file(last_name_file(data_dir)))
 }
 
 /// The name in the file, unless that is empty.
 pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
-    read_file(&file(data_dir))
+    read_name_file(&name_file(data_dir))
 }
 
 /// The name that the node had before a teardown. The next start uses it, unless the user gives
 /// another name.
 pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
-    match read_file(&last_file(data_dir)) {
+    match read_name_file(&last_name_file(data_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         name => name,
     }
 }
 
 /// Allows another name, once the node's pods are gone. The kept name becomes the [`last`] one.
-pub(crate) fn release(data_dir: &Path) -> io::Result<()> {
-    tolerate(io::ErrorKind::NotFound, skiff_files::rename(&file(data_dir), &last_file(data_dir)))
+pub(crate) fn allow_new_name(data_dir: &Path) -> io::Result<()> {
+    ignore_error_kind(
+        io::ErrorKind::NotFound,
+        skiff_files::rename(&name_file(data_dir), &last_name_file(data_dir)),
+    )
 }
 
-fn read_file(file: &Path) -> io::Result<Option<String>> {
+fn read_name_file(file: &Path) -> io::Result<Option<String>> {
     let name = std::fs::read_to_string(file)?;
     Ok(Some(name.trim().to_owned()).filter(|name| !name.is_empty()))
 }
 
-fn file(data_dir: &Path) -> PathBuf {
+fn name_file(data_dir: &Path) -> PathBuf {
     data_dir.join("agent").join("node-name")
 }
 
-fn last_file(data_dir: &Path) -> PathBuf {
+fn last_name_file(data_dir: &Path) -> PathBuf {
     data_dir.join("agent").join("last-node-name")
 }
 
 /// The node name in the labels of this data directory's containers.
-async fn on_containers(
+async fn name_from_container_labels(
     runtime: &dyn Runtime,
     data_dir: &Path,
 ) -> Result<Option<String>, RuntimeError> {
-    let wanted = BTreeMap::from([(labels::INSTANCE.to_owned(), instance_of(data_dir))]);
-    let found = runtime.list(&wanted).await?;
-    let mut names = found.iter().map(|container| container.label(labels::NODE));
+    let selector = BTreeMap::from([(labels::INSTANCE.to_owned(), instance_of(data_dir))]);
+    let containers = runtime.list(&selector).await?;
+    let mut names = containers.iter().map(|container| container.label(labels::NODE));
     Ok(names.find(|name| !name.is_empty()).map(str::to_owned))
 }
 
@@ -101,8 +106,8 @@ mod tests {
         keep(dir.path(), "n1").unwrap();
         keep(dir.path(), "n1").unwrap();
         assert_eq!(kept(dir.path(), no_docker).await.unwrap().as_deref(), Some("n1"));
-        release(dir.path()).unwrap();
-        release(dir.path()).unwrap();
+        allow_new_name(dir.path()).unwrap();
+        allow_new_name(dir.path()).unwrap();
         assert_eq!(kept(dir.path(), no_docker).await.unwrap(), None);
         assert_eq!(last(dir.path()).unwrap().as_deref(), Some("n1"));
         keep(dir.path(), "n2").unwrap();
@@ -114,7 +119,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let runtime = FakeRuntime::new();
         runtime.add_image("img:1");
-        assert_eq!(on_containers(&runtime, dir.path()).await.unwrap(), None);
+        assert_eq!(name_from_container_labels(&runtime, dir.path()).await.unwrap(), None);
         for (instance, node) in [("other".to_owned(), "n9"), (instance_of(dir.path()), "n1")] {
             let labels = labels::of_node(&instance, node);
             let spec = ContainerSpec {
@@ -125,6 +130,9 @@ mod tests {
             };
             runtime.create(&spec).await.unwrap();
         }
-        assert_eq!(on_containers(&runtime, dir.path()).await.unwrap().as_deref(), Some("n1"));
+        assert_eq!(
+            name_from_container_labels(&runtime, dir.path()).await.unwrap().as_deref(),
+            Some("n1")
+        );
     }
 }

@@ -30,10 +30,10 @@ pub enum NamespaceLockError {
 impl NamespaceLock {
     /// Takes the lock, unless another process holds it.
     pub fn take() -> Result<Self, NamespaceLockError> {
-        Self::named(NAME)
+        Self::take_with_name(NAME)
     }
 
-    fn named(name: &[u8]) -> Result<Self, NamespaceLockError> {
+    fn take_with_name(name: &[u8]) -> Result<Self, NamespaceLockError> {
         let address =
             SocketAddr::from_abstract_name(name).map_err(NamespaceLockError::Unavailable)?;
         match UnixListener::bind_addr(&address) {
@@ -51,9 +51,12 @@ mod tests {
     #[test]
     fn only_one_process_holds_the_claim() {
         let name = format!("skiff-claim-test-{}", std::process::id());
-        let first = NamespaceLock::named(name.as_bytes()).unwrap();
-        assert!(matches!(NamespaceLock::named(name.as_bytes()), Err(NamespaceLockError::Held)));
+        let first = NamespaceLock::take_with_name(name.as_bytes()).unwrap();
+        assert!(matches!(
+            NamespaceLock::take_with_name(name.as_bytes()),
+            Err(NamespaceLockError::Held)
+        ));
         drop(first);
-        NamespaceLock::named(name.as_bytes()).unwrap();
+        NamespaceLock::take_with_name(name.as_bytes()).unwrap();
     }
 }

@@ -11,14 +11,18 @@ const PROTECTED: i64 = -999;
 
 /// Lowers this process's adjustment. Fails without `CAP_SYS_RESOURCE`.
 pub fn protect() -> io::Result<()> {
-    if own() <= PROTECTED { Ok(()) } else { fs::write(FILE, PROTECTED.to_string()) }
+    if current_oom_score_adj() <= PROTECTED {
+        Ok(())
+    } else {
+        fs::write(FILE, PROTECTED.to_string())
+    }
 }
 
 /// The lowest adjustment for containers: above this process's, even if that is unprotected.
 pub(crate) fn least_for_containers() -> i64 {
-    (own() + 1).min(1000)
+    (current_oom_score_adj() + 1).min(1000)
 }
 
-fn own() -> i64 {
+fn current_oom_score_adj() -> i64 {
     fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }

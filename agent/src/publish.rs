@@ -3,6 +3,6 @@
 use tokio::sync::watch;
 
 /// Sends `value`, and wakes the receivers only if it differs from the last one.
-pub(crate) fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+pub(crate) fn publish_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
     sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use skiff_client::{Api, Cache, Reflector};
 
 /// Pause before a job asks again for its turn.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time-out for the report of a job's end.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -24,8 +24,8 @@ static PAUSED: AtomicBool = AtomicBool::new(false);
 /// Makes the agent obey the lab's pause. Call it before the agent starts; the future never ends.
 pub fn follow(client: Client) -> impl Future<Output = ()> {
     PAUSED.store(true, Ordering::Relaxed);
-    let own = Config::default().fields("metadata.name=skiff-slow-motion");
-    let mut maps = Reflector::new(Api::<ConfigMap>::namespaced(client, "kube-system"), own);
+    let by_name = Config::default().fields("metadata.name=skiff-slow-motion");
+    let mut maps = Reflector::new(Api::<ConfigMap>::namespaced(client, "kube-system"), by_name);
     async move {
         let mut pauses = Cache::default();
         loop {
@@ -41,14 +41,14 @@ pub(crate) fn is_paused() -> bool {
 }
 
 /// Waits until `act` may happen. Returns a report to fill in if a step has released it.
-pub(crate) async fn turn(client: &Client, act: &Value) -> Option<Report> {
+pub(crate) async fn wait_for_permission(client: &Client, act: &Value) -> Option<JobReport> {
     while is_paused() {
-        match post(client, "act", act).await {
+        match post_slow_motion_request(client, "act", act).await {
             Ok(ticket) => {
                 let outcome = Outcome::Changed(vec![
                     "  (the pod has ended or was deleted meanwhile)".to_owned(),
                 ]);
-                return ticket.as_u64().map(|ticket| Report {
+                return ticket.as_u64().map(|ticket| JobReport {
                     client: client.clone(),
                     ticket,
                     outcome,
@@ -56,7 +56,7 @@ pub(crate) async fn turn(client: &Client, act: &Value) -> Option<Report> {
             }
             // This master has no slow motion.
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => break,
-            Err(_) => tokio::time::sleep(RETRY).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
     None
@@ -71,13 +71,13 @@ pub(crate) enum Outcome {
 }
 
 /// The end of a released job. It is sent when dropped, so also for a job that is aborted.
-pub(crate) struct Report {
+pub(crate) struct JobReport {
     client: Client,
     ticket: u64,
     pub(crate) outcome: Outcome,
 }
 
-impl Drop for Report {
+impl Drop for JobReport {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let report = match &self.outcome {
@@ -87,12 +87,20 @@ impl Drop for Report {
         let client = self.client.clone();
         // A lost report only leaves its step unfinished.
         runtime.spawn(async move {
-            let _ = tokio::time::timeout(REPORT_TIMEOUT, post(&client, "finish", &report)).await;
+            let _ = tokio::time::timeout(
+                REPORT_TIMEOUT,
+                post_slow_motion_request(&client, "finish", &report),
+            )
+            .await;
         });
     }
 }
 
-async fn post(client: &Client, operation: &str, input: &Value) -> kube::Result<Value> {
+async fn post_slow_motion_request(
+    client: &Client,
+    operation: &str,
+    input: &Value,
+) -> kube::Result<Value> {
     let request = http::Request::post(format!("/skiff/slow/{operation}"));
     client.request(request.body(input.to_string().into()).map_err(kube::Error::HttpError)?).await
 }

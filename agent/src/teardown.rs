@@ -46,9 +46,9 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
     let runtime = Docker::new(socket.as_path());
     let sandboxes = BTreeMap::from([(labels::CONTAINER.to_owned(), labels::SANDBOX.to_owned())]);
     // No pod runs without Docker.
-    let found = runtime.list(&sandboxes).await.unwrap_or_default();
-    let own = instance::all(data_dir, &runtime).await.unwrap_or_default();
-    for uid in foreign_pods(&found, &own) {
+    let containers = runtime.list(&sandboxes).await.unwrap_or_default();
+    let our_instance_ids = instance::all_ids(data_dir, &runtime).await.unwrap_or_default();
+    for uid in foreign_pods(&containers, &our_instance_ids) {
         // Pods of a lab are in other network namespaces.
         if network::is_plugged_in(uid).await.unwrap_or(false) {
             return Some(NetworkUser::Pods);
@@ -58,11 +58,12 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
 }
 
 /// The UIDs of running pods that belong to other installations.
-fn foreign_pods<'a>(sandboxes: &'a [Container], own: &[String]) -> Vec<&'a str> {
-    let foreign = |sandbox: &&Container| {
-        sandbox.is_running() && !own.iter().any(|id| id == sandbox.label(labels::INSTANCE))
+fn foreign_pods<'a>(sandboxes: &'a [Container], our_instance_ids: &[String]) -> Vec<&'a str> {
+    let is_foreign = |sandbox: &&Container| {
+        sandbox.is_running()
+            && !our_instance_ids.iter().any(|id| id == sandbox.label(labels::INSTANCE))
     };
-    sandboxes.iter().filter(foreign).map(|sandbox| sandbox.label(labels::POD_UID)).collect()
+    sandboxes.iter().filter(is_foreign).map(|sandbox| sandbox.label(labels::POD_UID)).collect()
 }
 
 /// Removes the containers of the installation in `data_dir`, its pods' cgroups, files
@@ -95,16 +96,19 @@ pub async fn teardown_with(
     let config = Config::new("", data_dir);
     let mut instances = vec![config.instance.clone()];
     let containers = async {
-        instances = instance::all(data_dir, &runtime).await?;
-        let mut found: Vec<String> = Vec::new();
+        instances = instance::all_ids(data_dir, &runtime).await?;
+        let mut container_ids: Vec<String> = Vec::new();
         for id in &instances {
-            found.extend(runtime.ids(&[(labels::INSTANCE.to_owned(), id.clone())].into()).await?);
+            container_ids
+                .extend(runtime.ids(&[(labels::INSTANCE.to_owned(), id.clone())].into()).await?);
         }
-        Ok(found)
+        Ok(container_ids)
     };
     match containers.await {
-        Ok(found) => {
-            for result in Box::pin(remove_in_order(&runtime, found, data_dir)).await {
+        Ok(container_ids) => {
+            for result in
+                Box::pin(remove_containers_csi_users_first(&runtime, container_ids, data_dir)).await
+            {
                 match result {
                     Ok(()) => removed.containers += 1,
                     Err(error) => failures.push(error.to_string()),
@@ -119,7 +123,7 @@ pub async fn teardown_with(
     // Containers that remain may still use their files. So may those of the original, if
     // this directory is a copy and `pods` a link.
     let mut ended_pods = if failures.is_empty() { config.pods_with_files() } else { Vec::new() };
-    for pod in runtime.pod_files().await.unwrap_or_default() {
+    for pod in runtime.containers_with_pod_files().await.unwrap_or_default() {
         if is_same_place(&pod.data_dir.join("pods"), &data_dir.join("pods")) {
             ended_pods.retain(|uid| *uid != pod.uid);
         }
@@ -172,7 +176,7 @@ pub async fn teardown_with(
         failures = volume::local::unmount_all(&volume::persistent::volumes_dir(data_dir));
     }
     if failures.is_empty()
-        && let Err(error) = name::release(data_dir)
+        && let Err(error) = name::allow_new_name(data_dir)
     {
         failures.push(format!("cannot release the node's name: {error}"));
     }
@@ -180,33 +184,33 @@ pub async fn teardown_with(
 }
 
 /// Removes containers. Pods with CSI volumes go first, while the pods that serve these still run.
-async fn remove_in_order(
+async fn remove_containers_csi_users_first(
     runtime: &Docker,
     mut ids: Vec<String>,
     data_dir: &Path,
 ) -> Vec<Result<(), RuntimeError>> {
-    let mut first = Vec::<String>::new();
+    let mut csi_user_ids = Vec::<String>::new();
     let mut pods = BTreeSet::new();
-    for uid in volume::csi::down::pods(data_dir) {
-        let of_pod = BTreeMap::from([(labels::POD_UID.to_owned(), uid.clone())]);
-        if let Ok(found) = runtime.ids(&of_pod).await
-            && !found.is_empty()
-            && found.iter().all(|id| ids.contains(id))
+    for uid in volume::csi::down::pods_with_csi_volumes(data_dir) {
+        let selector = BTreeMap::from([(labels::POD_UID.to_owned(), uid.clone())]);
+        if let Ok(pod_container_ids) = runtime.ids(&selector).await
+            && !pod_container_ids.is_empty()
+            && pod_container_ids.iter().all(|id| ids.contains(id))
         {
-            first.extend(found);
+            csi_user_ids.extend(pod_container_ids);
             pods.insert(uid);
         }
     }
-    ids.retain(|id| !first.contains(id));
-    let mut results = remove_together(runtime, &first, data_dir).await;
+    ids.retain(|id| !csi_user_ids.contains(id));
+    let mut results = remove_containers_concurrently(runtime, &csi_user_ids, data_dir).await;
     if results.iter().all(Result::is_ok) {
-        volume::csi::down::unmount(data_dir, &pods).await;
+        volume::csi::down::flush_and_unmount(data_dir, &pods).await;
     }
-    results.extend(remove_together(runtime, &ids, data_dir).await);
+    results.extend(remove_containers_concurrently(runtime, &ids, data_dir).await);
     results
 }
 
-async fn remove_together(
+async fn remove_containers_concurrently(
     runtime: &Docker,
     ids: &[String],
     data_dir: &Path,
@@ -224,8 +228,8 @@ pub async fn need_own_docker(data_dir: &Path, docker_socket: &Path) -> anyhow::R
     }
     let runtime = Docker::new(docker_socket);
     for uid in Config::new("", data_dir).pods_with_files() {
-        let found = runtime.list(&[(labels::POD_UID.to_owned(), uid.clone())].into()).await;
-        if found.unwrap_or_default().is_empty()
+        let containers = runtime.list(&[(labels::POD_UID.to_owned(), uid.clone())].into()).await;
+        if containers.unwrap_or_default().is_empty()
             && network::is_plugged_in(&uid).await.unwrap_or(false)
         {
             anyhow::bail!(

@@ -100,7 +100,7 @@ pub(crate) fn client_config(
 }
 
 /// The IP addresses in a certificate; `None` when it is unreadable.
-pub(crate) fn addresses(certificate_pem: &str) -> Option<Vec<IpAddr>> {
+pub(crate) fn ip_addresses_in_certificate(certificate_pem: &str) -> Option<Vec<IpAddr>> {
     let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).ok()?;
     let (_, certificate) = X509Certificate::from_der(&der).ok()?;
     let Some(names) = certificate.subject_alternative_name().ok()? else { return Some(Vec::new()) };
@@ -143,13 +143,13 @@ impl Caller {
         let Some(leaf) = chain.and_then(|chain| chain.first()) else { return Self::Anonymous };
         let Ok((_, certificate)) = X509Certificate::from_der(leaf) else { return Self::Other };
         let subject = certificate.subject();
-        let named = |fits: fn(&str) -> bool| {
-            subject.iter_common_name().any(|name| name.as_str().is_ok_and(fits))
+        let has_name = |is_match: fn(&str) -> bool| {
+            subject.iter_common_name().any(|name| name.as_str().is_ok_and(is_match))
         };
         let in_group = |group| subject.iter_organization().any(|name| name.as_str() == Ok(group));
-        if named(|name| name == API_SERVER.0) && in_group(API_SERVER.1) {
+        if has_name(|name| name == API_SERVER.0) && in_group(API_SERVER.1) {
             Self::ApiServer
-        } else if named(|name| name.starts_with(NODE.0)) && in_group(NODE.1) {
+        } else if has_name(|name| name.starts_with(NODE.0)) && in_group(NODE.1) {
             Self::Node
         } else {
             Self::Other
@@ -166,9 +166,9 @@ mod tests {
         let names = ["n1", "10.0.0.1", "fd00::1"].map(str::to_owned);
         let made = rcgen::generate_simple_self_signed(names).unwrap();
         let expected = ["10.0.0.1", "fd00::1"].map(|text| text.parse().unwrap());
-        assert_eq!(addresses(&made.cert.pem()), Some(expected.to_vec()));
+        assert_eq!(ip_addresses_in_certificate(&made.cert.pem()), Some(expected.to_vec()));
         let bare = rcgen::generate_simple_self_signed(["n1".to_owned()]).unwrap();
-        assert_eq!(addresses(&bare.cert.pem()), Some(vec![]));
-        assert_eq!(addresses("none"), None);
+        assert_eq!(ip_addresses_in_certificate(&bare.cert.pem()), Some(vec![]));
+        assert_eq!(ip_addresses_in_certificate("none"), None);
     }
 }

@@ -9,36 +9,36 @@ use skiff_files::tree::{self, Entry};
 
 /// Disk use of a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Tree {
+pub(crate) struct TreeSize {
     /// Bytes on the disk.
     pub(crate) bytes: u64,
     /// Number of files and directories, without the root.
     pub(crate) files: u64,
 }
 
-impl Tree {
+impl TreeSize {
     /// Counts everything below `root` on the same file system. Does not follow symbolic
     /// links, and counts a file with several hard links once. Ignores files that vanish
     /// meanwhile.
-    pub(crate) fn of(root: &Path) -> io::Result<Self> {
+    pub(crate) fn measure(root: &Path) -> io::Result<Self> {
         let device = fs::symlink_metadata(root)?.dev();
-        let mut found = Self::default();
-        let mut known = HashSet::new();
+        let mut size = Self::default();
+        let mut seen_inodes = HashSet::new();
         let count = |entry: &Entry<'_>| {
             let stat = &entry.stat;
-            if stat.st_dev != device || (stat.st_nlink > 1 && !known.insert(stat.st_ino)) {
+            if stat.st_dev != device || (stat.st_nlink > 1 && !seen_inodes.insert(stat.st_ino)) {
                 return Ok(false);
             }
             // `st_blocks` is in units of 512 bytes on every file system.
-            found.bytes += u64::try_from(stat.st_blocks).unwrap_or_default() * 512;
-            found.files += 1;
+            size.bytes += u64::try_from(stat.st_blocks).unwrap_or_default() * 512;
+            size.files += 1;
             Ok(entry.is_dir())
         };
         // A directory that the pod moves ends the walk. The part before it still counts.
         if let Err(error) = tree::walk(root, count, |_, _| Ok(())) {
             tracing::debug!(%error, root = %root.display(), "disk use measured in part");
         }
-        Ok(found)
+        Ok(size)
     }
 }
 
@@ -52,16 +52,16 @@ mod tests {
         let root = dir.path().join("volume");
         fs::create_dir_all(root.join("a/b")).unwrap();
         fs::write(root.join("a/b/file"), vec![1; 1 << 20]).unwrap();
-        let one = Tree::of(&root).unwrap();
-        assert_eq!(one.files, 3);
-        assert!(one.bytes >= 1 << 20, "{one:?}");
+        let size = TreeSize::measure(&root).unwrap();
+        assert_eq!(size.files, 3);
+        assert!(size.bytes >= 1 << 20, "{size:?}");
         fs::hard_link(root.join("a/b/file"), root.join("again")).unwrap();
-        assert_eq!(Tree::of(&root).unwrap(), one);
+        assert_eq!(TreeSize::measure(&root).unwrap(), size);
         fs::write(dir.path().join("outside"), vec![1; 1 << 20]).unwrap();
         std::os::unix::fs::symlink(dir.path(), root.join("out")).unwrap();
-        let linked = Tree::of(&root).unwrap();
+        let linked = TreeSize::measure(&root).unwrap();
         assert_eq!(linked.files, 4);
-        assert!(linked.bytes < one.bytes + (1 << 20), "{linked:?}");
-        assert!(Tree::of(&dir.path().join("none")).is_err());
+        assert!(linked.bytes < size.bytes + (1 << 20), "{linked:?}");
+        assert!(TreeSize::measure(&dir.path().join("none")).is_err());
     }
 }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::joining::Cluster;
 
 /// Serves `images` as node `name`, and adds its address to the Node.
-async fn serve(
+async fn start_image_server(
     joined: &Joined,
     name: &str,
     dir: &Path,
@@ -75,14 +75,15 @@ async fn images_are_fetched_from_other_nodes() {
         let data = dir.path().join(name);
         joined.push(skiff_agent::join(&url, Some(&token), &data, name, |_| ()).await.unwrap());
     }
-    let [has, lacks] = [Arc::new(FakeRuntime::new()), Arc::new(FakeRuntime::new())];
+    let has = Arc::new(FakeRuntime::new());
+    let lacks = Arc::new(FakeRuntime::new());
     has.add_image("web:1");
     has.add_remote_image("private:1");
     let has = Images::new(has);
     let lacks = Images::new(lacks);
     has.pull("private:1", &[secret("theirs")], &|_| ()).await.unwrap();
-    serve(&joined[0], "has", &dir.path().join("has"), has, &cancel).await;
-    serve(&joined[1], "lacks", &dir.path().join("lacks"), lacks, &cancel).await;
+    start_image_server(&joined[0], "has", &dir.path().join("has"), has, &cancel).await;
+    start_image_server(&joined[1], "lacks", &dir.path().join("lacks"), lacks, &cancel).await;
 
     let runtime = Arc::new(FakeRuntime::new());
     let wants = dir.path().join("wants");

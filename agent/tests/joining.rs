@@ -51,7 +51,7 @@ impl Cluster {
     }
 }
 
-fn read<T: DeserializeOwned>(value: Value) -> T {
+fn from_json<T: DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
 }
 
@@ -62,7 +62,7 @@ async fn a_node_joins_with_a_token_and_keeps_its_identity() {
     let data = cluster.dir.path().join("n1");
     let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
     let nodes: Api<Node> = Api::all(joined.client.clone());
-    let node = read(json!({ "metadata": { "name": "n1" } }));
+    let node = from_json(json!({ "metadata": { "name": "n1" } }));
     nodes.create(&PostParams::default(), &node).await.unwrap();
     let secrets: Api<Secret> = Api::all(joined.client.clone());
     assert!(secrets.list(&ListParams::default()).await.is_err(), "secrets of others");
@@ -120,7 +120,7 @@ async fn logs_and_exec_work_through_the_api_server() {
     let serving = tokio::spawn(serving);
 
     let nodes: Api<Node> = Api::all(joined.client.clone());
-    let node = read(json!({ "metadata": { "name": "n1" } }));
+    let node = from_json(json!({ "metadata": { "name": "n1" } }));
     nodes.create(&PostParams::default(), &node).await.unwrap();
     let status = json!({ "status": {
         "addresses": [{ "type": "InternalIP", "address": "127.0.0.1" }],
@@ -128,10 +128,10 @@ async fn logs_and_exec_work_through_the_api_server() {
     } });
     nodes.patch_status("n1", &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
     let accounts: Api<ServiceAccount> = Api::namespaced(cluster.admin.clone(), "default");
-    let account = read(json!({ "metadata": { "name": "default" } }));
+    let account = from_json(json!({ "metadata": { "name": "default" } }));
     accounts.create(&PostParams::default(), &account).await.unwrap();
     let pods: Api<Pod> = Api::namespaced(cluster.admin.clone(), "default");
-    let pod = read(json!({
+    let pod = from_json(json!({
         "metadata": { "name": "p" },
         "spec": { "nodeName": "n1", "containers": [{ "name": "c", "image": "busybox" }] },
     }));
@@ -154,30 +154,30 @@ async fn logs_and_exec_work_through_the_api_server() {
 
 /// Moves the clock of node and API server. TLS checks the server by the machine's clock, so
 /// the tests begin in the past.
-fn move_days(days: i64) {
+fn move_clock_by_days(days: i64) {
     skiff_clock::move_clock(jiff::SignedDuration::from_hours(24 * days));
 }
 
 #[tokio::test]
 async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
-    move_days(-300);
+    move_clock_by_days(-300);
     let cluster = Cluster::start().await;
     let token = cluster.token().await;
     let data = cluster.dir.path().join("n1");
     skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
 
-    move_days(-30);
+    move_clock_by_days(-30);
     let joined = skiff_agent::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
     let refused = joined.client.apiserver_version().await;
     assert!(matches!(refused, Err(kube::Error::Api(status)) if status.code == 401));
-    move_days(30);
+    move_clock_by_days(30);
     joined.client.apiserver_version().await.expect("the refusal ends with its connection");
 
     let stored = || std::fs::read(data.join("agent/pki/identity.json")).unwrap();
     let first = stored();
     tokio::spawn(joined.renewal.keep_valid());
     tokio::task::yield_now().await;
-    move_days(300);
+    move_clock_by_days(300);
     let renewed = async {
         while stored() == first {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -186,7 +186,7 @@ async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
     tokio::time::timeout(scaled(Duration::from_secs(60)), renewed).await.unwrap();
 
     // The first certificate ends. Each old connection fails once, and new ones have the second.
-    move_days(100);
+    move_clock_by_days(100);
     for _ in 0..5 {
         let _ = joined.client.apiserver_version().await;
     }
@@ -195,15 +195,15 @@ async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
 
 #[tokio::test]
 async fn an_expired_node_names_the_command_for_a_token() {
-    move_days(-300);
+    move_clock_by_days(-300);
     let cluster = Cluster::start().await;
     let token = cluster.token().await;
     let data = cluster.dir.path().join("n1");
     let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
-    move_days(300);
+    move_clock_by_days(300);
     let fresh = cluster.dir.path().join("n2");
     let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
-    move_days(100);
+    move_clock_by_days(100);
     let ended =
         tokio::time::timeout(scaled(Duration::from_secs(60)), joined.renewal.keep_valid()).await;
     for error in [late.err().unwrap(), ended.unwrap()] {

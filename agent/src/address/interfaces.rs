@@ -9,15 +9,15 @@ use skiff_ip::Family;
 use skiff_pod_network::HOST_INTERFACE;
 
 /// Name prefixes of the interfaces of pods and containers.
-const OF_CONTAINERS: [&str; 7] =
+const CONTAINER_INTERFACE_PREFIXES: [&str; 7] =
     ["skiff", "docker", "podman", "cni", "flannel", "kube-ipvs", "nodelocaldns"];
 
 /// Name prefixes of the bridges between this machine and its own guests.
-const OF_GUESTS: [&str; 5] = ["virbr", "lxcbr", "lxdbr", "incusbr", "mpqemubr"];
+const GUEST_BRIDGE_PREFIXES: [&str; 5] = ["virbr", "lxcbr", "lxdbr", "incusbr", "mpqemubr"];
 
 /// The use of an address for other machines, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reach {
+pub(super) enum Reachability {
     Network,
     Vpn,
     /// See [`is_shared`].
@@ -29,16 +29,18 @@ pub(super) enum Reach {
 
 /// The lasting addresses of both families, sorted, without those of container networks.
 pub fn all() -> Vec<IpAddr> {
-    let own = Family::ALL.into_iter().flat_map(ranked).filter(|one| one.0 < Reach::Containers);
-    let mut all: Vec<_> = own.map(|(_, _, ip)| ip).collect();
+    let candidates = Family::ALL.into_iter().flat_map(ranked_addresses);
+    let usable = candidates.filter(|(reach, _, _)| *reach < Reachability::Containers);
+    let mut all: Vec<_> = usable.map(|(_, _, ip)| ip).collect();
     all.sort();
     all
 }
 
 /// The addresses that other machines may reach, with their interfaces, the best first.
 pub fn reachable(family: Family) -> Vec<(String, IpAddr)> {
-    let good = ranked(family).into_iter().filter(|one| one.0 < Reach::Shared);
-    good.map(|(_, name, ip)| (name, ip)).collect()
+    let candidates = ranked_addresses(family).into_iter();
+    let usable = candidates.filter(|(reach, _, _)| *reach < Reachability::Shared);
+    usable.map(|(_, name, ip)| (name, ip)).collect()
 }
 
 /// Whether a hypervisor's NAT gives this address to each of its virtual machines.
@@ -65,16 +67,17 @@ fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
     let network = Ipv4Net::new_assert(ip, 24);
     let router = Ipv4Addr::new(a, b, c, 2);
     // Only default routes count: one to pods leads through any node.
-    let is_way_out = routes.contains(&(Ipv4Net::default(), router));
-    let has_way_out = routes.iter().any(|(to, via)| to.prefix_len() == 0 && !via.is_unspecified());
-    let is_known = match ip.octets() {
+    let is_default_router = routes.contains(&(Ipv4Net::default(), router));
+    let has_default_router =
+        routes.iter().any(|(to, via)| to.prefix_len() == 0 && !via.is_unspecified());
+    let is_nat_address = match ip.octets() {
         // A NAT without a way out names no router.
-        [10, 0, 2, 15] => is_way_out || !has_way_out,
-        [10, 0, 3..=9, 15] | [192, 168, 5, 15] => is_way_out,
+        [10, 0, 2, 15] => is_default_router || !has_default_router,
+        [10, 0, 3..=9, 15] | [192, 168, 5, 15] => is_default_router,
         _ => false,
     };
     let prefixes = routes.iter().filter(|(to, _)| to.contains(&ip)).map(|(to, _)| to.prefix_len());
-    is_known
+    is_nat_address
         && matches!(prefixes.max(), None | Some(0 | 24))
         && routes.iter().all(|(_, via)| *via == router || !network.contains(via))
 }
@@ -83,8 +86,8 @@ fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
 type Route = (Ipv4Net, Ipv4Addr);
 
 fn parse_route(line: &str) -> Option<Route> {
-    let column = |at| {
-        let number = u32::from_str_radix(line.split_whitespace().nth(at)?, 16).ok()?;
+    let column = |index| {
+        let number = u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok()?;
         Some(Ipv4Addr::from(number.to_ne_bytes()))
     };
     Some((Ipv4Net::with_netmask(column(1)?, column(7)?).ok()?, column(2)?))
@@ -93,47 +96,50 @@ fn parse_route(line: &str) -> Option<Route> {
 /// An address of `family` on the interface that has `address`.
 pub fn beside(address: IpAddr, family: Family) -> Option<IpAddr> {
     let interface = local::interface_with(address).ok()?.filter(|name| name != HOST_INTERFACE)?;
-    lasting(family).into_iter().find(|(name, _)| *name == interface).map(|(_, ip)| ip)
+    stable_addresses(family).into_iter().find(|(name, _)| *name == interface).map(|(_, ip)| ip)
 }
 
 /// The lasting addresses with their interfaces, the best first.
-pub(super) fn ranked(family: Family) -> Vec<(Reach, String, IpAddr)> {
+pub(super) fn ranked_addresses(family: Family) -> Vec<(Reachability, String, IpAddr)> {
     let links: Vec<_> = nix::ifaddrs::getifaddrs().into_iter().flatten().collect();
     let rank = |(name, ip): (String, IpAddr)| {
         let flags = links.iter().find(|link| link.interface_name == name)?.flags;
-        Some((reach(&name, flags, is_shared(ip)), name, ip))
+        Some((classify_reachability(&name, flags, is_shared(ip)), name, ip))
     };
-    let mut all: Vec<_> = lasting(family).into_iter().filter_map(rank).collect();
-    all.sort_by_key(|one| one.0);
+    let mut all: Vec<_> = stable_addresses(family).into_iter().filter_map(rank).collect();
+    all.sort_by_key(|(reach, _, _)| *reach);
     all
 }
 
-fn reach(interface: &str, flags: InterfaceFlags, is_shared: bool) -> Reach {
-    let is_among = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
+fn classify_reachability(interface: &str, flags: InterfaceFlags, is_shared: bool) -> Reachability {
+    let has_prefix_in =
+        |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
     // Docker names a bridge after the id of its network.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    if is_among(&OF_CONTAINERS) || interface.strip_prefix("br-").is_some_and(is_id) {
-        Reach::Containers
-    } else if is_among(&OF_GUESTS)
+    if has_prefix_in(&CONTAINER_INTERFACE_PREFIXES)
+        || interface.strip_prefix("br-").is_some_and(is_id)
+    {
+        Reachability::Containers
+    } else if has_prefix_in(&GUEST_BRIDGE_PREFIXES)
         || flags.contains(InterfaceFlags::IFF_LOOPBACK)
         || !flags.contains(InterfaceFlags::IFF_UP)
     {
-        Reach::Machine
+        Reachability::Machine
     } else if is_shared {
-        Reach::Shared
+        Reachability::Shared
     } else if flags.contains(InterfaceFlags::IFF_POINTOPOINT) {
-        Reach::Vpn
+        Reachability::Vpn
     } else {
-        Reach::Network
+        Reachability::Network
     }
 }
 
 /// The addresses that can be a node's, with their interfaces, the best first.
-pub(super) fn lasting(family: Family) -> Vec<(String, IpAddr)> {
+pub(super) fn stable_addresses(family: Family) -> Vec<(String, IpAddr)> {
     if family == Family::V6 {
         // `getifaddrs` does not show the flags of addresses.
         let listing = std::fs::read_to_string("/proc/thread-self/net/if_inet6");
-        return parse_lasting_ipv6(&listing.unwrap_or_default());
+        return parse_stable_ipv6_addresses(&listing.unwrap_or_default());
     }
     let mut all = local::addresses().unwrap_or_default();
     all.retain(|(_, ip)| matches!(ip, IpAddr::V4(ip) if !ip.is_link_local() && !ip.is_loopback()));
@@ -142,15 +148,15 @@ pub(super) fn lasting(family: Family) -> Vec<(String, IpAddr)> {
 
 /// Global addresses that are not temporary, deprecated or duplicates. A /128 comes last,
 /// because it may be a load balancer's.
-fn parse_lasting_ipv6(listing: &str) -> Vec<(String, IpAddr)> {
+fn parse_stable_ipv6_addresses(listing: &str) -> Vec<(String, IpAddr)> {
     use nix::libc::{IFA_F_DADFAILED, IFA_F_DEPRECATED, IFA_F_TEMPORARY};
     let parse = |line: &str| {
         let words: Vec<_> = line.split_whitespace().collect();
         let [address, _, length, "00", flags, name] = words[..] else { return None };
         let ip = IpAddr::V6(u128::from_str_radix(address, 16).ok()?.into());
-        let passing = IFA_F_TEMPORARY | IFA_F_DEPRECATED | IFA_F_DADFAILED;
-        let lasts = u32::from_str_radix(flags, 16).ok()? & passing == 0;
-        lasts.then(|| (length == "80", ip, name.to_owned()))
+        let unstable_flags = IFA_F_TEMPORARY | IFA_F_DEPRECATED | IFA_F_DADFAILED;
+        let is_stable = u32::from_str_radix(flags, 16).ok()? & unstable_flags == 0;
+        is_stable.then(|| (length == "80", ip, name.to_owned()))
     };
     let sorted: std::collections::BTreeSet<_> = listing.lines().filter_map(parse).collect();
     sorted.into_iter().map(|(_, ip, name)| (name, ip)).collect()
@@ -170,25 +176,25 @@ mod tests {
             fd000000000000000000000000000003 02 80 00 80 eth0
             fd000000000000000000000000000004 02 40 00 00 eth0";
         let expected = ["fd00::4", "fd00::3"].map(|ip| ("eth0".to_owned(), ip.parse().unwrap()));
-        assert_eq!(parse_lasting_ipv6(listing), expected);
+        assert_eq!(parse_stable_ipv6_addresses(listing), expected);
     }
 
     #[test]
     fn interfaces_are_ranked() {
         let up = InterfaceFlags::IFF_UP;
         for (name, flags, is_shared, expected) in [
-            ("eth0", up, true, Reach::Shared),
-            ("eth1", up, false, Reach::Network),
-            ("br-lan", up, false, Reach::Network),
-            ("wg0", up | InterfaceFlags::IFF_POINTOPOINT, false, Reach::Vpn),
-            ("eth2", InterfaceFlags::empty(), false, Reach::Machine),
-            ("lo", up | InterfaceFlags::IFF_LOOPBACK, false, Reach::Machine),
-            ("virbr0", up, false, Reach::Machine),
-            ("br-0123456789ab", up, false, Reach::Containers),
-            ("docker0", up, false, Reach::Containers),
-            ("skiffvx0", up, false, Reach::Containers),
+            ("eth0", up, true, Reachability::Shared),
+            ("eth1", up, false, Reachability::Network),
+            ("br-lan", up, false, Reachability::Network),
+            ("wg0", up | InterfaceFlags::IFF_POINTOPOINT, false, Reachability::Vpn),
+            ("eth2", InterfaceFlags::empty(), false, Reachability::Machine),
+            ("lo", up | InterfaceFlags::IFF_LOOPBACK, false, Reachability::Machine),
+            ("virbr0", up, false, Reachability::Machine),
+            ("br-0123456789ab", up, false, Reachability::Containers),
+            ("docker0", up, false, Reachability::Containers),
+            ("skiffvx0", up, false, Reachability::Containers),
         ] {
-            assert_eq!(reach(name, flags, is_shared), expected, "{name}");
+            assert_eq!(classify_reachability(name, flags, is_shared), expected, "{name}");
         }
     }
 

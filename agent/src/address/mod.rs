@@ -16,15 +16,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use anyhow::Context;
 use skiff_ip::{Cidrs, Family, Ips};
 
-use interfaces::{Reach, lasting, ranked};
+use interfaces::{Reachability, ranked_addresses, stable_addresses};
 pub use interfaces::{all, beside, is_shared, reachable};
 pub use watch::{all_changed, gained, moved, moved_alone, own_moved, rerouted, wait_towards};
 
 /// Address of the documentation range (RFC 5737). It selects the default route in the
 /// kernel; no packet is sent to it.
-const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+const DOCUMENTATION_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 /// The same for IPv6 (RFC 3849).
-const ELSEWHERE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+const DOCUMENTATION_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 /// The local address that routes to `peer`.
 pub fn towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
@@ -39,7 +40,7 @@ pub fn towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
     })?;
     let source = socket.local_addr()?.ip();
     // The kernel prefers temporary IPv6 addresses, which last about a day.
-    if source.is_ipv6() && !lasting(Family::V6).iter().any(|(_, ip)| *ip == source) {
+    if source.is_ipv6() && !stable_addresses(Family::V6).iter().any(|(_, ip)| *ip == source) {
         return Ok(beside(source, Family::V6).unwrap_or(source));
     }
     Ok(source)
@@ -51,8 +52,10 @@ pub fn for_node(master: SocketAddr) -> anyhow::Result<IpAddr> {
     let routed = towards(master)?;
     // A NAT's network has no other machine than its router.
     let is_neighbour = match (routed, master.ip()) {
-        (IpAddr::V4(own), IpAddr::V4(other)) => {
-            own != other && own.octets()[..3] == other.octets()[..3] && other.octets()[3] != 2
+        (IpAddr::V4(local), IpAddr::V4(remote)) => {
+            local != remote
+                && local.octets()[..3] == remote.octets()[..3]
+                && remote.octets()[3] != 2
         }
         _ => false,
     };
@@ -65,7 +68,7 @@ pub fn for_node(master: SocketAddr) -> anyhow::Result<IpAddr> {
 /// The machine's address when there is no peer: that of the default route, else the
 /// best other one, else loopback.
 pub fn own() -> anyhow::Result<IpAddr> {
-    Ok(best(Family::V4).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)))
+    Ok(best_address(Family::V4).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)))
 }
 
 /// Like [`own`], for either family. IPv6 has no fallback to the loopback.
@@ -73,7 +76,7 @@ pub fn own_in(family: Family) -> anyhow::Result<IpAddr> {
     if family == Family::V4 {
         return own();
     }
-    best(family).context("the cluster's primary family is IPv6, but this machine has no IPv6 address; add one, or name the IPv4 range first")
+    best_address(family).context("the cluster's primary family is IPv6, but this machine has no IPv6 address; add one, or name the IPv4 range first")
 }
 
 /// The InternalIPs of a node, that of the cluster's primary family first. A family that
@@ -87,20 +90,31 @@ pub fn of_node(known: Ips, cluster_cidr: Cidrs) -> anyhow::Result<Ips> {
     Ok(Ips::from(primary).with(cluster_cidr.families().filter_map(find)))
 }
 
-fn best(family: Family) -> Option<IpAddr> {
-    choose(of_default_route(family), &ranked(family))
+fn best_address(family: Family) -> Option<IpAddr> {
+    choose_address(default_route_address(family), &ranked_addresses(family))
 }
 
-fn choose(routed: Option<IpAddr>, ranked: &[(Reach, String, IpAddr)]) -> Option<IpAddr> {
-    let first = |worst| ranked.iter().find(|one| one.0 <= worst).map(|one| one.2);
-    let is_own = |ip: &IpAddr| !ranked.iter().any(|one| (one.0, one.2) == (Reach::Shared, *ip));
-    routed.filter(is_own).or(first(Reach::Vpn)).or(routed).or(first(Reach::Shared))
+fn choose_address(
+    routed: Option<IpAddr>,
+    ranked: &[(Reachability, String, IpAddr)],
+) -> Option<IpAddr> {
+    let first_with_reach = |worst_allowed: Reachability| {
+        ranked.iter().find(|(reach, _, _)| *reach <= worst_allowed).map(|(_, _, ip)| *ip)
+    };
+    let is_unique = |ip: &IpAddr| {
+        !ranked.iter().any(|(reach, _, listed)| *reach == Reachability::Shared && listed == ip)
+    };
+    // A NAT address that every virtual machine has is the last choice.
+    let unique = routed.filter(is_unique).or(first_with_reach(Reachability::Vpn));
+    unique.or(routed).or(first_with_reach(Reachability::Shared))
 }
 
-fn of_default_route(family: Family) -> Option<IpAddr> {
-    let routed = towards(family.pick(ELSEWHERE, (ELSEWHERE_V6, 9).into())).ok()?;
-    let lasts = routed.is_ipv4() || lasting(family).iter().any(|(_, ip)| *ip == routed);
-    (lasts && routed != family.offline()).then_some(routed)
+fn default_route_address(family: Family) -> Option<IpAddr> {
+    let routed =
+        towards(family.pick(DOCUMENTATION_ADDRESS, (DOCUMENTATION_ADDRESS_V6, 9).into())).ok()?;
+    let is_stable =
+        routed.is_ipv4() || stable_addresses(family).iter().any(|(_, ip)| *ip == routed);
+    (is_stable && routed != family.offline()).then_some(routed)
 }
 
 #[cfg(test)]
@@ -115,8 +129,8 @@ mod tests {
 
     #[test]
     fn the_default_route_decides_unless_every_vm_has_its_address() {
-        use Reach::{Containers, Machine, Network, Shared, Vpn};
-        let ip = |reach: Reach| IpAddr::from([192, 0, 2, reach as u8]);
+        use Reachability::{Containers, Machine, Network, Shared, Vpn};
+        let ip = |reach: Reachability| IpAddr::from([192, 0, 2, reach as u8]);
         for (routed, present, expected) in [
             (Some(Shared), &[Network, Vpn, Shared][..], Some(Network)),
             (Some(Shared), &[Vpn, Shared], Some(Vpn)),
@@ -126,8 +140,12 @@ mod tests {
             (None, &[Machine, Containers], None),
         ] {
             let ranked: Vec<_> =
-                present.iter().map(|one| (*one, String::new(), ip(*one))).collect();
-            assert_eq!(choose(routed.map(ip), &ranked), expected.map(ip), "{routed:?} {present:?}");
+                present.iter().map(|reach| (*reach, String::new(), ip(*reach))).collect();
+            assert_eq!(
+                choose_address(routed.map(ip), &ranked),
+                expected.map(ip),
+                "{routed:?} {present:?}"
+            );
         }
     }
 }

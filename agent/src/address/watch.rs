@@ -11,21 +11,21 @@ use skiff_hostnet::local;
 use skiff_ip::{Family, is_offline};
 use tokio::time::timeout;
 
-use super::{all, beside, best, is_shared, of_default_route, own_in, towards};
+use super::{all, beside, best_address, default_route_address, is_shared, own_in, towards};
 
 /// Time for addresses and routes to settle after a change: DHCP renews a lease in
 /// several steps.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 /// Time in which notices are collected where a passing state does no harm.
-const BURST: Duration = Duration::from_millis(200);
+const BURST_DELAY: Duration = Duration::from_millis(200);
 
 /// Time after a start in which the default route may still arrive. A later one, such as that of
 /// a tethered phone, must not take a master out of a network without a router.
-const LATE_ROUTE: Duration = Duration::from_secs(600);
+const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time for DHCP to replace a lost address, before one that every VM has takes its place.
-const NEW_LEASE: Duration = Duration::from_secs(30);
+const DHCP_LEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Like [`towards`], but waits for a route.
 pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
@@ -33,7 +33,7 @@ pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
         return Ok(address);
     }
     tracing::warn!(%peer, "there is no route to the master, waiting for the network");
-    wait_for(Family::of(peer.ip()), || Ok(towards(peer).ok())).await
+    wait_for_address(Family::of(peer.ip()), || Ok(towards(peer).ok())).await
 }
 
 /// Waits until another address than `current` routes to `peer`, as when a VPN comes up after
@@ -41,15 +41,20 @@ pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
 pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyhow::Result<IpAddr>> {
     let family = Family::of(current);
     let default = own_in(family).ok();
-    wait_for(family, move || {
+    wait_for_address(family, move || {
         let found = towards(peer).ok().filter(|found| !is_shared(*found));
-        Ok(found.filter(|found| is_better(*found, current, default, peer.ip())))
+        Ok(found.filter(|found| should_move_to_address(*found, current, default, peer.ip())))
     })
 }
 
 /// A fall back to the default route's address means that the route to this one peer is lost.
 /// The peer's own address is a floating one that has moved here.
-fn is_better(found: IpAddr, current: IpAddr, default: Option<IpAddr>, peer: IpAddr) -> bool {
+fn should_move_to_address(
+    found: IpAddr,
+    current: IpAddr,
+    default: Option<IpAddr>,
+    peer: IpAddr,
+) -> bool {
     found != current && Some(found) != default && found != peer && !is_offline(found)
 }
 
@@ -57,13 +62,15 @@ fn is_better(found: IpAddr, current: IpAddr, default: Option<IpAddr>, peer: IpAd
 /// a guess, such as a VPN's address on a machine that waits for DHCP.
 pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
     let family = Family::of(current);
-    let decided = || {
-        let routed = of_default_route(family)?;
-        let own = own_in(family).ok()?;
-        (!is_shared(own) && (own == routed || own != current)).then_some(own)
+    let settled_address = || {
+        let routed = default_route_address(family)?;
+        let address = own_in(family).ok()?;
+        (!is_shared(address) && (address == routed || address != current)).then_some(address)
     };
     let corrected = async {
-        match timeout(LATE_ROUTE, wait_for(family, || Ok(decided()))).await {
+        match timeout(DEFAULT_ROUTE_TIMEOUT, wait_for_address(family, || Ok(settled_address())))
+            .await
+        {
             Ok(found) if found.as_ref().ok() != Some(&current) => found,
             _ => pending().await,
         }
@@ -82,23 +89,23 @@ pub async fn moved(
 ) -> anyhow::Result<IpAddr> {
     let family = Family::of(current);
     loop {
-        let found = wait_for(family, || replacement(current, &pick)).await?;
+        let found = wait_for_address(family, || find_replacement_address(current, &pick)).await?;
         if is_offline(current) || !is_shared(found) {
             return Ok(found);
         }
-        let better = wait_for(family, || Ok(pick().ok().filter(|ip| !is_shared(*ip))));
-        timeout(NEW_LEASE, better).await.ok().transpose()?;
-        if let Some(found) = replacement(current, &pick)? {
+        let better = wait_for_address(family, || Ok(pick().ok().filter(|ip| !is_shared(*ip))));
+        timeout(DHCP_LEASE_TIMEOUT, better).await.ok().transpose()?;
+        if let Some(found) = find_replacement_address(current, &pick)? {
             return Ok(found);
         }
     }
 }
 
-fn replacement(
+fn find_replacement_address(
     current: IpAddr,
     pick: impl Fn() -> anyhow::Result<IpAddr>,
 ) -> anyhow::Result<Option<IpAddr>> {
-    let is_lost = is_offline(current) || !has(current)?;
+    let is_lost = is_offline(current) || !machine_has_address(current)?;
     if !is_lost && !is_shared(current) {
         return Ok(None);
     }
@@ -112,11 +119,11 @@ pub fn moved_alone(
     is_alone: impl Fn() -> bool,
 ) -> impl Future<Output = anyhow::Result<IpAddr>> {
     let family = Family::of(current);
-    let is_guess = of_default_route(family).is_none();
-    wait_for(family, move || {
-        let found = match best(family) {
-            None if !has(current)? => family.offline(),
-            Some(best) if is_guess && of_default_route(family) == Some(best) => best,
+    let is_guess = default_route_address(family).is_none();
+    wait_for_address(family, move || {
+        let found = match best_address(family) {
+            None if !machine_has_address(current)? => family.offline(),
+            Some(best) if is_guess && default_route_address(family) == Some(best) => best,
             _ => current,
         };
         Ok((found != current && is_alone()).then_some(found))
@@ -125,17 +132,20 @@ pub fn moved_alone(
 
 /// Waits until the interface with `address` has one of `family` too.
 pub async fn gained(address: IpAddr, family: Family) -> anyhow::Result<IpAddr> {
-    wait_for(family, || Ok(beside(address, family))).await
+    wait_for_address(family, || Ok(beside(address, family))).await
 }
 
 /// Waits until [`all`] differs from `known`.
 pub async fn all_changed(known: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
     let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
-    on_notices(&groups, BURST, || Ok(Some(all()).filter(|all| all != known))).await
+    retry_on_netlink_notifications(&groups, BURST_DELAY, || {
+        Ok(Some(all()).filter(|all| all != known))
+    })
+    .await
 }
 
 /// Calls `find` at once and after changes of addresses or routes, until it has a result.
-async fn wait_for(
+async fn wait_for_address(
     family: Family,
     find: impl Fn() -> anyhow::Result<Option<IpAddr>>,
 ) -> anyhow::Result<IpAddr> {
@@ -143,34 +153,34 @@ async fn wait_for(
         [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv4Route],
         [MulticastGroup::Ipv6Ifaddr, MulticastGroup::Ipv6Route],
     );
-    on_notices(&groups, SETTLE, find).await
+    retry_on_netlink_notifications(&groups, SETTLE_DELAY, find).await
 }
 
-async fn on_notices<T>(
+async fn retry_on_netlink_notifications<T>(
     groups: &[MulticastGroup],
-    settle: Duration,
+    settle_delay: Duration,
     find: impl Fn() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    let (connection, _handle, mut notices) =
+    let (connection, _handle, mut notifications) =
         new_multicast_connection(groups).context("cannot listen for changes of addresses")?;
-    let found = async {
+    let search = async {
         loop {
             if let Some(address) = find()? {
                 return Ok(address);
             }
-            notices.next().await.context("the kernel no longer reports address changes")?;
-            tokio::time::sleep(settle).await;
+            notifications.next().await.context("the kernel no longer reports address changes")?;
+            tokio::time::sleep(settle_delay).await;
             // One check covers all notifications so far.
-            while notices.try_recv().is_ok() {}
+            while notifications.try_recv().is_ok() {}
         }
     };
     tokio::select! {
-        found = found => found,
+        search = search => search,
         () = connection => anyhow::bail!("the kernel no longer reports address changes"),
     }
 }
 
-fn has(address: IpAddr) -> anyhow::Result<bool> {
+fn machine_has_address(address: IpAddr) -> anyhow::Result<bool> {
     Ok(local::interface_with(address).context("cannot list the machine's addresses")?.is_some())
 }
 
@@ -178,14 +188,14 @@ fn has(address: IpAddr) -> anyhow::Result<bool> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use super::super::{ELSEWHERE, own};
+    use super::super::{DOCUMENTATION_ADDRESS, own};
     use super::*;
 
     #[test]
     fn the_machine_has_its_own_addresses_only() {
-        assert!(has(IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap());
-        assert!(has(own().unwrap()).unwrap());
-        assert!(!has(ELSEWHERE.ip()).unwrap());
+        assert!(machine_has_address(IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap());
+        assert!(machine_has_address(own().unwrap()).unwrap());
+        assert!(!machine_has_address(DOCUMENTATION_ADDRESS.ip()).unwrap());
     }
 
     #[test]
@@ -193,17 +203,21 @@ mod tests {
         let [lan, vpn, master] = [[192, 0, 2, 7], [10, 8, 0, 2], [10, 8, 0, 1]].map(IpAddr::from);
         let cases = [(lan, vpn, true), (vpn, vpn, false), (vpn, lan, false), (vpn, master, false)];
         for (current, found, moves) in cases {
-            assert_eq!(is_better(found, current, Some(lan), master), moves, "{current} to {found}");
+            assert_eq!(
+                should_move_to_address(found, current, Some(lan), master),
+                moves,
+                "{current} to {found}"
+            );
         }
     }
 
     #[tokio::test]
     async fn a_lost_address_is_replaced() {
-        let lost = ELSEWHERE.ip();
+        let lost = DOCUMENTATION_ADDRESS.ip();
         let found = IpAddr::from([192, 0, 2, 7]);
         assert_eq!(moved(lost, || Ok(found)).await.unwrap(), found);
         let fallback = Ipv4Addr::LOCALHOST.into();
-        assert_eq!(replacement(fallback, || Ok(found)).unwrap(), Some(found));
-        assert_eq!(replacement(fallback, || Ok(fallback)).unwrap(), None);
+        assert_eq!(find_replacement_address(fallback, || Ok(found)).unwrap(), Some(found));
+        assert_eq!(find_replacement_address(fallback, || Ok(fallback)).unwrap(), None);
     }
 }

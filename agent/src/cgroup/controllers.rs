@@ -24,8 +24,9 @@ pub enum Controller {
 /// The controllers that the engine at `docker_socket` lacks. Asks the machine instead if
 /// the engine is down or hidden from this user.
 pub fn missing(docker_socket: &Path) -> io::Result<Vec<Controller>> {
-    let of = |pid| Hierarchies::of_process(pid)?.missing();
-    of(daemon::process(docker_socket).or(Some(1))).or_else(|_| of(None))
+    let missing_for_process = |pid| Hierarchies::of_process(pid)?.missing_controllers();
+    let docker_or_init_pid = daemon::process(docker_socket).or(Some(1));
+    missing_for_process(docker_or_init_pid).or_else(|_| missing_for_process(None))
 }
 
 impl Controller {
@@ -64,12 +65,12 @@ impl Controller {
     }
 
     /// Problem and cure in one message.
-    pub(crate) fn warning(self) -> String {
+    pub(crate) fn missing_warning(self) -> String {
         format!("{}: {}", self.problem(), self.cure())
     }
 
     /// Whether one of `limits` needs it. A CPU weight is no limit.
-    pub(crate) fn is_needed(self, limits: &Limits) -> bool {
+    pub(crate) fn is_needed_for(self, limits: &Limits) -> bool {
         match self {
             Self::Cpu => limits.cpu_quota_us.is_some(),
             Self::Memory => limits.memory_bytes.is_some(),
@@ -77,16 +78,19 @@ impl Controller {
         }
     }
 
-    fn label(self) -> String {
+    fn unenforced_label_key(self) -> String {
         format!("skiff.unenforced.{}", self.name())
     }
 }
 
 /// The part of `limits` that applies without the `missing` controllers.
-pub(crate) fn enforceable(mut limits: Limits, missing: &[Controller]) -> Limits {
+pub(crate) fn enforceable_limits(mut limits: Limits, missing: &[Controller]) -> Limits {
     for controller in missing {
         match controller {
-            Controller::Cpu => (limits.cpu_shares, limits.cpu_quota_us) = (None, None),
+            Controller::Cpu => {
+                limits.cpu_shares = None;
+                limits.cpu_quota_us = None;
+            }
             Controller::Memory => limits.memory_bytes = None,
             Controller::Pids => limits.pids = None,
         }
@@ -96,11 +100,16 @@ pub(crate) fn enforceable(mut limits: Limits, missing: &[Controller]) -> Limits 
 
 /// Notes the `missing` controllers in the agent's copy of a container's labels, where the
 /// pure plan and status find them.
-pub(crate) fn note(container: &mut Container, missing: &[Controller]) {
-    container.labels.extend(missing.iter().map(|one| (one.label(), String::new())));
+pub(crate) fn record_missing_in_labels(container: &mut Container, missing: &[Controller]) {
+    container.labels.extend(
+        missing.iter().map(|controller| (controller.unenforced_label_key(), String::new())),
+    );
 }
 
 /// The controllers that are noted as missing.
-pub(crate) fn noted(container: &Container) -> Vec<Controller> {
-    Controller::ALL.into_iter().filter(|one| container.labels.contains_key(&one.label())).collect()
+pub(crate) fn missing_from_labels(container: &Container) -> Vec<Controller> {
+    Controller::ALL
+        .into_iter()
+        .filter(|controller| container.labels.contains_key(&controller.unenforced_label_key()))
+        .collect()
 }

@@ -43,7 +43,7 @@ impl FakeSystemd {
 }
 
 /// The numeric properties of a unit.
-fn numbers(properties: Vec<(String, OwnedValue)>) -> Limits {
+fn numeric_properties(properties: Vec<(String, OwnedValue)>) -> Limits {
     let all = properties.into_iter();
     all.filter_map(|(name, value)| Some((name, u64::try_from(value).ok()?))).collect()
 }
@@ -51,21 +51,21 @@ fn numbers(properties: Vec<(String, OwnedValue)>) -> Limits {
 /// systemd's errors.
 #[derive(Debug, zbus::DBusError)]
 #[zbus(prefix = "org.freedesktop.systemd1")]
-enum Refused {
+enum SystemdError {
     #[zbus(error)]
     Bus(zbus::Error),
     NoSuchUnit(String),
     UnitExists(String),
 }
 
-fn unknown(name: &str) -> Refused {
-    Refused::NoSuchUnit(format!("Unit {name} not loaded."))
+fn no_such_unit_error(name: &str) -> SystemdError {
+    SystemdError::NoSuchUnit(format!("Unit {name} not loaded."))
 }
 
 struct Manager(Units);
 
 impl Manager {
-    async fn end(emitter: &SignalEmitter<'_>, unit: &str) -> OwnedObjectPath {
+    async fn emit_job_finished(emitter: &SignalEmitter<'_>, unit: &str) -> OwnedObjectPath {
         let path = OwnedObjectPath::try_from("/job/7").unwrap();
         // Signals of other jobs arrive as well.
         let other = OwnedObjectPath::try_from("/job/6").unwrap();
@@ -79,9 +79,11 @@ impl Manager {
 impl Manager {
     fn subscribe(&self) {}
 
-    fn get_unit(&self, name: &str) -> Result<OwnedObjectPath, Refused> {
+    fn get_unit(&self, name: &str) -> Result<OwnedObjectPath, SystemdError> {
         let known = self.0.lock().contains_key(name);
-        known.then(|| OwnedObjectPath::try_from("/unit").unwrap()).ok_or_else(|| unknown(name))
+        known
+            .then(|| OwnedObjectPath::try_from("/unit").unwrap())
+            .ok_or_else(|| no_such_unit_error(name))
     }
 
     async fn start_transient_unit(
@@ -91,12 +93,12 @@ impl Manager {
         properties: Vec<(String, OwnedValue)>,
         others: Vec<(String, Vec<(String, OwnedValue)>)>,
         #[zbus(signal_emitter)] emitter: SignalEmitter<'_>,
-    ) -> Result<OwnedObjectPath, Refused> {
+    ) -> Result<OwnedObjectPath, SystemdError> {
         assert_eq!((mode, others.len()), ("replace", 0));
-        if self.0.lock().insert(name.to_owned(), numbers(properties)).is_some() {
-            return Err(Refused::UnitExists(format!("Unit {name} already exists.")));
+        if self.0.lock().insert(name.to_owned(), numeric_properties(properties)).is_some() {
+            return Err(SystemdError::UnitExists(format!("Unit {name} already exists.")));
         }
-        Ok(Self::end(&emitter, name).await)
+        Ok(Self::emit_job_finished(&emitter, name).await)
     }
 
     fn set_unit_properties(
@@ -104,9 +106,13 @@ impl Manager {
         name: &str,
         runtime: bool,
         properties: Vec<(String, OwnedValue)>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), SystemdError> {
         assert!(runtime, "nothing is to be left after the machine's next start");
-        self.0.lock().get_mut(name).ok_or_else(|| unknown(name))?.extend(numbers(properties));
+        self.0
+            .lock()
+            .get_mut(name)
+            .ok_or_else(|| no_such_unit_error(name))?
+            .extend(numeric_properties(properties));
         Ok(())
     }
 
@@ -115,9 +121,9 @@ impl Manager {
         name: &str,
         _mode: &str,
         #[zbus(signal_emitter)] emitter: SignalEmitter<'_>,
-    ) -> Result<OwnedObjectPath, Refused> {
-        self.0.lock().remove(name).ok_or_else(|| unknown(name))?;
-        Ok(Self::end(&emitter, name).await)
+    ) -> Result<OwnedObjectPath, SystemdError> {
+        self.0.lock().remove(name).ok_or_else(|| no_such_unit_error(name))?;
+        Ok(Self::emit_job_finished(&emitter, name).await)
     }
 
     #[zbus(signal)]

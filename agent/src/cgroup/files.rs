@@ -32,36 +32,37 @@ pub struct Hierarchies {
 }
 
 /// A limit as controller, file name and value.
-type Setting = (&'static str, &'static str, String);
+type CgroupSetting = (&'static str, &'static str, String);
 
 impl Hierarchies {
     /// Hierarchies as mounted for the process `pid`, or for this process.
     pub fn of_process(pid: Option<i32>) -> io::Result<Self> {
-        let of = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
-        let mounts = std::fs::read(format!("/proc/{of}/mountinfo"))?;
+        let process = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
+        let mounts = std::fs::read(format!("/proc/{process}/mountinfo"))?;
         let mounts = String::from_utf8_lossy(&mounts);
-        Ok(Self::parse(&mounts, &PathBuf::from(format!("/proc/{of}/root"))))
+        Ok(Self::parse(&mounts, &PathBuf::from(format!("/proc/{process}/root"))))
     }
 
     fn parse(mounts: &str, root: &Path) -> Self {
-        let mut found = Self::default();
+        let mut hierarchies = Self::default();
         for line in mounts.lines() {
-            let Some((place, kind)) = line.split_once(" - ") else { continue };
-            let Some(point) = place.split_whitespace().nth(4) else { continue };
-            let mut kind = kind.split_whitespace();
-            let (Some(kind), Some(options)) = (kind.next(), kind.nth(1)) else { continue };
-            let path = root.join(point.trim_start_matches('/'));
+            let Some((mount_fields, file_system_fields)) = line.split_once(" - ") else { continue };
+            let Some(mount_point) = mount_fields.split_whitespace().nth(4) else { continue };
+            let mut file_system_fields = file_system_fields.split_whitespace();
+            let Some(kind) = file_system_fields.next() else { continue };
+            let Some(options) = file_system_fields.nth(1) else { continue };
+            let path = root.join(mount_point.trim_start_matches('/'));
             match kind {
-                "cgroup2" => found.v2 = found.v2.or(Some(path)),
+                "cgroup2" => hierarchies.v2 = hierarchies.v2.or(Some(path)),
                 "cgroup" => {
                     for controller in options.split(',').filter(|option| *option != "rw") {
-                        found.v1.entry(controller.to_owned()).or_insert_with(|| path.clone());
+                        hierarchies.v1.entry(controller.to_owned()).or_insert_with(|| path.clone());
                     }
                 }
                 _ => {}
             }
         }
-        found
+        hierarchies
     }
 
     /// Whether limits are set in the v2 hierarchy.
@@ -70,25 +71,27 @@ impl Hierarchies {
     }
 
     /// The v2 hierarchy, if limits are set in it.
-    pub(super) fn unified(&self) -> Option<&Path> {
+    pub(super) fn unified_mount_point(&self) -> Option<&Path> {
         self.v2.as_deref().filter(|_| self.is_unified())
     }
 
     /// The controllers that no hierarchy in use has. `/proc/cgroups` would not do: recent
     /// kernels list only those with support for v1.
-    pub(super) fn missing(&self) -> io::Result<Vec<Controller>> {
+    pub(super) fn missing_controllers(&self) -> io::Result<Vec<Controller>> {
         let mut missing = Controller::ALL.to_vec();
         if self.is_unified() {
             let tree =
                 self.v2.as_ref().ok_or_else(|| io::Error::other("no cgroups are mounted"))?;
             let names = std::fs::read_to_string(tree.join("cgroup.controllers"))?;
-            missing.retain(|one| names.split_whitespace().all(|name| name != one.name()));
+            missing.retain(|controller| {
+                names.split_whitespace().all(|name| name != controller.name())
+            });
         } else {
             let quota = self.v1.get("cpu").map(|tree| tree.join("cpu.cfs_quota_us").try_exists());
             let has_quota = quota.transpose()? == Some(true);
-            missing.retain(|one| match one {
+            missing.retain(|controller| match controller {
                 Controller::Cpu => !has_quota,
-                _ => !self.v1.contains_key(one.name()),
+                _ => !self.v1.contains_key(controller.name()),
             });
         }
         Ok(missing)
@@ -97,18 +100,21 @@ impl Hierarchies {
     /// Creates `cgroup` and sets its limits.
     pub fn make(&self, cgroup: &str, limits: &Limits, conversion: Conversion) -> io::Result<()> {
         if self.is_unified() {
-            self.control(cgroup, &CONTROLLERS)?;
+            self.enable_controllers_in_parents(cgroup, &CONTROLLERS)?;
         }
-        for (controller, file, value) in settings(limits, self.is_unified().then_some(conversion)) {
+        for (controller, file, value) in
+            settings_for_limits(limits, self.is_unified().then_some(conversion))
+        {
             let tree = self.v1.get(controller).or(self.v2.as_ref().filter(|_| self.is_unified()));
             let written = match tree {
-                Some(tree) => set(&tree.join(cgroup), file, &value),
-                None => Err(none()),
+                Some(tree) => ensure_file_value(&tree.join(cgroup), file, &value),
+                None => Err(missing_controller_error()),
             };
             match written {
                 // Without the controller there is no limit to reset.
-                Err(error) if error.kind() == ErrorKind::NotFound && is_none(file, &value) => {}
-                Err(error) => return Err(named(error, file)),
+                Err(error)
+                    if error.kind() == ErrorKind::NotFound && sets_no_limit(file, &value) => {}
+                Err(error) => return Err(prefix_error(error, file)),
                 Ok(()) => {}
             }
         }
@@ -124,18 +130,18 @@ impl Hierarchies {
         let (tree, limit) = match (self.v1.get(HUGE_PAGES), &self.v2) {
             (Some(tree), _) => (tree, "limit_in_bytes"),
             (None, Some(tree)) if self.is_unified() => {
-                self.control(cgroup, &[HUGE_PAGES])?;
+                self.enable_controllers_in_parents(cgroup, &[HUGE_PAGES])?;
                 (tree, "max")
             }
             _ => return Ok(()),
         };
         for (page, bytes) in &limits.huge_pages {
-            let file = format!("{HUGE_PAGES}.{}.{limit}", page_name(*page));
-            match set(&tree.join(cgroup), &file, &bytes.to_string()) {
+            let file = format!("{HUGE_PAGES}.{}.{limit}", format_page_size(*page));
+            match ensure_file_value(&tree.join(cgroup), &file, &bytes.to_string()) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     tracing::debug!(cgroup, file, "the kernel does not limit these huge pages");
                 }
-                Err(error) => return Err(named(error, &file)),
+                Err(error) => return Err(prefix_error(error, &file)),
                 Ok(()) => {}
             }
         }
@@ -149,11 +155,12 @@ impl Hierarchies {
 
     /// Creates the parents of `cgroup` in the v2 hierarchy and enables controllers for
     /// it.
-    fn control(&self, cgroup: &str, controllers: &[&str]) -> io::Result<()> {
-        let mut parent = self.v2.clone().ok_or_else(|| named(none(), "cgroup2"))?;
+    fn enable_controllers_in_parents(&self, cgroup: &str, controllers: &[&str]) -> io::Result<()> {
+        let mut parent =
+            self.v2.clone().ok_or_else(|| prefix_error(missing_controller_error(), "cgroup2"))?;
         let mut parts = Path::new(cgroup).components().peekable();
         while let Some(part) = parts.next() {
-            delegate(&parent, controllers)?;
+            enable_subtree_controllers(&parent, controllers)?;
             parent.push(part);
             if parts.peek().is_some() {
                 make_dir(&parent)?;
@@ -164,15 +171,15 @@ impl Hierarchies {
 
     /// Whether any hierarchy has this cgroup.
     pub fn has(&self, cgroup: &str) -> bool {
-        self.trees().iter().any(|tree| tree.join(cgroup).exists())
+        self.mount_points().iter().any(|tree| tree.join(cgroup).exists())
     }
 
     /// Removes `cgroup` from all hierarchies, because the engine creates parents in
     /// each.
     pub fn remove(&self, cgroup: &str) -> io::Result<()> {
-        for tree in self.trees() {
+        for tree in self.mount_points() {
             let path = tree.join(cgroup);
-            remove_tree(&path).map_err(|error| named(error, &path.display().to_string()))?;
+            remove_tree(&path).map_err(|error| prefix_error(error, &path.display().to_string()))?;
         }
         Ok(())
     }
@@ -180,7 +187,7 @@ impl Hierarchies {
     /// Names of all cgroups next to those of the engine's containers.
     pub fn children(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        for tree in self.trees() {
+        for tree in self.mount_points() {
             for parent in [DOCKER, SYSTEM_SLICE] {
                 let entries = std::fs::read_dir(tree.join(parent)).into_iter().flatten().flatten();
                 names.extend(entries.filter_map(|entry| entry.file_name().into_string().ok()));
@@ -189,7 +196,7 @@ impl Hierarchies {
         names
     }
 
-    fn trees(&self) -> BTreeSet<&PathBuf> {
+    fn mount_points(&self) -> BTreeSet<&PathBuf> {
         self.v1.values().chain(&self.v2).collect()
     }
 }
@@ -231,34 +238,34 @@ impl Conversion {
 }
 
 /// The files and values for these limits, in v2 with this conversion of shares.
-fn settings(limits: &Limits, unified: Option<Conversion>) -> Vec<Setting> {
-    let number = |value: Option<i64>, none: &str| {
-        value.map_or_else(|| none.to_owned(), |value| value.to_string())
+fn settings_for_limits(limits: &Limits, unified: Option<Conversion>) -> Vec<CgroupSetting> {
+    let format_limit = |value: Option<i64>, unlimited: &str| {
+        value.map_or_else(|| unlimited.to_owned(), |value| value.to_string())
     };
     let shares = limits.cpu_shares.unwrap_or(1024);
-    let pids = ("pids", "pids.max", number(limits.pids, "max"));
+    let pids = ("pids", "pids.max", format_limit(limits.pids, "max"));
     if let Some(conversion) = unified {
-        let quota = format!("{} {CPU_PERIOD_US}", number(limits.cpu_quota_us, "max"));
+        let quota = format!("{} {CPU_PERIOD_US}", format_limit(limits.cpu_quota_us, "max"));
         return vec![
             ("cpu", "cpu.weight", conversion.weight(shares).to_string()),
             ("cpu", "cpu.max", quota),
-            ("memory", "memory.max", number(limits.memory_bytes, "max")),
+            ("memory", "memory.max", format_limit(limits.memory_bytes, "max")),
             pids,
         ];
     }
     vec![
         ("cpu", "cpu.shares", shares.to_string()),
         ("cpu", "cpu.cfs_period_us", CPU_PERIOD_US.to_string()),
-        ("cpu", "cpu.cfs_quota_us", number(limits.cpu_quota_us, "-1")),
+        ("cpu", "cpu.cfs_quota_us", format_limit(limits.cpu_quota_us, "-1")),
         // Old kernels count child cgroups only with this setting.
         ("memory", "memory.use_hierarchy", "1".into()),
-        ("memory", "memory.limit_in_bytes", number(limits.memory_bytes, "-1")),
+        ("memory", "memory.limit_in_bytes", format_limit(limits.memory_bytes, "-1")),
         pids,
     ]
 }
 
 /// A page size as the kernel spells it.
-fn page_name(bytes: i64) -> String {
+fn format_page_size(bytes: i64) -> String {
     match bytes {
         _ if bytes >= 1 << 30 => format!("{}GB", bytes >> 30),
         _ if bytes >= 1 << 20 => format!("{}MB", bytes >> 20),
@@ -267,13 +274,13 @@ fn page_name(bytes: i64) -> String {
 }
 
 /// Whether this value means "no limit".
-fn is_none(file: &str, value: &str) -> bool {
-    let prepares =
+fn sets_no_limit(file: &str, value: &str) -> bool {
+    let is_auxiliary_file =
         ["cpu.shares", "cpu.weight", "cpu.cfs_period_us", "memory.use_hierarchy"].contains(&file);
-    prepares || value == "-1" || value.starts_with("max")
+    is_auxiliary_file || value == "-1" || value.starts_with("max")
 }
 
-fn set(dir: &Path, file: &str, value: &str) -> io::Result<()> {
+fn ensure_file_value(dir: &Path, file: &str, value: &str) -> io::Result<()> {
     make_dir(dir)?;
     let path = dir.join(file);
     if std::fs::read_to_string(&path)?.trim() == value {
@@ -291,21 +298,23 @@ fn make_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Enables controllers for the children of `dir`, as far as `dir` has them.
-fn delegate(dir: &Path, controllers: &[&str]) -> io::Result<()> {
+fn enable_subtree_controllers(dir: &Path, controllers: &[&str]) -> io::Result<()> {
     let words = |file| -> io::Result<BTreeSet<String>> {
         let text = std::fs::read_to_string(dir.join(file));
-        let text = text.map_err(|error| named(error, file))?;
+        let text = text.map_err(|error| prefix_error(error, file))?;
         Ok(text.split_whitespace().map(str::to_owned).collect())
     };
-    let own = words("cgroup.controllers")?;
-    let below = words("cgroup.subtree_control")?;
-    let missing = controllers.iter().filter(|one| own.contains(**one) && !below.contains(**one));
+    let available = words("cgroup.controllers")?;
+    let enabled = words("cgroup.subtree_control")?;
+    let missing = controllers
+        .iter()
+        .filter(|controller| available.contains(**controller) && !enabled.contains(**controller));
     let text: Vec<_> = missing.map(|controller| format!("+{controller}")).collect();
     if text.is_empty() {
         return Ok(());
     }
     let file = "cgroup.subtree_control";
-    std::fs::write(dir.join(file), text.join(" ")).map_err(|error| named(error, file))
+    std::fs::write(dir.join(file), text.join(" ")).map_err(|error| prefix_error(error, file))
 }
 
 /// Removes a cgroup with its children. The kernel removes their files.
@@ -326,12 +335,12 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn none() -> io::Error {
+fn missing_controller_error() -> io::Error {
     io::Error::new(ErrorKind::NotFound, "the machine has no such controller")
 }
 
-fn named(error: io::Error, what: &str) -> io::Error {
-    io::Error::new(error.kind(), format!("{what}: {error}"))
+fn prefix_error(error: io::Error, prefix: &str) -> io::Error {
+    io::Error::new(error.kind(), format!("{prefix}: {error}"))
 }
 
 #[cfg(test)]
@@ -359,10 +368,10 @@ mod tests {
     fn mounts_are_parsed_by_controller() {
         let hybrid = Hierarchies::parse(HYBRID, Path::new("/proc/7/root"));
         assert!(!hybrid.is_unified());
-        let of = |name: &str| hybrid.v1.get(name).map(|path| path.to_str().unwrap());
-        assert_eq!(of("cpu"), Some("/proc/7/root/sys/fs/cgroup/cpu,cpuacct"));
-        assert_eq!(of("name=systemd"), Some("/proc/7/root/sys/fs/cgroup/systemd"));
-        assert_eq!(hybrid.trees().len(), 5);
+        let mount_point = |name: &str| hybrid.v1.get(name).map(|path| path.to_str().unwrap());
+        assert_eq!(mount_point("cpu"), Some("/proc/7/root/sys/fs/cgroup/cpu,cpuacct"));
+        assert_eq!(mount_point("name=systemd"), Some("/proc/7/root/sys/fs/cgroup/systemd"));
+        assert_eq!(hybrid.mount_points().len(), 5);
         let only = "29 28 0:26 / /sys/fs/cgroup rw shared:9 - cgroup2 cgroup2 rw,nsdelegate\n";
         let unified = Hierarchies::parse(only, Path::new("/"));
         assert!(unified.is_unified());
@@ -372,7 +381,8 @@ mod tests {
     #[test]
     fn limits_are_written_for_v1_and_v2() {
         let words = |limits: &Limits, unified: bool| -> Vec<String> {
-            let all = settings(limits, unified.then_some(Conversion::Linear)).into_iter();
+            let all =
+                settings_for_limits(limits, unified.then_some(Conversion::Linear)).into_iter();
             all.map(|(_, file, value)| format!("{file}={value}")).collect()
         };
         let expected = ["cpu.weight=20", "cpu.max=50000 100000", "memory.max=67108864"];
@@ -405,7 +415,7 @@ mod tests {
     }
 
     /// Creates a directory with the files that the kernel would create.
-    fn tree(root: &Path, cgroup: &str, files: &[&str]) {
+    fn create_fake_cgroup(root: &Path, cgroup: &str, files: &[&str]) {
         std::fs::create_dir_all(root.join(cgroup)).unwrap();
         files.iter().for_each(|file| std::fs::write(root.join(cgroup).join(file), "x").unwrap());
     }
@@ -414,9 +424,9 @@ mod tests {
     fn missing_controllers_are_found_in_v1_and_v2() {
         use Controller::{Cpu, Memory, Pids};
         let dir = tempfile::tempdir().unwrap();
-        let missing = |mounts: &str| Hierarchies::parse(mounts, dir.path()).missing();
+        let missing = |mounts: &str| Hierarchies::parse(mounts, dir.path()).missing_controllers();
         assert_eq!(missing(HYBRID).unwrap(), [Cpu], "without quotas");
-        tree(dir.path(), "sys/fs/cgroup/cpu,cpuacct", &["cpu.cfs_quota_us"]);
+        create_fake_cgroup(dir.path(), "sys/fs/cgroup/cpu,cpuacct", &["cpu.cfs_quota_us"]);
         assert_eq!(missing(&HYBRID.replace("memory", "blkio")).unwrap(), [Memory]);
         for (names, expected) in [("cpu memory pids\n", vec![]), ("cpuset memory", vec![Cpu, Pids])]
         {
@@ -432,11 +442,11 @@ mod tests {
         let found = Hierarchies { v1: BTreeMap::new(), v2: Some(dir.path().to_owned()) };
         for cgroup in [".", "docker"] {
             let files = ["cgroup.controllers", "cgroup.subtree_control"];
-            tree(dir.path(), cgroup, &files);
+            create_fake_cgroup(dir.path(), cgroup, &files);
             std::fs::write(dir.path().join(cgroup).join(files[0]), "cpu io memory").unwrap();
         }
         let all = ["cpu.weight", "cpu.max", "memory.max"];
-        tree(dir.path(), "docker/pod", &all);
+        create_fake_cgroup(dir.path(), "docker/pod", &all);
         let text = |file: &str| std::fs::read_to_string(dir.path().join(file)).unwrap();
         let error = found.make("docker/pod", &LIMITS, Conversion::Linear).unwrap_err().to_string();
         assert!(error.starts_with("pids.max: "), "{error}");
@@ -456,12 +466,16 @@ mod tests {
             Limits { huge_pages: [(2 << 20, 64 << 20), (1 << 30, 0)].into(), ..Limits::default() };
         let unified = Hierarchies { v1: BTreeMap::new(), v2: Some(dir.path().to_owned()) };
         for cgroup in [".", "docker"] {
-            tree(dir.path(), cgroup, &["cgroup.controllers", "cgroup.subtree_control"]);
+            create_fake_cgroup(
+                dir.path(),
+                cgroup,
+                &["cgroup.controllers", "cgroup.subtree_control"],
+            );
             std::fs::write(dir.path().join(cgroup).join("cgroup.controllers"), "cpu hugetlb")
                 .unwrap();
         }
         // Files for other page sizes are missing.
-        tree(dir.path(), "docker/pod", &["hugetlb.2MB.max"]);
+        create_fake_cgroup(dir.path(), "docker/pod", &["hugetlb.2MB.max"]);
         unified.limit_huge_pages("docker/pod", &limits).unwrap();
         assert_eq!(text("docker/pod/hugetlb.2MB.max"), "67108864");
         assert_eq!(text("docker/cgroup.subtree_control"), "+hugetlb");
@@ -469,13 +483,13 @@ mod tests {
         let v1 = [(HUGE_PAGES.to_owned(), dir.path().join("v1")), ("cpu".into(), "/none".into())];
         let first = Hierarchies { v1: v1.into(), v2: None };
         let files = ["hugetlb.2MB.limit_in_bytes", "hugetlb.1GB.limit_in_bytes"];
-        tree(dir.path(), "v1/docker/pod", &files);
+        create_fake_cgroup(dir.path(), "v1/docker/pod", &files);
         first.limit_huge_pages("docker/pod", &limits).unwrap();
         assert_eq!(files.map(|file| text(&format!("v1/docker/pod/{file}"))), ["67108864", "0"]);
 
         let uncounted = Hierarchies { v1: [("cpu".into(), "/none".into())].into(), v2: None };
         uncounted.limit_huge_pages("docker/pod", &limits).unwrap();
-        assert_eq!(page_name(64 << 10), "64KB");
+        assert_eq!(format_page_size(64 << 10), "64KB");
     }
 
     #[test]
@@ -483,7 +497,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let trees = ["cpu", "memory"].map(|name| (name.to_owned(), dir.path().join(name)));
         let found = Hierarchies { v1: trees.into(), v2: None };
-        tree(dir.path(), "memory/docker/skiff-1-u/left", &[]);
+        create_fake_cgroup(dir.path(), "memory/docker/skiff-1-u/left", &[]);
         assert!(found.has("docker/skiff-1-u"));
         assert_eq!(found.children(), BTreeSet::from(["skiff-1-u".to_owned()]));
         for _ in 0..2 {

@@ -40,8 +40,8 @@ use self::files::{Conversion, Hierarchies};
 use self::oom_group::OomGroups;
 use self::oom_log::OomLog;
 use self::slices::Systemd;
-use crate::runtime::{CgroupDriver, Container, Limits, Runtime, SIGKILLED, State, daemon};
-use crate::volume::blocking;
+use crate::runtime::{CgroupDriver, Container, Limits, Runtime, SIGKILL_EXIT_CODE, State, daemon};
+use crate::volume::run_blocking;
 
 /// Manages the cgroups of one node's pods.
 #[async_trait]
@@ -76,7 +76,7 @@ pub trait PodCgroups: Send + Sync {
 pub struct HostCgroups {
     runtime: Arc<dyn Runtime>,
     docker_socket: PathBuf,
-    names: Names,
+    names: CgroupNames,
     missing: Vec<Controller>,
     oom_groups: Option<Arc<OomGroups>>,
     oom_log: Option<Mutex<OomLog>>,
@@ -90,7 +90,7 @@ impl HostCgroups {
         Self {
             runtime,
             docker_socket: docker_socket.to_owned(),
-            names: Names { instance: instance.to_owned() },
+            names: CgroupNames { instance: instance.to_owned() },
             missing: controllers::missing(docker_socket).unwrap_or_default(),
             oom_groups: None,
             // An agent in a container may have no such log.
@@ -100,29 +100,36 @@ impl HostCgroups {
     }
 
     /// Makes OOM kills end whole containers where the kernel can. Returns the task for that.
-    pub(crate) async fn group_oom_kills(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+    pub(crate) async fn enable_oom_group_kills(
+        &mut self,
+    ) -> Option<impl Future<Output = ()> + use<>> {
         let hierarchies = self.hierarchies().await.ok()?;
-        let root = hierarchies.unified().filter(|_| !self.missing.contains(&Controller::Memory))?;
+        let root = hierarchies
+            .unified_mount_point()
+            .filter(|_| !self.missing.contains(&Controller::Memory))?;
         let warn = |error: &std::io::Error| {
             tracing::warn!(%error, "cannot watch cgroups with inotify; OOM kills end single processes");
         };
         let groups = OomGroups::open(root).inspect_err(warn).ok()?;
         self.oom_groups = Some(groups.clone());
-        Some(async move { warn(&groups.keep().await) })
+        Some(async move { warn(&groups.run().await) })
     }
 
     /// The engine's hierarchies. Not cached, since a restarted engine is another
     /// process.
     async fn hierarchies(&self) -> anyhow::Result<Hierarchies> {
         let socket = self.docker_socket.clone();
-        let read = blocking(move || Hierarchies::of_process(daemon::process(&socket))).await;
+        let read = run_blocking(move || Hierarchies::of_process(daemon::process(&socket))).await;
         read.context("cannot read where cgroups are mounted")
     }
 
-    async fn make(&self, uid: &str, limits: &Limits) -> anyhow::Result<String> {
+    async fn create_or_update_cgroup(&self, uid: &str, limits: &Limits) -> anyhow::Result<String> {
         // Other characters could escape the parent path.
-        let plain = |one: char| one.is_ascii_alphanumeric() || one == '-';
-        anyhow::ensure!(!uid.is_empty() && uid.chars().all(plain), "{uid:?} cannot name a cgroup");
+        let is_allowed = |character: char| character.is_ascii_alphanumeric() || character == '-';
+        anyhow::ensure!(
+            !uid.is_empty() && uid.chars().all(is_allowed),
+            "{uid:?} cannot name a cgroup"
+        );
         let hierarchies = self.hierarchies().await?;
         let runc = match hierarchies.is_unified() {
             true => self.runtime.runc_version().await?,
@@ -132,44 +139,44 @@ impl HostCgroups {
         let conversion = Conversion::of_runc(&runc);
         match self.runtime.version().await?.cgroup_driver {
             Some(CgroupDriver::Cgroupfs) => {
-                let path = self.names.path(uid);
-                let made = path.clone();
+                let path = self.names.cgroupfs_path(uid);
+                let cgroup_path = path.clone();
                 let limits = limits.clone();
                 let make = move || {
-                    hierarchies.make(&made, &limits, conversion)?;
-                    hierarchies.limit_huge_pages(&made, &limits)
+                    hierarchies.make(&cgroup_path, &limits, conversion)?;
+                    hierarchies.limit_huge_pages(&cgroup_path, &limits)
                 };
-                blocking(make).await?;
+                run_blocking(make).await?;
                 Ok(format!("/{path}"))
             }
             Some(CgroupDriver::Systemd) => {
-                let slice = self.names.slice(uid);
+                let slice = self.names.slice_name(uid);
                 let systemd = Systemd::connect(None).await?;
                 let unified = hierarchies.is_unified().then_some(conversion);
                 systemd.ensure(&slice, uid, limits, unified).await?;
                 // systemd does not manage huge pages.
-                let made = format!("{}/{slice}", files::SYSTEM_SLICE);
+                let slice_path = format!("{}/{slice}", files::SYSTEM_SLICE);
                 let limits = limits.clone();
-                blocking(move || hierarchies.limit_huge_pages(&made, &limits)).await?;
+                run_blocking(move || hierarchies.limit_huge_pages(&slice_path, &limits)).await?;
                 Ok(slice)
             }
             None => anyhow::bail!("the container runtime has no cgroups that the agent can set"),
         }
     }
 
-    async fn unmake(&self, uid: &str) -> anyhow::Result<()> {
+    async fn remove_cgroup(&self, uid: &str) -> anyhow::Result<()> {
         let hierarchies = self.hierarchies().await?;
-        let slice = self.names.slice(uid);
+        let slice = self.names.slice_name(uid);
         if hierarchies.has(&format!("{}/{slice}", files::SYSTEM_SLICE)) {
             Systemd::connect(None).await?.stop(&slice).await?;
         }
         if hierarchies.counts_huge_pages_apart() {
-            let apart = hierarchies.clone();
+            let hierarchies_for_slice = hierarchies.clone();
             let slice = format!("{}/{slice}", files::SYSTEM_SLICE);
-            blocking(move || apart.remove(&slice)).await?;
+            run_blocking(move || hierarchies_for_slice.remove(&slice)).await?;
         }
-        let path = self.names.path(uid);
-        Ok(blocking(move || hierarchies.remove(&path)).await?)
+        let path = self.names.cgroupfs_path(uid);
+        Ok(run_blocking(move || hierarchies.remove(&path)).await?)
     }
 }
 
@@ -177,18 +184,18 @@ impl HostCgroups {
 impl PodCgroups for HostCgroups {
     fn before_start(&self, id: &str, sandbox: &Container) {
         if let Some(groups) = &self.oom_groups {
-            groups.expect(id, sandbox);
+            groups.expect_container(id, sandbox);
         }
     }
 
     fn observe(&self, container: &mut Container) {
         if let Some(groups) = &self.oom_groups {
-            groups.adopt(container);
+            groups.watch_running_container(container);
         }
-        if let State::Exited { exit_code: SIGKILLED, oom_killed, .. } = &mut container.state
+        if let State::Exited { exit_code: SIGKILL_EXIT_CODE, oom_killed, .. } = &mut container.state
             && let Some(log) = &self.oom_log
         {
-            *oom_killed |= log.lock().has_killed(&container.id);
+            *oom_killed |= log.lock().was_oom_killed(&container.id);
         }
     }
 
@@ -199,9 +206,9 @@ impl PodCgroups for HostCgroups {
     async fn find(&self) {
         let Ok(hierarchies) = self.hierarchies().await else { return };
         let names = self.names.clone();
-        let listed = blocking(move || {
+        let listed = run_blocking(move || {
             let all = hierarchies.children();
-            Ok(all.iter().filter_map(|name| names.uid(name)).collect::<BTreeSet<_>>())
+            Ok(all.iter().filter_map(|name| names.parse_pod_uid(name)).collect::<BTreeSet<_>>())
         });
         let found = listed.await.unwrap_or_default();
         self.known.lock().extend(found);
@@ -214,15 +221,15 @@ impl PodCgroups for HostCgroups {
     async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String> {
         // Recorded first, since a failed attempt may leave a part of it.
         self.known.lock().insert(uid.to_owned());
-        let limits = controllers::enforceable(limits.clone(), &self.missing);
-        self.make(uid, &limits).await.map_err(|error| format!("{error:#}"))
+        let limits = controllers::enforceable_limits(limits.clone(), &self.missing);
+        self.create_or_update_cgroup(uid, &limits).await.map_err(|error| format!("{error:#}"))
     }
 
     async fn remove(&self, uid: &str) -> Result<(), String> {
         if !self.known.lock().contains(uid) {
             return Ok(());
         }
-        let removed = self.unmake(uid).await;
+        let removed = self.remove_cgroup(uid).await;
         removed.map_err(|error| format!("cgroup of pod {uid} not removed: {error:#}"))?;
         self.known.lock().remove(uid);
         Ok(())
@@ -231,42 +238,41 @@ impl PodCgroups for HostCgroups {
 
 /// Names of an installation's cgroups.
 #[derive(Debug, Clone)]
-struct Names {
+struct CgroupNames {
     instance: String,
 }
 
-impl Names {
-    fn path(&self, uid: &str) -> String {
+impl CgroupNames {
+    fn cgroupfs_path(&self, uid: &str) -> String {
         format!("{}/skiff-{}-{uid}", files::DOCKER, self.instance)
     }
 
     /// A dash in a slice's name separates it from its parent slice.
-    fn slice(&self, uid: &str) -> String {
+    fn slice_name(&self, uid: &str) -> String {
         format!("system-skiff_{}_{}.slice", self.instance, uid.replace('-', "_"))
     }
 
     /// The UID of the pod with this cgroup or slice name.
-    fn uid(&self, name: &str) -> Option<String> {
-        let path = name.strip_prefix(&format!("skiff-{}-", self.instance));
-        let slice = || {
-            let rest = name.strip_prefix(&format!("system-skiff_{}_", self.instance))?;
-            Some(rest.strip_suffix(".slice")?.replace('_', "-"))
-        };
-        path.map(str::to_owned).or_else(slice)
+    fn parse_pod_uid(&self, name: &str) -> Option<String> {
+        if let Some(uid) = name.strip_prefix(&format!("skiff-{}-", self.instance)) {
+            return Some(uid.to_owned());
+        }
+        let without_prefix = name.strip_prefix(&format!("system-skiff_{}_", self.instance))?;
+        Some(without_prefix.strip_suffix(".slice")?.replace('_', "-"))
     }
 }
 
 /// Fake cgroups for tests and for nodes without containers.
 #[derive(Debug, Default)]
 pub struct FakeCgroups {
-    inner: Mutex<Made>,
+    inner: Mutex<FakeCgroupState>,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
 impl std::panic::RefUnwindSafe for FakeCgroups {}
 
 #[derive(Debug, Default)]
-struct Made {
+struct FakeCgroupState {
     limits: HashMap<String, Limits>,
     failure: Option<String>,
     missing: Vec<Controller>,
@@ -302,11 +308,11 @@ impl PodCgroups for FakeCgroups {
     }
 
     async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String> {
-        let mut made = self.inner.lock();
-        if let Some(failure) = &made.failure {
+        let mut state = self.inner.lock();
+        if let Some(failure) = &state.failure {
             return Err(failure.clone());
         }
-        made.limits.insert(uid.to_owned(), limits.clone());
+        state.limits.insert(uid.to_owned(), limits.clone());
         Ok(format!("/pod/{uid}"))
     }
 
@@ -322,15 +328,18 @@ mod tests {
 
     #[test]
     fn a_pod_is_found_by_the_name_of_its_cgroup() {
-        let names = Names { instance: "12345678".into() };
+        let names = CgroupNames { instance: "12345678".into() };
         let uid = "8b0ad6a4-6c3e-4d5c-9a43-3d0c4c6a6f3b";
-        let path = names.path(uid);
-        assert_eq!(names.uid(path.strip_prefix("docker/").unwrap()).as_deref(), Some(uid));
-        let slice = names.slice(uid);
-        assert_eq!(names.uid(&slice).as_deref(), Some(uid));
+        let path = names.cgroupfs_path(uid);
+        assert_eq!(
+            names.parse_pod_uid(path.strip_prefix("docker/").unwrap()).as_deref(),
+            Some(uid)
+        );
+        let slice = names.slice_name(uid);
+        assert_eq!(names.parse_pod_uid(&slice).as_deref(), Some(uid));
         assert_eq!(slice.matches('-').count(), 1, "directly below system.slice: {slice}");
         for other in ["skiff-87654321-u", "system-skiff_87654321_u.slice", "docker", "skiff-1"] {
-            assert_eq!(names.uid(other), None, "{other}");
+            assert_eq!(names.parse_pod_uid(other), None, "{other}");
         }
     }
 

@@ -26,9 +26,9 @@ use tracing::warn;
 
 use crate::runtime::{Container, State, cgroups};
 
-const SWITCH: &str = "memory.oom.group";
+const OOM_GROUP_FILE: &str = "memory.oom.group";
 /// Time after which a cgroup that has not appeared is forgotten.
-const LONGEST_START: Duration = Duration::from_secs(300);
+const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The cgroups of one node's containers.
 pub(super) struct OomGroups {
@@ -36,11 +36,11 @@ pub(super) struct OomGroups {
     root: File,
     inotify: Receiver,
     /// By container id.
-    groups: Mutex<BTreeMap<String, Group>>,
+    groups: Mutex<BTreeMap<String, WatchedCgroup>>,
     added: Notify,
 }
 
-struct Group {
+struct WatchedCgroup {
     dir: PathBuf,
     /// OOM kills that need no action.
     kills: u64,
@@ -61,7 +61,7 @@ impl OomGroups {
     }
 
     /// Announces a start. The container's cgroup will be a sibling of its sandbox's.
-    pub(super) fn expect(&self, id: &str, sandbox: &Container) {
+    pub(super) fn expect_container(&self, id: &str, sandbox: &Container) {
         if let Some(sibling) = self.cgroup_of(sandbox) {
             let dir = sibling.to_string_lossy().replace(&sandbox.id, id);
             self.add(id, dir.into(), Some(Instant::now()));
@@ -69,7 +69,7 @@ impl OomGroups {
     }
 
     /// Includes a running container.
-    pub(super) fn adopt(&self, container: &Container) {
+    pub(super) fn watch_running_container(&self, container: &Container) {
         let is_known = self
             .groups
             .lock()
@@ -81,10 +81,10 @@ impl OomGroups {
     }
 
     /// Keeps the switch on in all cgroups. Returns only if inotify fails.
-    pub(super) async fn keep(&self) -> io::Error {
+    pub(super) async fn run(&self) -> io::Error {
         let mut watches = HashSet::new();
         loop {
-            let needed = self.ensure_all();
+            let needed = self.ensure_oom_group_everywhere();
             for &watch in watches.difference(&needed) {
                 // Only some kernels end the watch with the cgroup.
                 let _ = inotify::remove_watch(&self.inotify, watch);
@@ -103,19 +103,24 @@ impl OomGroups {
     fn cgroup_of(&self, container: &Container) -> Option<PathBuf> {
         let State::Running { pid, .. } = container.state else { return None };
         let root = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
-        cgroups::directory(&root, &cgroups::of_process(pid, &container.id)?, "", &container.id)
+        cgroups::container_directory(
+            &root,
+            &cgroups::read_process_cgroups(pid, &container.id)?,
+            "",
+            &container.id,
+        )
     }
 
     fn add(&self, id: &str, dir: PathBuf, expected_since: Option<Instant>) {
         let mut groups = self.groups.lock();
         // A container that has survived a kill under an earlier agent keeps running.
-        let kills = groups.get(id).map_or_else(|| oom_kills(&dir), |known| known.kills);
-        groups.insert(id.to_owned(), Group { dir, kills, expected_since });
+        let kills = groups.get(id).map_or_else(|| count_oom_kills(&dir), |known| known.kills);
+        groups.insert(id.to_owned(), WatchedCgroup { dir, kills, expected_since });
         self.added.notify_one();
     }
 
     /// Sets all switches and forgets removed cgroups. Returns the watches that are needed.
-    fn ensure_all(&self) -> HashSet<i32> {
+    fn ensure_oom_group_everywhere(&self) -> HashSet<i32> {
         let mut watches = HashSet::new();
         self.groups.lock().retain(|id, group| {
             // Watched first, so that no change after the check is missed.
@@ -123,15 +128,15 @@ impl OomGroups {
                 watches.extend(inotify::add_watch(&self.inotify, parent, WatchFlags::CREATE));
             }
             let watch =
-                inotify::add_watch(&self.inotify, group.dir.join(SWITCH), WatchFlags::MODIFY);
+                inotify::add_watch(&self.inotify, group.dir.join(OOM_GROUP_FILE), WatchFlags::MODIFY);
             watches.extend(watch);
-            match group.ensure().and(watch.map_err(io::Error::from)) {
+            match group.ensure_oom_group().and(watch.map_err(io::Error::from)) {
                 Ok(_) => group.expected_since = None,
                 Err(error) if error.kind() == io::ErrorKind::NotFound || !group.dir.exists() => {
-                    return group.expected_since.is_some_and(|at| at.elapsed() < LONGEST_START);
+                    return group.expected_since.is_some_and(|since| since.elapsed() < CONTAINER_START_TIMEOUT);
                 }
                 Err(error) => {
-                    warn!(%error, id, "{SWITCH} not kept; an OOM kill may end only one process");
+                    warn!(%error, id, "{OOM_GROUP_FILE} not kept; an OOM kill may end only one process");
                     return false;
                 }
             }
@@ -141,15 +146,15 @@ impl OomGroups {
     }
 }
 
-impl Group {
+impl WatchedCgroup {
     /// Turns the switch on, and completes a kill that happened while it was off.
-    fn ensure(&self) -> io::Result<()> {
-        let switch = self.dir.join(SWITCH);
-        if fs::read_to_string(&switch)?.trim() == "1" {
+    fn ensure_oom_group(&self) -> io::Result<()> {
+        let oom_group_file = self.dir.join(OOM_GROUP_FILE);
+        if fs::read_to_string(&oom_group_file)?.trim() == "1" {
             return Ok(());
         }
-        fs::write(switch, "1")?;
-        if oom_kills(&self.dir) > self.kills {
+        fs::write(oom_group_file, "1")?;
+        if count_oom_kills(&self.dir) > self.kills {
             let processes = fs::read_to_string(self.dir.join("cgroup.procs"))?;
             for pid in processes.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)) {
                 // It may have ended with the first one.
@@ -161,7 +166,7 @@ impl Group {
 }
 
 /// OOM kills in a cgroup, without those in containers that are nested in it.
-fn oom_kills(dir: &Path) -> u64 {
+fn count_oom_kills(dir: &Path) -> u64 {
     let events = fs::read_to_string(dir.join("memory.events.local")).unwrap_or_default();
     events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)
 }
@@ -176,11 +181,11 @@ mod tests {
     use super::*;
 
     /// Lets a cgroup appear at once with its files.
-    fn appear(root: &Path, kills: u64, processes: &str) {
+    fn create_fake_cgroup(root: &Path, kills: u64, processes: &str) {
         let dir = root.join("files");
         let events = format!("oom 9\noom_kill {kills}\n");
         fs::create_dir(&dir).unwrap();
-        fs::write(dir.join(SWITCH), "0\n").unwrap();
+        fs::write(dir.join(OOM_GROUP_FILE), "0\n").unwrap();
         fs::write(dir.join("memory.events.local"), events).unwrap();
         fs::write(dir.join("cgroup.procs"), processes).unwrap();
         std::os::unix::fs::symlink(dir, root.join("c")).unwrap();
@@ -190,10 +195,10 @@ mod tests {
     async fn the_switch_is_set_when_the_cgroup_appears_and_after_each_reset() {
         let root = tempfile::tempdir().unwrap();
         let groups = OomGroups::open(root.path()).unwrap();
-        let switch = root.path().join("c").join(SWITCH);
+        let switch = root.path().join("c").join(OOM_GROUP_FILE);
         groups.add("c", root.path().join("c"), Some(Instant::now()));
         let systemd = async {
-            appear(root.path(), 0, "");
+            create_fake_cgroup(root.path(), 0, "");
             for _ in 0..3 {
                 while fs::read_to_string(&switch).unwrap() != "1" {
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -203,11 +208,11 @@ mod tests {
         };
         tokio::select! {
             biased;
-            error = groups.keep() => panic!("{error}"),
+            error = groups.run() => panic!("{error}"),
             done = tokio::time::timeout(scaled(Duration::from_secs(60)), systemd) => done.unwrap(),
         }
         fs::remove_file(root.path().join("c")).unwrap();
-        assert!(groups.ensure_all().is_empty() && groups.groups.lock().is_empty());
+        assert!(groups.ensure_oom_group_everywhere().is_empty() && groups.groups.lock().is_empty());
     }
 
     #[tokio::test]
@@ -219,9 +224,9 @@ mod tests {
             if is_new {
                 groups.add("c", root.path().join("c"), Some(Instant::now()));
             }
-            appear(root.path(), 1, &survivor.id().to_string());
+            create_fake_cgroup(root.path(), 1, &survivor.id().to_string());
             groups.add("c", root.path().join("c"), None);
-            groups.ensure_all();
+            groups.ensure_oom_group_everywhere();
             kill_process(Pid::from_child(&survivor), Signal::TERM).unwrap();
             assert_eq!(survivor.wait().unwrap().signal(), Some(expected.as_raw()));
         }

@@ -11,7 +11,7 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 
 /// Number of kills that are remembered; older ones are dropped.
-const REMEMBERED: usize = 256;
+const MAX_REMEMBERED_KILLS: usize = 256;
 
 /// The kernel's log, as far as it is read.
 pub(super) struct OomLog {
@@ -27,13 +27,13 @@ impl OomLog {
     }
 
     /// Whether the kernel has killed a process of this container.
-    pub(super) fn has_killed(&mut self, id: &str) -> bool {
+    pub(super) fn was_oom_killed(&mut self, id: &str) -> bool {
         for line in (&mut self.log).lines() {
             match line {
                 Ok(line) => {
-                    if let Some(cgroup) = victim(&line) {
+                    if let Some(cgroup) = parse_killed_cgroup(&line) {
                         self.kills.push_front(cgroup.to_owned());
-                        self.kills.truncate(REMEMBERED);
+                        self.kills.truncate(MAX_REMEMBERED_KILLS);
                     }
                 }
                 // A broken pipe only reports that records were overwritten.
@@ -47,7 +47,7 @@ impl OomLog {
 
 /// The name of the cgroup in a report of a kill, without its parents: nested cgroups do not
 /// count. The kernel limits the rate of reports of single processes, but not of groups.
-fn victim(line: &str) -> Option<&str> {
+fn parse_killed_cgroup(line: &str) -> Option<&str> {
     let (cgroup, _) = match line.split_once(",task_memcg=") {
         Some((_, rest)) => rest.split_once(",task=")?,
         None => line.split_once(" are going to be killed due to memory.oom.group")?,
@@ -77,7 +77,7 @@ mod tests {
         std::fs::write(&file, lines.concat()).unwrap();
         let mut log = OomLog::open(file.path()).unwrap();
         assert_eq!(
-            ["c3", "c2", "c1", "c4"].map(|id| log.has_killed(id)),
+            ["c3", "c2", "c1", "c4"].map(|id| log.was_oom_killed(id)),
             [false, false, true, true]
         );
     }

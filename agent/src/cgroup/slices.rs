@@ -44,12 +44,12 @@ impl Systemd {
         limits: &Limits,
         unified: Option<Conversion>,
     ) -> anyhow::Result<()> {
-        let mut all = properties(limits, unified);
+        let mut unit_properties = slice_properties(limits, unified);
         if self.is_active(slice).await {
-            let set = self.manager.call("SetUnitProperties", &(slice, true, all)).await;
+            let set = self.manager.call("SetUnitProperties", &(slice, true, unit_properties)).await;
             return set.with_context(|| format!("systemd: limits of {slice}"));
         }
-        all.extend([
+        unit_properties.extend([
             ("Description", Value::from(format!("Pod {uid} of Skiff"))),
             ("DefaultDependencies", Value::from(false)),
             ("CPUAccounting", Value::from(true)),
@@ -57,12 +57,13 @@ impl Systemd {
             ("TasksAccounting", Value::from(true)),
         ]);
         let others: Vec<(&str, Vec<Property>)> = Vec::new();
-        self.job("StartTransientUnit", slice, &(slice, "replace", all, others)).await
+        self.run_job("StartTransientUnit", slice, &(slice, "replace", unit_properties, others))
+            .await
     }
 
     /// Stops and thereby removes a slice. A missing one is fine.
     pub async fn stop(&self, slice: &str) -> anyhow::Result<()> {
-        self.job("StopUnit", slice, &(slice, "replace")).await
+        self.run_job("StopUnit", slice, &(slice, "replace")).await
     }
 
     async fn is_active(&self, slice: &str) -> bool {
@@ -76,20 +77,21 @@ impl Systemd {
     }
 
     /// Starts a job and waits until it is done.
-    async fn job<B>(&self, method: &str, slice: &str, body: &B) -> anyhow::Result<()>
+    async fn run_job<B>(&self, method: &str, slice: &str, body: &B) -> anyhow::Result<()>
     where
         B: serde::Serialize + zbus::zvariant::DynamicType,
     {
         let failed = || format!("systemd: {method} of {slice}");
-        let mut ended = self.manager.receive_signal("JobRemoved").await.with_context(failed)?;
+        let mut finished_jobs =
+            self.manager.receive_signal("JobRemoved").await.with_context(failed)?;
         let _: () = self.manager.call("Subscribe", &()).await.with_context(failed)?;
-        let asked: Result<OwnedObjectPath, zbus::Error> = self.manager.call(method, body).await;
-        let job = match asked {
-            Err(error) if is_unknown(&error) => return Ok(()),
-            asked => asked.with_context(failed)?,
+        let reply: Result<OwnedObjectPath, zbus::Error> = self.manager.call(method, body).await;
+        let job = match reply {
+            Err(error) if is_no_such_unit(&error) => return Ok(()),
+            reply => reply.with_context(failed)?,
         };
         let wait = async {
-            while let Some(message) = ended.next().await {
+            while let Some(message) = finished_jobs.next().await {
                 let (_, path, _, result): (u32, OwnedObjectPath, String, String) =
                     message.body().deserialize()?;
                 if path == job {
@@ -99,7 +101,7 @@ impl Systemd {
             }
             anyhow::bail!("the D-Bus connection is closed")
         };
-        tokio::time::timeout(dbus::ANSWER_TIMEOUT, wait)
+        tokio::time::timeout(dbus::REPLY_TIMEOUT, wait)
             .await
             .with_context(failed)?
             .with_context(failed)
@@ -107,30 +109,30 @@ impl Systemd {
 }
 
 /// Whether the unit does not exist.
-fn is_unknown(error: &zbus::Error) -> bool {
+fn is_no_such_unit(error: &zbus::Error) -> bool {
     matches!(error, zbus::Error::MethodError(name, ..)
         if name.as_str() == "org.freedesktop.systemd1.NoSuchUnit")
 }
 
 /// The limits as systemd properties.
-fn properties(limits: &Limits, unified: Option<Conversion>) -> Vec<Property> {
+fn slice_properties(limits: &Limits, unified: Option<Conversion>) -> Vec<Property> {
     let number = |value: i64| u64::try_from(value).unwrap_or_default();
-    let most = |value: Option<i64>| Value::from(value.map_or(INFINITY, number));
+    let limit_or_infinity = |value: Option<i64>| Value::from(value.map_or(INFINITY, number));
     let shares = limits.cpu_shares.unwrap_or(1024);
     // From microseconds per 100 ms to per second; systemd rounds to hundredths of a
     // CPU.
     let quota =
         limits.cpu_quota_us.map(|quota| (quota.saturating_add(999) / 1_000).saturating_mul(10_000));
-    let weighed = match unified {
+    let cpu_weight = match unified {
         Some(conversion) => ("CPUWeight", Value::from(number(conversion.weight(shares)))),
         None => ("CPUShares", Value::from(number(shares))),
     };
     let memory = if unified.is_some() { "MemoryMax" } else { "MemoryLimit" };
     vec![
-        weighed,
-        ("CPUQuotaPerSecUSec", most(quota)),
-        (memory, most(limits.memory_bytes)),
-        ("TasksMax", most(limits.pids)),
+        cpu_weight,
+        ("CPUQuotaPerSecUSec", limit_or_infinity(quota)),
+        (memory, limit_or_infinity(limits.memory_bytes)),
+        ("TasksMax", limit_or_infinity(limits.pids)),
     ]
 }
 
@@ -149,14 +151,17 @@ mod tests {
             memory_bytes: Some(64 << 20),
             ..Limits::default()
         };
-        let of = |unified: bool| -> Vec<(&str, u64)> {
-            let all = properties(&limits, unified.then_some(Conversion::Linear)).into_iter();
+        let properties_for = |unified: bool| -> Vec<(&str, u64)> {
+            let all = slice_properties(&limits, unified.then_some(Conversion::Linear)).into_iter();
             all.map(|(name, value)| (name, u64::try_from(value).unwrap())).collect()
         };
         let quota = ("CPUQuotaPerSecUSec", 20_000);
         let tasks = ("TasksMax", INFINITY);
-        assert_eq!(of(true), [("CPUWeight", 4), quota, ("MemoryMax", 64 << 20), tasks]);
-        assert_eq!(of(false), [("CPUShares", 102), quota, ("MemoryLimit", 64 << 20), tasks]);
+        assert_eq!(properties_for(true), [("CPUWeight", 4), quota, ("MemoryMax", 64 << 20), tasks]);
+        assert_eq!(
+            properties_for(false),
+            [("CPUShares", 102), quota, ("MemoryLimit", 64 << 20), tasks]
+        );
     }
 
     #[tokio::test]
@@ -171,7 +176,7 @@ mod tests {
         for memory in [64 << 20, 32 << 20] {
             let limits = Limits { memory_bytes: Some(memory), ..Limits::default() };
             systemd.ensure(slice, "u", &limits, Some(Conversion::Fitted)).await.unwrap();
-            let expected = properties(&limits, Some(Conversion::Fitted)).into_iter();
+            let expected = slice_properties(&limits, Some(Conversion::Fitted)).into_iter();
             let expected =
                 expected.map(|(name, value)| (name.to_owned(), u64::try_from(value).unwrap()));
             assert_eq!(fake.limits(slice), Some(expected.collect()));

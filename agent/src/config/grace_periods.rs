@@ -76,12 +76,12 @@ impl GracePeriods {
     }
 
     /// Shortens the periods to `limit` in total, starting with the lowest priority.
-    pub(crate) fn within(&self, limit: Duration) -> Self {
-        let mut left = limit;
+    pub(crate) fn shortened_to(&self, limit: Duration) -> Self {
+        let mut remaining = limit;
         let mut ranks = self.ranks.clone();
         for rank in ranks.iter_mut().rev() {
-            rank.grace = rank.grace.min(left);
-            left = left.saturating_sub(rank.grace);
+            rank.grace = rank.grace.min(remaining);
+            remaining = remaining.saturating_sub(rank.grace);
         }
         Self { ranks }
     }
@@ -101,7 +101,7 @@ mod tests {
         let cases = [(40, (20, 10)), (30, (20, 10)), (15, (5, 10)), (10, (0, 10)), (3, (0, 3))];
         for (limit, (others, critical)) in cases {
             let expected = GracePeriods::new(seconds(others + critical), seconds(critical));
-            assert_eq!(Ok(all.within(seconds(limit))), expected, "{limit}");
+            assert_eq!(Ok(all.shortened_to(seconds(limit))), expected, "{limit}");
         }
     }
 

@@ -134,7 +134,7 @@ impl Config {
             hardware_root: PathBuf::from("/"),
             server_ca_pem: String::new(),
             pod_pids: None,
-            container_pids: most_pids().map(|most| most / 4),
+            container_pids: machine_pid_limit().map(|limit| limit / 4),
             shutdown: GracePeriods::default(),
             logind_conf_dir: PathBuf::from("/etc/systemd/logind.conf.d"),
             thresholds: Thresholds::default(),
@@ -170,7 +170,7 @@ impl Config {
 }
 
 /// The machine's maximum of processes and threads, limited by process ids and memory.
-pub(crate) fn most_pids() -> Option<i64> {
+pub(crate) fn machine_pid_limit() -> Option<i64> {
     let files = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let read = |file| std::fs::read_to_string(file).ok()?.trim().parse().ok();
     files.into_iter().filter_map(read).min()

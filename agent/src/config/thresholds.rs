@@ -23,7 +23,7 @@ const INODES_LEFT_PERCENT: f64 = 5.0;
 /// Default threshold of free process ids, in percent.
 const PIDS_LEFT_PERCENT: f64 = 5.0;
 /// Time for which a node condition outlasts the shortage; the kubelet's default.
-const TRANSITION: Duration = Duration::from_secs(5 * 60);
+const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// The fault in the value of an eviction flag.
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +82,7 @@ impl Signal {
         }
     }
 
-    fn named(name: &str) -> Result<Self, FlagError> {
+    fn from_name(name: &str) -> Result<Self, FlagError> {
         let found = Self::ALL.into_iter().find(|signal| signal.name() == name);
         found.ok_or_else(|| FlagError::Signal(name.to_owned()))
     }
@@ -101,9 +101,9 @@ pub enum Bound {
 
 impl Bound {
     /// The amount for this total.
-    pub fn of(self, all: u64) -> u64 {
+    pub fn of(self, capacity: u64) -> u64 {
         // Above 2^53 bytes the result is rounded.
-        let share = |percent: f64| (all as f64 * percent / 100.0) as u64;
+        let share = |percent: f64| (capacity as f64 * percent / 100.0) as u64;
         match self {
             Self::Amount(amount) => amount,
             Self::Percent(percent) => share(percent),
@@ -111,7 +111,7 @@ impl Bound {
         }
     }
 
-    fn read(text: &str) -> Result<Self, FlagError> {
+    fn parse(text: &str) -> Result<Self, FlagError> {
         if let Some(percent) = text.strip_suffix('%') {
             let percent = percent.parse().ok().filter(|percent| (0.0..=100.0).contains(percent));
             return percent.map(Self::Percent).ok_or_else(|| FlagError::Share(text.to_owned()));
@@ -122,7 +122,7 @@ impl Bound {
     }
 
     /// Whether the threshold is active. As in the kubelet, 0 and 100% disable it.
-    pub(crate) fn is_real(self) -> bool {
+    pub(crate) fn is_enabled(self) -> bool {
         !matches!(self, Self::Amount(0))
             && !matches!(self, Self::Percent(share) if share <= 0.0 || share >= 100.0)
     }
@@ -135,41 +135,44 @@ pub type Graces = BTreeMap<Signal, Duration>;
 
 /// Reads `memory.available<100Mi,nodefs.available<10%`.
 pub fn read_thresholds(text: &str) -> Result<Bounds, String> {
-    read(text, '<', "memory.available<100Mi", Bound::read).map_err(|error| error.to_string())
+    parse_signal_list(text, '<', "memory.available<100Mi", Bound::parse)
+        .map_err(|error| error.to_string())
 }
 
 /// Reads `memory.available=200Mi,nodefs.available=5%`.
 pub fn read_reclaims(text: &str) -> Result<Bounds, String> {
-    read(text, '=', "nodefs.available=500Mi", Bound::read).map_err(|error| error.to_string())
+    parse_signal_list(text, '=', "nodefs.available=500Mi", Bound::parse)
+        .map_err(|error| error.to_string())
 }
 
 /// Reads `memory.available=1m30s`.
 pub fn read_graces(text: &str) -> Result<Graces, String> {
-    read(text, '=', "memory.available=1m30s", duration).map_err(|error| error.to_string())
+    parse_signal_list(text, '=', "memory.available=1m30s", parse_duration)
+        .map_err(|error| error.to_string())
 }
 
 /// Reads `90s`, `1m30s` or `2h`.
 pub fn read_duration(text: &str) -> Result<Duration, String> {
-    duration(text).map_err(|error| error.to_string())
+    parse_duration(text).map_err(|error| error.to_string())
 }
 
-fn duration(text: &str) -> Result<Duration, FlagError> {
+fn parse_duration(text: &str) -> Result<Duration, FlagError> {
     skiff_duration::parse_lenient(text).ok_or_else(|| FlagError::Duration(text.to_owned()))
 }
 
-fn read<T>(
+fn parse_signal_list<T>(
     text: &str,
     operator: char,
     example: &'static str,
-    value: impl Fn(&str) -> Result<T, FlagError>,
+    parse_value: impl Fn(&str) -> Result<T, FlagError>,
 ) -> Result<BTreeMap<Signal, T>, FlagError> {
     let mut all = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, amount) = part
             .split_once(operator)
             .ok_or_else(|| FlagError::Form { part: part.to_owned(), example })?;
-        let signal = Signal::named(name.trim())?;
-        if all.insert(signal, value(amount.trim())?).is_some() {
+        let signal = Signal::from_name(name.trim())?;
+        if all.insert(signal, parse_value(amount.trim())?).is_some() {
             return Err(FlagError::Twice(signal.name()));
         }
     }
@@ -212,20 +215,20 @@ impl Default for Thresholds {
             soft_grace: Graces::new(),
             soft_pod_grace: 0,
             reclaim: Bounds::new(),
-            transition: TRANSITION,
+            transition: PRESSURE_TRANSITION_PERIOD,
         }
     }
 }
 
 impl Thresholds {
-    /// Grace period for an evicted pod whose spec asks for `own`.
-    pub fn pod_grace(&self, is_hard: bool, own: Duration) -> Duration {
+    /// Grace period for an evicted pod whose spec asks for `requested`.
+    pub fn pod_grace(&self, is_hard: bool, requested: Duration) -> Duration {
         if is_hard {
             return EVICTION_GRACE;
         }
         // A negative value means no limit.
-        let most = u64::try_from(self.soft_pod_grace).map_or(own, Duration::from_secs);
-        most.min(own).max(EVICTION_GRACE)
+        let maximum = u64::try_from(self.soft_pod_grace).map_or(requested, Duration::from_secs);
+        maximum.min(requested).max(EVICTION_GRACE)
     }
 }
 
@@ -255,9 +258,9 @@ mod tests {
             ("memory.available<101%", "not a share"),
             ("memory.available<1Mi,memory.available<2Mi", "memory.available is there twice"),
         ];
-        for (text, said) in wrong {
+        for (text, expected) in wrong {
             let error = read_thresholds(text).unwrap_err();
-            assert!(error.contains(said), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
         for text in ["soon", "-5s", "5"] {
             assert!(read_duration(text).is_err(), "{text}");
@@ -275,12 +278,12 @@ mod tests {
 
     #[test]
     fn only_soft_thresholds_allow_a_grace_period() {
-        let own = Duration::from_secs(30);
+        let requested = Duration::from_secs(30);
         for (most, is_hard, expected) in
             [(0, false, 1), (10, false, 10), (60, false, 30), (-1, false, 30), (60, true, 1)]
         {
             let thresholds = Thresholds { soft_pod_grace: most, ..Thresholds::default() };
-            let grace = thresholds.pod_grace(is_hard, own);
+            let grace = thresholds.pod_grace(is_hard, requested);
             assert_eq!(grace, Duration::from_secs(expected), "{most} {is_hard}");
         }
     }

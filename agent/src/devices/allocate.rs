@@ -27,7 +27,12 @@ impl Allocation {
 
     /// Ids of the devices of one resource, possibly with duplicates.
     pub(super) fn ids_of(&self, resource: &str) -> Vec<String> {
-        self.0.values().filter_map(|all| all.get(resource)).flatten().cloned().collect()
+        self.0
+            .values()
+            .filter_map(|by_resource| by_resource.get(resource))
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     /// Ids of all devices, possibly with duplicates.
@@ -55,20 +60,26 @@ pub struct Short {
 pub fn allocate(pod: &Pod, mut free: BTreeMap<String, Vec<String>>) -> Result<Allocation, Short> {
     let mut allocation = Allocation::default();
     // Devices of ended init containers.
-    let mut left: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut reusable: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let spec = spec(pod);
-    let inits = spec.init_containers.iter().flatten().map(|one| (one, !is_sidecar(one)));
-    for (container, passes_on) in inits.chain(spec.containers.iter().map(|one| (one, false))) {
-        for (resource, asked) in asked(container) {
+    let inits = spec.init_containers.iter().flatten().map(|init| (init, !is_sidecar(init)));
+    for (container, exits_before_next) in
+        inits.chain(spec.containers.iter().map(|container| (container, false)))
+    {
+        for (resource, requested) in requested_device_counts(container) {
             let Some(free) = free.get_mut(&resource) else { continue };
-            let left = left.entry(resource.clone()).or_default();
-            if asked > left.len() + free.len() {
-                return Err(Short { resource, asked, free: left.len() + free.len() });
+            let reusable = reusable.entry(resource.clone()).or_default();
+            if requested > reusable.len() + free.len() {
+                return Err(Short {
+                    resource,
+                    asked: requested,
+                    free: reusable.len() + free.len(),
+                });
             }
-            let mut given: Vec<String> = left.drain(..asked.min(left.len())).collect();
-            given.extend(free.drain(..asked - given.len()));
-            if passes_on {
-                left.splice(0..0, given.iter().cloned());
+            let mut given: Vec<String> = reusable.drain(..requested.min(reusable.len())).collect();
+            given.extend(free.drain(..requested - given.len()));
+            if exits_before_next {
+                reusable.splice(0..0, given.iter().cloned());
             }
             allocation.0.entry(container.name.clone()).or_default().insert(resource, given);
         }
@@ -77,8 +88,10 @@ pub fn allocate(pod: &Pod, mut free: BTreeMap<String, Vec<String>>) -> Result<Al
 }
 
 /// Numbers of devices that a container requests. For devices, requests equal limits.
-pub(super) fn asked(container: &Container) -> impl Iterator<Item = (String, usize)> {
-    let limits = container.resources.as_ref().and_then(|own| own.limits.as_ref());
+pub(super) fn requested_device_counts(
+    container: &Container,
+) -> impl Iterator<Item = (String, usize)> {
+    let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     limits.into_iter().flatten().filter_map(|(name, amount)| {
         let count = usize::try_from(parse_quantity(amount)?.units()).ok()?;
         (name.contains('/') && count > 0).then(|| (name.clone(), count))
@@ -92,12 +105,12 @@ mod tests {
     use super::*;
     use crate::pod::testing::pod;
 
-    fn one(name: &str, count: u32) -> Value {
+    fn gpu_container(name: &str, count: u32) -> Value {
         json!({"name": name, "resources": {"limits": {"amd.com/gpu": count.to_string(), "cpu": "1"}}})
     }
 
     fn sidecar(name: &str, count: u32) -> Value {
-        let mut container = one(name, count);
+        let mut container = gpu_container(name, count);
         container["restartPolicy"] = json!("Always");
         container
     }
@@ -107,12 +120,12 @@ mod tests {
         let cases = [
             (
                 "beside each other",
-                json!({"containers": [one("a", 1), one("b", 2)]}),
+                json!({"containers": [gpu_container("a", 1), gpu_container("b", 2)]}),
                 Ok(vec![("a", vec!["0"]), ("b", vec!["1", "2"])]),
             ),
             (
                 "one after the other",
-                json!({"initContainers": [one("i", 3), one("j", 1)], "containers": [one("a", 2), one("b", 1)]}),
+                json!({"initContainers": [gpu_container("i", 3), gpu_container("j", 1)], "containers": [gpu_container("a", 2), gpu_container("b", 1)]}),
                 Ok(vec![
                     ("a", vec!["0", "1"]),
                     ("b", vec!["2"]),
@@ -122,10 +135,14 @@ mod tests {
             ),
             (
                 "a sidecar keeps what it has",
-                json!({"initContainers": [sidecar("s", 1), one("i", 2)], "containers": [one("a", 2)]}),
+                json!({"initContainers": [sidecar("s", 1), gpu_container("i", 2)], "containers": [gpu_container("a", 2)]}),
                 Ok(vec![("a", vec!["1", "2"]), ("i", vec!["1", "2"]), ("s", vec!["0"])]),
             ),
-            ("too many", json!({"containers": [one("a", 2), one("b", 2)]}), Err((2, 1))),
+            (
+                "too many",
+                json!({"containers": [gpu_container("a", 2), gpu_container("b", 2)]}),
+                Err((2, 1)),
+            ),
             ("none", json!({"containers": [{"name": "a"}]}), Ok(vec![])),
         ];
         for (name, spec, expected) in cases {
@@ -145,7 +162,7 @@ mod tests {
 
     #[test]
     fn other_resources_are_ignored() {
-        let asks = pod(json!({"containers": [one("a", 7)]}));
+        let asks = pod(json!({"containers": [gpu_container("a", 7)]}));
         assert!(allocate(&asks, BTreeMap::new()).unwrap().is_empty());
     }
 }

@@ -9,24 +9,24 @@ use std::time::{Duration, Instant};
 use skiff_test_needs::{DOCKER, FAKE_GPUS, ROOT, scaled, skipped};
 
 use super::facts::Facts;
-use super::facts::tests::nvidia_machine;
+use super::facts::tests::write_fake_nvidia_files;
 use super::offer::{self, Offers};
 use crate::config::Config;
 use crate::runtime::docker::Docker;
 use crate::runtime::{ContainerSpec, DeviceRequest, Runtime, labels, sandbox_image};
 
 /// Time-out for the engine's answers.
-const PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Docker serves GPUs if it finds this program.
 const HOOK: &str = "nvidia-container-runtime-hook";
 
 /// An engine with its own directory; it stops when this is dropped.
-struct Engine {
+struct PrivateDocker {
     dir: tempfile::TempDir,
     process: Child,
 }
 
-impl Engine {
+impl PrivateDocker {
     /// Starts an engine, with or without the hook in its `PATH`. `None` if the user
     /// skips these tests.
     async fn start(hook: bool) -> Option<Self> {
@@ -35,23 +35,26 @@ impl Engine {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        let bin = at("bin");
+        let path_of = |name: &str| dir.path().join(name);
+        let bin = path_of("bin");
         std::fs::create_dir(&bin).unwrap();
         if hook {
-            write_hook(&bin, &at("seen"));
+            write_hook(&bin, &path_of("seen"));
         }
         // The machine's settings, such as its image store, may contradict the flags.
-        std::fs::write(at("daemon.json"), "{}").unwrap();
+        std::fs::write(path_of("daemon.json"), "{}").unwrap();
         let flag = |name: &str, value: PathBuf| format!("--{name}={}", value.display());
         let name = dir.path().file_name().unwrap().to_string_lossy().replace('.', "");
         // In its own network namespace: a Docker without a bridge removes the bridge of
         // the machine's Docker.
         let process = Command::new("unshare")
             .args(["--net", "dockerd"])
-            .arg(flag("config-file", at("daemon.json")))
-            .args([flag("data-root", at("data")), flag("exec-root", at("exec"))])
-            .args([flag("pidfile", at("pid")), format!("--host=unix://{}", at("sock").display())])
+            .arg(flag("config-file", path_of("daemon.json")))
+            .args([flag("data-root", path_of("data")), flag("exec-root", path_of("exec"))])
+            .args([
+                flag("pidfile", path_of("pid")),
+                format!("--host=unix://{}", path_of("sock").display()),
+            ])
             .args(["--bridge=none", "--iptables=false", "--ip-forward=false", "--ip-masq=false"])
             // Works on every file system, including that of another Docker.
             .arg("--storage-driver=vfs")
@@ -59,7 +62,7 @@ impl Engine {
             .args([format!("--containerd-plugins-namespace=skiff{name}-plugins")])
             .env("PATH", format!("{}:{path}", bin.display()))
             .stdout(Stdio::null())
-            .stderr(std::fs::File::create(at("log")).unwrap())
+            .stderr(std::fs::File::create(path_of("log")).unwrap())
             .spawn()
             .unwrap();
         let mut engine = Self { dir, process };
@@ -67,7 +70,11 @@ impl Engine {
         while engine.docker().version().await.is_err() {
             let ended = engine.process.try_wait().unwrap();
             let log = || std::fs::read_to_string(engine.dir.path().join("log")).unwrap();
-            assert!(ended.is_none() && begun.elapsed() < scaled(PATIENCE), "{ended:?} {}", log());
+            assert!(
+                ended.is_none() && begun.elapsed() < scaled(START_TIMEOUT),
+                "{ended:?} {}",
+                log()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         sandbox_image::ensure(&engine.docker()).await.unwrap();
@@ -80,7 +87,7 @@ impl Engine {
 
     /// The offers of a machine with two GPUs.
     async fn offers(&self) -> Offers {
-        nvidia_machine(self.dir.path(), &["GPU-a", "GPU-b"]);
+        write_fake_nvidia_files(self.dir.path(), &["GPU-a", "GPU-b"]);
         let config = Config::new("n", self.dir.path());
         let offers = offer::find(&Facts::read(self.dir.path()), &self.docker(), &config).await;
         let wanted = labels::of_node(&config.instance, "n");
@@ -89,14 +96,14 @@ impl Engine {
     }
 }
 
-impl Drop for Engine {
+impl Drop for PrivateDocker {
     fn drop(&mut self) {
         let pid = i32::try_from(self.process.id()).unwrap();
-        let asked = nix::sys::signal::kill(
+        let signalled = nix::sys::signal::kill(
             nix::unistd::Pid::from_raw(pid),
             nix::sys::signal::Signal::SIGTERM,
         );
-        if asked.is_err() || self.process.wait().is_err() {
+        if signalled.is_err() || self.process.wait().is_err() {
             eprintln!("dockerd {pid} does not end");
         }
     }
@@ -118,7 +125,7 @@ fn write_hook(bin: &Path, seen: &Path) {
 
 #[tokio::test]
 async fn docker_serves_gpus_with_the_hook() {
-    let Some(engine) = Engine::start(true).await else { return };
+    let Some(engine) = PrivateDocker::start(true).await else { return };
     let offers = engine.offers().await;
     let pool = &offers.pools["nvidia.com/gpu"];
     assert_eq!(
@@ -144,6 +151,6 @@ async fn docker_serves_gpus_with_the_hook() {
 
 #[tokio::test]
 async fn docker_serves_no_gpus_without_the_hook() {
-    let Some(engine) = Engine::start(false).await else { return };
+    let Some(engine) = PrivateDocker::start(false).await else { return };
     assert_eq!(engine.offers().await, Offers { nvidia: true, ..Offers::default() });
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 /// The vendor id and driver of AMD GPUs.
 const AMD: (&str, &str) = ("0x1002", "amdgpu");
 /// Placeholder in the UUID of an NVIDIA GPU that was never used.
-const UNKNOWN: char = '?';
+const UUID_PLACEHOLDER: char = '?';
 
 /// The GPUs of one machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,11 +44,13 @@ impl Facts {
         let version = fs::read_to_string(root.join("proc/driver/nvidia/version"));
         Self {
             nvidia: subdirectories(&root.join("proc/driver/nvidia/gpus"))
-                .filter_map(|dir| nvidia(&fs::read_to_string(dir.join("information")).ok()?))
+                .filter_map(|dir| {
+                    parse_nvidia_gpu(&fs::read_to_string(dir.join("information")).ok()?)
+                })
                 .collect(),
             nvidia_driver: version.ok().as_deref().and_then(driver_version),
             amd: subdirectories(&root.join("sys/bus/pci/devices"))
-                .filter_map(|dir| amd(&dir))
+                .filter_map(|dir| read_amd_gpu(&dir))
                 .collect(),
         }
     }
@@ -62,7 +64,7 @@ impl Facts {
         if let Some(first) = self.nvidia.first() {
             put("nvidia.com/gpu.present", Some("true".to_owned()));
             put("nvidia.com/gpu.count", Some(self.nvidia.len().to_string()));
-            put("nvidia.com/gpu.product", first.model.as_deref().and_then(product));
+            put("nvidia.com/gpu.product", first.model.as_deref().and_then(product_label_value));
             let version = self.nvidia_driver.as_deref().unwrap_or_default();
             put("nvidia.com/cuda.driver-version.full", self.nvidia_driver.clone());
             let mut numbers = version.split('.').filter(|text| !text.is_empty());
@@ -73,7 +75,7 @@ impl Facts {
         }
         if let Some(first) = self.amd.first() {
             put("amd.com/gpu.count", Some(self.amd.len().to_string()));
-            put("amd.com/gpu.product-name", first.model.as_deref().and_then(product));
+            put("amd.com/gpu.product-name", first.model.as_deref().and_then(product_label_value));
             let gib = first.memory_bytes.map(|bytes| (bytes + (1 << 29)) >> 30);
             put("amd.com/gpu.vram", gib.map(|gib| format!("{gib}G")));
         }
@@ -91,7 +93,7 @@ fn subdirectories(dir: &Path) -> impl Iterator<Item = std::path::PathBuf> {
 
 /// Parses the information file of an NVIDIA GPU; `None` for one that the driver
 /// excludes.
-fn nvidia(information: &str) -> Option<Gpu> {
+fn parse_nvidia_gpu(information: &str) -> Option<Gpu> {
     let field = |name: &str| {
         let fields = information.lines().filter_map(|line| line.split_once(':'));
         let mut values =
@@ -103,13 +105,13 @@ fn nvidia(information: &str) -> Option<Gpu> {
     }
     Some(Gpu {
         model: field("Model").map(str::to_owned),
-        uuid: field("GPU UUID").filter(|uuid| !uuid.contains(UNKNOWN)).map(str::to_owned),
+        uuid: field("GPU UUID").filter(|uuid| !uuid.contains(UUID_PLACEHOLDER)).map(str::to_owned),
         memory_bytes: None,
     })
 }
 
 /// The PCI device, if it is a GPU or accelerator with AMD's driver.
-fn amd(dir: &Path) -> Option<Gpu> {
+fn read_amd_gpu(dir: &Path) -> Option<Gpu> {
     let read = |name: &str| {
         let text = fs::read_to_string(dir.join(name)).ok()?;
         Some(text.trim().to_owned()).filter(|text| !text.is_empty())
@@ -136,19 +138,22 @@ fn driver_version(text: &str) -> Option<String> {
 }
 
 /// A model's name as a label value, with dashes for spaces.
-fn product(model: &str) -> Option<String> {
+fn product_label_value(model: &str) -> Option<String> {
     let words: Vec<_> = model.split_whitespace().collect();
     label_value(&words.join("-"))
 }
 
 /// Longest value of a label.
-const VALUE_LENGTH: usize = 63;
+const MAX_LABEL_VALUE_LENGTH: usize = 63;
 
 /// Converts text to a valid label value; `None` when no character is left.
 pub(crate) fn label_value(text: &str) -> Option<String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let text: String =
-        text.chars().map(|c| if allowed(c) { c } else { '_' }).take(VALUE_LENGTH).collect();
+    let text: String = text
+        .chars()
+        .map(|c| if allowed(c) { c } else { '_' })
+        .take(MAX_LABEL_VALUE_LENGTH)
+        .collect();
     let text = text.trim_matches(|c: char| !c.is_ascii_alphanumeric());
     (!text.is_empty()).then(|| text.to_owned())
 }
@@ -158,7 +163,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Writes the files of a machine with NVIDIA GPUs of these UUIDs.
-    pub(crate) fn nvidia_machine(root: &Path, uuids: &[&str]) {
+    pub(crate) fn write_fake_nvidia_files(root: &Path, uuids: &[&str]) {
         let driver = root.join("proc/driver/nvidia");
         for (slot, uuid) in uuids.iter().enumerate() {
             let dir = driver.join(format!("gpus/0000:0{slot}:00.0"));
@@ -184,7 +189,7 @@ pub(crate) mod tests {
     #[test]
     fn nvidia_gpus_are_read_from_proc() {
         let dir = tempfile::tempdir().unwrap();
-        nvidia_machine(dir.path(), &["GPU-1", "GPU-????????-????"]);
+        write_fake_nvidia_files(dir.path(), &["GPU-1", "GPU-????????-????"]);
         let excluded = dir.path().join("proc/driver/nvidia/gpus/0000:0f:00.0");
         fs::create_dir_all(&excluded).unwrap();
         fs::write(excluded.join("information"), "Model: X\nGPU Excluded: Yes\n").unwrap();

@@ -40,13 +40,13 @@ use crate::runtime::{Container, DeviceRequest, labels};
 pub const VISIBLE: &str = "NVIDIA_VISIBLE_DEVICES";
 /// Value of [`VISIBLE`] for no GPU and no driver. Without it, an image that sets `all` would see
 /// every GPU if NVIDIA's runtime is Docker's default.
-const NOTHING: &str = "void";
+const NO_VISIBLE_GPUS: &str = "void";
 
 /// The devices of a node and their assignments.
 #[derive(Debug, Default)]
 pub struct Devices {
     offers: Offers,
-    held: Mutex<BTreeMap<String, Held>>,
+    assignments: Mutex<BTreeMap<String, AssignedDevices>>,
     /// Notified when devices are released.
     released: Notify,
     pub(crate) plugins: Arc<plugin::Plugins>,
@@ -58,10 +58,10 @@ impl std::panic::RefUnwindSafe for Devices {}
 
 /// The devices of one pod.
 #[derive(Debug, Default)]
-struct Held {
+struct AssignedDevices {
     allocation: Allocation,
     /// Whether the pod is ending, so that its devices will soon be free.
-    ends: bool,
+    is_terminating: bool,
 }
 
 /// Reasons why a pod cannot have its devices.
@@ -108,14 +108,15 @@ impl Devices {
     /// Adopts the devices in the label of a pod's sandbox. A pod without one has ended, and
     /// keeps none. Other containers inherit their image's labels, which may say anything.
     pub fn adopt(&self, uid: &str, containers: &[Container]) {
-        let sandboxes =
-            containers.iter().filter(|one| one.label(labels::CONTAINER) == labels::SANDBOX);
-        let mut values = sandboxes.map(|one| one.label(labels::DEVICES));
+        let sandboxes = containers
+            .iter()
+            .filter(|container| container.label(labels::CONTAINER) == labels::SANDBOX);
+        let mut values = sandboxes.map(|sandbox| sandbox.label(labels::DEVICES));
         let Some(label) = values.find(|text| !text.is_empty()) else { return };
         match serde_json::from_str(label) {
             Ok(allocation) => {
-                let found = Held { allocation, ends: false };
-                self.held.lock().entry(uid.to_owned()).or_insert(found);
+                let assigned = AssignedDevices { allocation, is_terminating: false };
+                self.assignments.lock().entry(uid.to_owned()).or_insert(assigned);
             }
             Err(error) => warn!(uid, told = label, %error, "cannot read which devices the pod has"),
         }
@@ -123,44 +124,49 @@ impl Devices {
 
     /// Reserves the devices that the pod requests. It keeps those that it has.
     pub fn allocate(&self, pod: &Pod) -> Result<(), Refused> {
-        let mut held = self.held.lock();
-        if held.contains_key(uid(pod)) {
+        let mut assignments = self.assignments.lock();
+        if assignments.contains_key(uid(pod)) {
             return Ok(());
         }
-        let free = |taken: BTreeSet<&str>| -> BTreeMap<String, Vec<String>> {
-            let free = |pool: &Pool| {
+        let free_devices = |taken: BTreeSet<&str>| -> BTreeMap<String, Vec<String>> {
+            let free_ids = |pool: &Pool| {
                 pool.ids.iter().filter(|id| !taken.contains(id.as_str())).cloned().collect()
             };
-            let pools = self.offers.pools.iter().filter(|(name, _)| !self.plugins.serves(name));
-            pools.map(|(name, pool)| (name.clone(), free(pool))).collect()
+            let pools =
+                self.offers.pools.iter().filter(|(name, _)| !self.plugins.manages_resource(name));
+            pools.map(|(name, pool)| (name.clone(), free_ids(pool))).collect()
         };
-        let taken = held.values().flat_map(|held| held.allocation.ids()).collect();
-        match allocate::allocate(pod, free(taken)) {
+        let taken = assignments.values().flat_map(|assigned| assigned.allocation.ids()).collect();
+        match allocate::allocate(pod, free_devices(taken)) {
             Ok(allocation) if allocation.is_empty() => Ok(()),
             Ok(allocation) => {
-                held.insert(uid(pod).to_owned(), Held { allocation, ends: false });
+                assignments.insert(
+                    uid(pod).to_owned(),
+                    AssignedDevices { allocation, is_terminating: false },
+                );
                 Ok(())
             }
             Err(short) => {
-                let stay = held.values().filter(|held| !held.ends);
-                let taken = stay.flat_map(|held| held.allocation.ids()).collect();
-                let later = allocate::allocate(pod, free(taken));
-                Err(if later.is_ok() { Refused::NotYet } else { Refused::Short(short) })
+                // Check whether the pod would fit once the terminating pods are gone.
+                let remaining = assignments.values().filter(|assigned| !assigned.is_terminating);
+                let taken = remaining.flat_map(|assigned| assigned.allocation.ids()).collect();
+                let fits_later = allocate::allocate(pod, free_devices(taken)).is_ok();
+                Err(if fits_later { Refused::NotYet } else { Refused::Short(short) })
             }
         }
     }
 
     /// Marks the pod as ending.
     pub fn ends(&self, uid: &str) {
-        if let Some(held) = self.held.lock().get_mut(uid) {
-            held.ends = true;
+        if let Some(assigned) = self.assignments.lock().get_mut(uid) {
+            assigned.is_terminating = true;
         }
     }
 
     /// Releases the devices of an ended pod.
     pub fn release(&self, uid: &str) {
         self.plugins.release(uid);
-        if self.held.lock().remove(uid).is_some() {
+        if self.assignments.lock().remove(uid).is_some() {
             self.released.notify_waiters();
         }
     }
@@ -168,8 +174,10 @@ impl Devices {
     /// The allocation as a label for the pod's sandbox; `None` for a pod without
     /// devices.
     pub fn label(&self, pod: &Pod) -> Option<String> {
-        let held = self.held.lock();
-        held.get(uid(pod)).and_then(|held| serde_json::to_string(&held.allocation).ok())
+        let assignments = self.assignments.lock();
+        assignments
+            .get(uid(pod))
+            .and_then(|assigned| serde_json::to_string(&assigned.allocation).ok())
     }
 
     /// The devices of one container. Waits until ending pods have released them.
@@ -184,13 +192,14 @@ impl Devices {
                 Err(Refused::NotYet) => released.await,
             }
         }
-        let held = self.held.lock();
-        let own = held.get(uid(pod)).and_then(|held| held.allocation.of(&container.name));
+        let assignments = self.assignments.lock();
+        let container_devices =
+            assignments.get(uid(pod)).and_then(|assigned| assigned.allocation.of(&container.name));
         let mut granted = Granted {
             requests: Vec::new(),
-            visible: self.offers.nvidia.then(|| NOTHING.to_owned()),
+            visible: self.offers.nvidia.then(|| NO_VISIBLE_GPUS.to_owned()),
         };
-        for (resource, ids) in own.into_iter().flatten() {
+        for (resource, ids) in container_devices.into_iter().flatten() {
             let pool = self.offers.pools.get(resource).ok_or_else(|| {
                 format!("the container runtime no longer serves devices of {resource}")
             })?;
@@ -209,7 +218,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::testing::{at, typed};
+    use crate::pod::testing::{at, from_json};
     use crate::runtime::State;
 
     fn gpus(ids: &[&str]) -> Devices {
@@ -243,28 +252,28 @@ mod tests {
             false => State::Created,
         };
         let mut found = crate::pod::testing::container(name, 0, state);
-        found.labels = typed(labels);
+        found.labels = from_json(labels);
         found
     }
 
     #[test]
     fn devices_are_exclusive_until_released() {
         let devices = gpus(&["a", "b", "c"]);
-        let one = pod("1", 1);
-        let two = pod("2", 2);
+        let first = pod("1", 1);
+        let second = pod("2", 2);
         let late = pod("3", 1);
-        devices.allocate(&one).unwrap();
-        devices.allocate(&two).unwrap();
-        devices.allocate(&one).expect("it has what it asks for");
+        devices.allocate(&first).unwrap();
+        devices.allocate(&second).unwrap();
+        devices.allocate(&first).expect("it has what it asks for");
         let short = Short { resource: "nvidia.com/gpu".into(), asked: 1, free: 0 };
         assert_eq!(devices.allocate(&late), Err(Refused::Short(short)));
         let request = |ids: &[&str]| DeviceRequest {
             driver: "nvidia".into(),
             ids: ids.iter().map(|id| (*id).to_owned()).collect(),
         };
-        assert_eq!(grant(&devices, &one).requests, [request(&["a"])]);
-        assert_eq!(grant(&devices, &two).requests, [request(&["b", "c"])]);
-        assert_eq!(grant(&devices, &two).visible.as_deref(), Some("b,c"));
+        assert_eq!(grant(&devices, &first).requests, [request(&["a"])]);
+        assert_eq!(grant(&devices, &second).requests, [request(&["b", "c"])]);
+        assert_eq!(grant(&devices, &second).visible.as_deref(), Some("b,c"));
         devices.release("1");
         devices.allocate(&late).unwrap();
         assert_eq!(grant(&devices, &late).requests, [request(&["a"])]);

@@ -54,9 +54,9 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
             Vec::new()
         }
     };
-    let mut pools = by_name(&known);
+    let mut pools = group_cdi_devices(&known);
     if !facts.nvidia.is_empty() && !pools.contains_key(NVIDIA_GPU) {
-        match serves_nvidia(runtime, config).await {
+        match supports_nvidia_driver(runtime, config).await {
             Ok(true) => {
                 pools.insert(NVIDIA_GPU.into(), Pool { driver: NVIDIA, ids: nvidia_ids(facts) });
             }
@@ -80,18 +80,18 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
 ///
 /// One device can have several names; those that do not depend on the slot take
 /// precedence. `all` is not a device.
-fn by_name(known: &[String]) -> BTreeMap<String, Pool> {
+fn group_cdi_devices(cdi_names: &[String]) -> BTreeMap<String, Pool> {
     let mut kinds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for name in known {
+    for name in cdi_names {
         let Some((kind, device)) = name.split_once('=') else { continue };
         if super::is_gpu(kind) && device != "all" {
             kinds.entry(kind).or_default().push(device);
         }
     }
     let pool = |kind: &str, mut devices: Vec<&str>| {
-        let is_lasting = |device: &&str| device.starts_with("GPU-") || device.starts_with("MIG-");
-        if devices.iter().any(is_lasting) {
-            devices.retain(is_lasting);
+        let is_uuid = |device: &&str| device.starts_with("GPU-") || device.starts_with("MIG-");
+        if devices.iter().any(is_uuid) {
+            devices.retain(is_uuid);
         }
         devices.sort_by_key(|device| (device.parse::<u32>().unwrap_or(u32::MAX), *device));
         devices.dedup();
@@ -108,7 +108,10 @@ fn nvidia_ids(facts: &Facts) -> Vec<String> {
 }
 
 /// Whether the runtime accepts a request to NVIDIA's driver.
-async fn serves_nvidia(runtime: &dyn Runtime, config: &Config) -> Result<bool, RuntimeError> {
+async fn supports_nvidia_driver(
+    runtime: &dyn Runtime,
+    config: &Config,
+) -> Result<bool, RuntimeError> {
     let mut labels = config.container_labels();
     // Labelled as a sandbox without a pod, so that it is not measured.
     labels.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
@@ -178,7 +181,7 @@ mod tests {
         for (name, known, resource, expected) in cases {
             let expected: Vec<_> =
                 expected.iter().map(|device| format!("{resource}={device}")).collect();
-            let found = by_name(&names(known));
+            let found = group_cdi_devices(&names(known));
             let found = found.get(resource).map(|pool| pool.ids.clone()).unwrap_or_default();
             assert_eq!(found, expected, "{name}");
         }

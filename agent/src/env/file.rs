@@ -8,12 +8,12 @@ use super::EnvError;
 
 /// The value of `key` in the file `text`; `None` when it is missing. Lines after it are
 /// not checked.
-pub(super) fn value(text: &str, key: &str) -> Result<Option<String>, EnvError> {
+pub(super) fn find_value(text: &str, key: &str) -> Result<Option<String>, EnvError> {
     let mut rest = text;
     let mut line = 0;
     while !rest.is_empty() {
         let number = line + 1;
-        let wrong = |what| {
+        let syntax_error = |what| {
             EnvError(format!("invalid environment variable format at line {number}: {what}"))
         };
         let start = rest.trim_start_matches([' ', '\t']);
@@ -24,28 +24,28 @@ pub(super) fn value(text: &str, key: &str) -> Result<Option<String>, EnvError> {
             line = number;
             continue;
         }
-        let (name, _) = first.split_once('=').ok_or_else(|| wrong("it has no '='"))?;
+        let (name, _) = first.split_once('=').ok_or_else(|| syntax_error("it has no '='"))?;
         if name.is_empty() {
-            return Err(wrong("it has no name"));
+            return Err(syntax_error("it has no name"));
         }
         if name.ends_with([' ', '\t']) {
-            return Err(wrong("whitespace before '=' is not allowed"));
+            return Err(syntax_error("whitespace before '=' is not allowed"));
         }
         let quoted = start[name.len() + 1..]
             .strip_prefix('\'')
-            .ok_or_else(|| wrong("value must be enclosed in single quotes"))?;
-        let (found, after) =
-            quoted.split_once('\'').ok_or_else(|| wrong("unclosed single quote"))?;
-        let (left, next) = after.split_once('\n').unwrap_or((after, ""));
-        let left = left.trim_end_matches('\r');
-        let comment = left.trim_start_matches([' ', '\t']);
+            .ok_or_else(|| syntax_error("value must be enclosed in single quotes"))?;
+        let (value, after) =
+            quoted.split_once('\'').ok_or_else(|| syntax_error("unclosed single quote"))?;
+        let (after_quote, next) = after.split_once('\n').unwrap_or((after, ""));
+        let after_quote = after_quote.trim_end_matches('\r');
+        let comment = after_quote.trim_start_matches([' ', '\t']);
         if !(comment.is_empty() || comment.starts_with('#')) {
-            return Err(wrong("unexpected content after closing quote"));
+            return Err(syntax_error("unexpected content after closing quote"));
         }
         if name == key {
-            return Ok(Some(found.to_owned()));
+            return Ok(Some(value.to_owned()));
         }
-        line = number + found.matches('\n').count();
+        line = number + value.matches('\n').count();
         rest = next;
     }
     Ok(None)
@@ -69,10 +69,10 @@ mod tests {
             ("G", None),
         ];
         for (key, expected) in cases {
-            assert_eq!(value(file, key), Ok(expected.map(str::to_owned)), "{key}");
+            assert_eq!(find_value(file, key), Ok(expected.map(str::to_owned)), "{key}");
         }
-        assert_eq!(value("A='1'\r\nB='2'\r\n", "B"), Ok(Some("2".to_owned())));
-        assert_eq!(value("", "A"), Ok(None));
+        assert_eq!(find_value("A='1'\r\nB='2'\r\n", "B"), Ok(Some("2".to_owned())));
+        assert_eq!(find_value("", "A"), Ok(None));
     }
 
     #[test]
@@ -89,13 +89,17 @@ mod tests {
             ("A='1", "at line 1: unclosed single quote"),
         ];
         for (file, expected) in cases {
-            let error = value(file, "Z").unwrap_err().to_string();
+            let error = find_value(file, "Z").unwrap_err().to_string();
             assert_eq!(
                 error,
                 format!("invalid environment variable format {expected}"),
                 "{file:?}"
             );
         }
-        assert_eq!(value("A='1'\nnonsense", "A"), Ok(Some("1".to_owned())), "it was found before");
+        assert_eq!(
+            find_value("A='1'\nnonsense", "A"),
+            Ok(Some("1".to_owned())),
+            "it was found before"
+        );
     }
 }

@@ -54,18 +54,18 @@ pub fn resolve(
     container: &Container,
     sources: &Sources,
 ) -> Result<Vec<(String, String)>, EnvError> {
-    let mut env = Env::default();
+    let mut env = OrderedVariables::default();
     for service in visible_services(pod, sources) {
-        service_variables(service, &mut env);
+        add_service_variables(service, &mut env);
     }
     for from in container.env_from.iter().flatten() {
-        add_all(from, sources, &mut env)?;
+        add_env_from_variables(from, sources, &mut env)?;
     }
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
-            (Some(value), None) => Some(expand(value, |name| value_of(&env.entries, name))),
+            (Some(value), None) => Some(expand(value, |name| variable_value(&env.entries, name))),
             (_, None) => Some(String::new()),
-            (_, Some(from)) => value_from(pod, container, from, sources)?,
+            (_, Some(from)) => resolve_value_from(pod, container, from, sources)?,
         };
         if let Some(value) = value {
             env.set(variable.name.clone(), value);
@@ -78,7 +78,7 @@ pub fn resolve(
 pub(crate) fn binary_data_warnings(container: &Container, sources: &Sources) -> Vec<String> {
     let warnings = container.env.iter().flatten().filter_map(|variable| {
         let key = variable.value_from.as_ref()?.config_map_key_ref.as_ref()?;
-        binary_value(sources.config_maps.get(&key.name)?.as_deref()?, &key.key)?;
+        binary_data_as_text(sources.config_maps.get(&key.name)?.as_deref()?, &key.key)?;
         Some(format!(
             "Variable {} reads the key {} from binaryData of ConfigMap {}. Kubernetes refuses that; move the key to data",
             variable.name, key.key, key.name
@@ -88,7 +88,7 @@ pub(crate) fn binary_data_warnings(container: &Container, sources: &Sources) -> 
 }
 
 /// A key of `binaryData` as text, unless it has a zero byte, which no variable can hold.
-fn binary_value(map: &ConfigMap, key: &str) -> Option<String> {
+fn binary_data_as_text(map: &ConfigMap, key: &str) -> Option<String> {
     let bytes = &map.binary_data.as_ref()?.get(key)?.0;
     (!bytes.contains(&0)).then(|| String::from_utf8_lossy(bytes).into_owned())
 }
@@ -100,14 +100,18 @@ fn visible_services<'a>(pod: &Pod, sources: &'a Sources) -> impl Iterator<Item =
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     sources.services.iter().map(AsRef::as_ref).filter(move |service| {
         let meta = &service.metadata;
-        let master = meta.namespace.as_deref() == Some("default")
+        let is_api_server = meta.namespace.as_deref() == Some("default")
             && meta.name.as_deref() == Some("kubernetes");
-        master || (links && meta.namespace.as_deref() == Some(namespace.as_str()))
+        is_api_server || (links && meta.namespace.as_deref() == Some(namespace.as_str()))
     })
 }
 
 /// Adds all keys of a config map or secret that `envFrom` names.
-fn add_all(from: &EnvFromSource, sources: &Sources, env: &mut Env) -> Result<(), EnvError> {
+fn add_env_from_variables(
+    from: &EnvFromSource,
+    sources: &Sources,
+    env: &mut OrderedVariables,
+) -> Result<(), EnvError> {
     let prefix = from.prefix.as_deref().unwrap_or_default();
     if let Some(reference) = &from.config_map_ref {
         match sources.config_maps.get(&reference.name).cloned().flatten() {
@@ -137,7 +141,7 @@ fn add_all(from: &EnvFromSource, sources: &Sources, env: &mut Env) -> Result<(),
 
 /// The value of one variable with a `valueFrom`; `None` when it is optional and
 /// missing.
-fn value_from(
+fn resolve_value_from(
     pod: &Pod,
     container: &Container,
     from: &EnvVarSource,
@@ -148,38 +152,40 @@ fn value_from(
         field_value(pod, field, sources).map(Some)
     } else if let Some(resource) = &from.resource_field_ref {
         // In variables, but not in volumes, the pod's limits stand before the node's.
-        let whole = spec(pod).resources.as_ref().and_then(|whole| whole.limits.clone());
+        let pod_limits =
+            spec(pod).resources.as_ref().and_then(|resources| resources.limits.clone());
         let mut defaults = sources.allocatable.clone();
-        defaults.extend(whole.into_iter().flatten().filter(|(_, limit)| is_limit(limit)));
+        defaults
+            .extend(pod_limits.into_iter().flatten().filter(|(_, limit)| is_nonzero_limit(limit)));
         resource_value(pod, container, resource, &defaults).map(Some)
     } else if let Some(key) = &from.config_map_key_ref {
         let map = sources.config_maps.get(&key.name).cloned().flatten();
         let found = map.as_ref().map(|map| {
             let text = map.data.as_ref().and_then(|data| data.get(&key.key));
-            text.cloned().or_else(|| binary_value(map, &key.key))
+            text.cloned().or_else(|| binary_data_as_text(map, &key.key))
         });
         let kind = ("configmap", "ConfigMap");
-        referenced(found, key.optional, kind, namespace, &key.name, &key.key)
+        key_lookup_result(found, key.optional, kind, namespace, &key.name, &key.key)
     } else if let Some(key) = &from.secret_key_ref {
         let secret = sources.secrets.get(&key.name).cloned().flatten();
         let found = secret.as_ref().map(|secret| {
             let bytes = secret.data.as_ref().and_then(|data| data.get(&key.key));
             bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned())
         });
-        referenced(found, key.optional, ("secret", "Secret"), namespace, &key.name, &key.key)
+        key_lookup_result(found, key.optional, ("secret", "Secret"), namespace, &key.name, &key.key)
     } else if let Some(key) = &from.file_key_ref {
         let file = (key.volume_name.clone(), key.path.clone());
-        file_value(sources.files.get(&file), key)
+        value_from_env_file(sources.files.get(&file), key)
     } else {
         Ok(Some(String::new()))
     }
 }
 
 /// The value of a config map or secret key; `None` when it is optional and missing.
-fn referenced(
+fn key_lookup_result(
     found: Option<Option<String>>,
     optional: Option<bool>,
-    (lower, kind): (&str, &str),
+    (lowercase_kind, kind): (&str, &str),
     namespace: &str,
     name: &str,
     key: &str,
@@ -190,12 +196,15 @@ fn referenced(
         Some(None) => {
             Err(EnvError(format!("{NO_KEY_FOR_VARIABLE} {key} in {kind} {namespace}/{name}")))
         }
-        None => Err(EnvError(messages::not_found(lower, name))),
+        None => Err(EnvError(messages::not_found(lowercase_kind, name))),
     }
 }
 
 /// The value of a key in a file; `None` when it is optional and missing.
-fn file_value(file: Option<&EnvFile>, key: &FileKeySelector) -> Result<Option<String>, EnvError> {
+fn value_from_env_file(
+    file: Option<&EnvFile>,
+    key: &FileKeySelector,
+) -> Result<Option<String>, EnvError> {
     let optional = key.optional == Some(true);
     let text = match file {
         Some(Ok(text)) => text,
@@ -205,7 +214,7 @@ fn file_value(file: Option<&EnvFile>, key: &FileKeySelector) -> Result<Option<St
         }
         None => return Err(EnvError(format!("env file {:?} not found", key.path))),
     };
-    match file::value(text, &key.key) {
+    match file::find_value(text, &key.key) {
         Ok(None) if !optional => {
             Err(EnvError(format!("environment variable key {:?} not found in file", key.key)))
         }
@@ -222,7 +231,7 @@ pub fn field_value(
 ) -> Result<String, EnvError> {
     let meta = &pod.metadata;
     let path = field.field_path.as_str();
-    if let Some((map, key)) = subscript(path) {
+    if let Some((map, key)) = split_subscript(path) {
         let map = match map {
             "metadata.labels" => meta.labels.as_ref(),
             "metadata.annotations" => meta.annotations.as_ref(),
@@ -233,7 +242,7 @@ pub fn field_value(
     let lines = |map: Option<&BTreeMap<String, String>>| {
         map.into_iter()
             .flatten()
-            .map(|(key, value)| format!("{key}={}", quoted(value)))
+            .map(|(key, value)| format!("{key}={}", quote_as_go_string(value)))
             .collect::<Vec<_>>()
             .join("\n")
     };
@@ -256,17 +265,17 @@ pub fn field_value(
 }
 
 /// A string literal of Go, whose readers do not know Rust's `\u{…}`.
-fn quoted(text: &str) -> String {
-    let escape = |one: char| match one {
-        '"' | '\\' | '\n' | '\r' | '\t' => one.escape_default().to_string(),
-        _ if one.is_ascii_control() => format!("\\x{:02x}", u32::from(one)),
-        _ => one.to_string(),
+fn quote_as_go_string(text: &str) -> String {
+    let escape = |character: char| match character {
+        '"' | '\\' | '\n' | '\r' | '\t' => character.escape_default().to_string(),
+        _ if character.is_ascii_control() => format!("\\x{:02x}", u32::from(character)),
+        _ => character.to_string(),
     };
     format!("\"{}\"", text.chars().map(escape).collect::<String>())
 }
 
 /// Splits `metadata.labels['key']`.
-fn subscript(path: &str) -> Option<(&str, &str)> {
+fn split_subscript(path: &str) -> Option<(&str, &str)> {
     let (map, rest) = path.split_once("['")?;
     Some((map, rest.strip_suffix("']")?))
 }
@@ -279,9 +288,9 @@ pub fn resource_value(
     field: &ResourceFieldSelector,
     allocatable: &BTreeMap<String, Quantity>,
 ) -> Result<String, EnvError> {
-    let all = || spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
+    let all_containers = || spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
     let container = match field.container_name.as_deref() {
-        Some(name) if !name.is_empty() && name != container.name => all()
+        Some(name) if !name.is_empty() && name != container.name => all_containers()
             .find(|container| container.name == name)
             .ok_or_else(|| EnvError(format!("container {name} not found")))?,
         _ => container,
@@ -292,7 +301,9 @@ pub fn resource_value(
     let request = resources.and_then(|all| all.requests.as_ref()?.get(resource));
     let amount = match kind {
         "limits" if resource.starts_with("hugepages-") => limit,
-        "limits" => limit.filter(|limit| is_limit(limit)).or_else(|| allocatable.get(resource)),
+        "limits" => {
+            limit.filter(|limit| is_nonzero_limit(limit)).or_else(|| allocatable.get(resource))
+        }
         "requests" => request.or(limit),
         _ => return Err(EnvError(format!("unsupported container resource: {}", field.resource))),
     };
@@ -309,12 +320,12 @@ pub fn resource_value(
 }
 
 /// Zero stands for no limit.
-fn is_limit(limit: &Quantity) -> bool {
+fn is_nonzero_limit(limit: &Quantity) -> bool {
     parse_quantity(limit).is_some_and(|limit| limit.millis() > 0)
 }
 
 /// Adds the variables of a service, named as Docker links name them.
-fn service_variables(service: &Service, env: &mut Env) {
+fn add_service_variables(service: &Service, env: &mut OrderedVariables) {
     let Some(service_spec) = &service.spec else { return };
     let Some(ip) = service_spec.cluster_ip.as_deref().filter(|ip| !ip.is_empty() && *ip != "None")
     else {
@@ -346,11 +357,11 @@ fn service_variables(service: &Service, env: &mut Env) {
 }
 
 #[derive(Default)]
-struct Env {
+struct OrderedVariables {
     entries: Vec<(String, String)>,
 }
 
-impl Env {
+impl OrderedVariables {
     fn set(&mut self, name: String, value: String) {
         match self.entries.iter_mut().find(|(known, _)| *known == name) {
             Some((_, known)) => *known = value,
@@ -360,7 +371,7 @@ impl Env {
 }
 
 /// The value of the variable `name` in a resolved environment.
-pub(crate) fn value_of(env: &[(String, String)], name: &str) -> Option<String> {
+pub(crate) fn variable_value(env: &[(String, String)], name: &str) -> Option<String> {
     env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
 }
 
@@ -369,9 +380,9 @@ pub(crate) fn value_of(env: &[(String, String)], name: &str) -> Option<String> {
 pub fn expand(text: &str, get: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(dollar_index) = rest.find('$') {
+        out.push_str(&rest[..dollar_index]);
+        rest = &rest[dollar_index + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             out.push('$');
             rest = after;

@@ -3,10 +3,10 @@
 use serde_json::json;
 
 use super::*;
-use crate::pod::testing::typed;
+use crate::pod::testing::from_json;
 
 fn pod(container: serde_json::Value) -> (Pod, Container) {
-    let pod: Pod = typed(json!({
+    let pod: Pod = from_json(json!({
         "metadata": {"name": "p", "namespace": "ns", "uid": "u", "labels": {"app": "web"}},
         "spec": {"nodeName": "n1", "containers": [container]},
     }));
@@ -15,9 +15,9 @@ fn pod(container: serde_json::Value) -> (Pod, Container) {
 }
 
 fn sources() -> Sources {
-    let map: ConfigMap = typed(json!({"data": {"color": "red", "size": "7"}}));
-    let secret: Secret = typed(json!({"data": {"token": "aHVzaA=="}}));
-    let service: Service = typed(json!({
+    let map: ConfigMap = from_json(json!({"data": {"color": "red", "size": "7"}}));
+    let secret: Secret = from_json(json!({"data": {"token": "aHVzaA=="}}));
+    let service: Service = from_json(json!({
         "metadata": {"name": "my-db", "namespace": "ns"},
         "spec": {"clusterIP": "10.96.0.7", "ports": [{"name": "sql", "port": 5432, "protocol": "TCP"}]},
     }));
@@ -142,23 +142,26 @@ fn unknown_references_are_not_expanded() {
 #[test]
 fn a_missing_limit_is_the_pods_or_the_nodes() {
     let field = json!({"resourceFieldRef": {"resource": "limits.cpu", "containerName": ""}});
-    for (own, whole, expected) in [("0", "0", "2"), ("0", "5", "5"), ("1", "5", "1")] {
-        let (mut pod, container) = pod(json!({"name": "c", "resources": {"limits": {"cpu": own}}}));
-        pod.spec.as_mut().unwrap().resources = typed(json!({"limits": {"cpu": whole}}));
-        let found = value_from(&pod, &container, &typed(field.clone()), &sources());
-        assert_eq!(found, Ok(Some(expected.to_owned())), "{own} in {whole}");
+    for (container_limit, pod_limit, expected) in
+        [("0", "0", "2"), ("0", "5", "5"), ("1", "5", "1")]
+    {
+        let (mut pod, container) =
+            pod(json!({"name": "c", "resources": {"limits": {"cpu": container_limit}}}));
+        pod.spec.as_mut().unwrap().resources = from_json(json!({"limits": {"cpu": pod_limit}}));
+        let found = resolve_value_from(&pod, &container, &from_json(field.clone()), &sources());
+        assert_eq!(found, Ok(Some(expected.to_owned())), "{container_limit} in {pod_limit}");
     }
 }
 
 #[test]
 fn annotations_are_quoted_for_go() {
-    assert_eq!(quoted("e\u{301}\"\n\u{1b}"), "\"e\u{301}\\\"\\n\\x1b\"");
+    assert_eq!(quote_as_go_string("e\u{301}\"\n\u{1b}"), "\"e\u{301}\\\"\\n\\x1b\"");
 }
 
 #[test]
 fn a_key_of_binary_data_is_read_with_a_warning() {
     let map: ConfigMap =
-        typed(json!({"data": {"text": "a"}, "binaryData": {"bytes": "Yg==", "zero": "AA=="}}));
+        from_json(json!({"data": {"text": "a"}, "binaryData": {"bytes": "Yg==", "zero": "AA=="}}));
     let config_maps = [("conf".to_owned(), Some(Arc::new(map)))].into();
     let sources = Sources { config_maps, ..Sources::default() };
     for (key, value, warnings) in

@@ -10,8 +10,8 @@ use crate::runtime::{Container, State, labels};
 
 /// Ids of containers that are kept only for their logs: all of terminal and `evicted` pods,
 /// and all but the newest of each name in other pods. That one holds the restart count.
-pub(super) fn removable(
-    found: &[Container],
+pub(super) fn removable_container_ids(
+    containers: &[Container],
     pods: &[Arc<Pod>],
     evicted: &BTreeSet<String>,
 ) -> Vec<String> {
@@ -22,26 +22,36 @@ pub(super) fn removable(
             (uid(pod), phase.unwrap_or_default())
         })
         .collect();
-    let number = |one: &Container| one.label(labels::ATTEMPT).parse::<u32>().unwrap_or(0);
-    let of = |one: &Container| {
-        (one.label(labels::POD_UID).to_owned(), one.label(labels::CONTAINER).to_owned())
+    let attempt_of =
+        |container: &Container| container.label(labels::ATTEMPT).parse::<u32>().unwrap_or(0);
+    let pod_and_name_of = |container: &Container| {
+        (container.label(labels::POD_UID).to_owned(), container.label(labels::CONTAINER).to_owned())
     };
-    let mut newest = HashMap::new();
-    for one in found {
-        let known = newest.entry(of(one)).or_insert(0);
-        *known = number(one).max(*known);
+    let mut newest_attempts = HashMap::new();
+    for container in containers {
+        let newest = newest_attempts.entry(pod_and_name_of(container)).or_insert(0);
+        *newest = attempt_of(container).max(*newest);
     }
-    let dead = found.iter().filter(|one| {
-        matches!(one.state, State::Exited { .. }) && one.label(labels::CONTAINER) != labels::SANDBOX
+    let exited = containers.iter().filter(|container| {
+        matches!(container.state, State::Exited { .. })
+            && container.label(labels::CONTAINER) != labels::SANDBOX
     });
-    let removable = dead.filter(|one| match phases.get(one.label(labels::POD_UID)) {
-        _ if evicted.contains(one.label(labels::POD_UID)) => true,
-        Some(phase) if is_terminal_phase(phase) => true,
-        Some(_) => newest.get(&of(one)).is_some_and(|newest| number(one) < *newest),
-        // The worker of a deleted pod removes its containers.
-        None => false,
+    let removable = exited.filter(|container| {
+        let pod_uid = container.label(labels::POD_UID);
+        if evicted.contains(pod_uid) {
+            return true;
+        }
+        match phases.get(pod_uid) {
+            Some(phase) if is_terminal_phase(phase) => true,
+            Some(_) => {
+                let newest = newest_attempts.get(&pod_and_name_of(container));
+                newest.is_some_and(|newest| attempt_of(container) < *newest)
+            }
+            // The pod was deleted, and its worker will remove its containers.
+            None => false,
+        }
     });
-    removable.map(|one| one.id.clone()).collect()
+    removable.map(|container| container.id.clone()).collect()
 }
 
 #[cfg(test)]
@@ -49,7 +59,7 @@ mod tests {
     use super::*;
     use crate::pod::testing::{at, container, pod, sandbox};
 
-    fn ended(name: &str, attempt: u32) -> Container {
+    fn exited_container(name: &str, attempt: u32) -> Container {
         let state = State::Exited {
             exit_code: 1,
             oom_killed: false,
@@ -63,7 +73,13 @@ mod tests {
     #[test]
     fn the_newest_container_stays_while_its_pod_runs() {
         let running = container("b", 2, State::Running { pid: 1, started: at(3) });
-        let found = vec![ended("a", 0), ended("a", 1), ended("b", 1), running, sandbox(0, false)];
+        let found = vec![
+            exited_container("a", 0),
+            exited_container("a", 1),
+            exited_container("b", 1),
+            running,
+            sandbox(0, false),
+        ];
         let cases = [
             ("Running", vec!["a-0", "b-1"]),
             ("Pending", vec!["a-0", "b-1"]),
@@ -73,8 +89,15 @@ mod tests {
         for (phase, expected) in cases {
             let mut pod = pod(serde_json::json!({"containers": []}));
             pod.status.get_or_insert_default().phase = Some(phase.into());
-            assert_eq!(removable(&found, &[Arc::new(pod)], &BTreeSet::new()), expected, "{phase}");
+            assert_eq!(
+                removable_container_ids(&found, &[Arc::new(pod)], &BTreeSet::new()),
+                expected,
+                "{phase}"
+            );
         }
-        assert!(removable(&found, &[], &BTreeSet::new()).is_empty(), "of a pod that nobody knows");
+        assert!(
+            removable_container_ids(&found, &[], &BTreeSet::new()).is_empty(),
+            "of a pod that nobody knows"
+        );
     }
 }

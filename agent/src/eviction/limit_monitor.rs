@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::limits;
-use super::measure::{self, Place};
+use super::measure::{self, MeasuredParts};
 use crate::config::Config;
 use crate::node::Kind;
 use crate::pod::disk_limits::{has_disk_limits, pod_limit};
@@ -19,12 +19,12 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::Runtime;
 
 /// Shortest time between two measurements.
-const PERIOD: Duration = Duration::from_secs(15);
+const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// Pause after a measurement, as a multiple of the time it took, so that directories
 /// with a million files do not keep the disk busy.
-const REST: u32 = 20;
+const PAUSE_FACTOR: u32 = 20;
 /// Limit of that pause, because a measurement also takes long while Docker is busy.
-const LONGEST_REST: Duration = Duration::from_secs(120);
+const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// Sends each pod that is beyond a limit, with the message for its eviction.
 pub(super) async fn run(
@@ -33,27 +33,34 @@ pub(super) async fn run(
     workers: Arc<PodWorkers>,
     offenders: mpsc::Sender<(Arc<Pod>, String)>,
 ) -> Infallible {
-    let mut rest = PERIOD;
+    let mut pause = MIN_PAUSE;
     loop {
         while !workers.pods().iter().any(|pod| has_disk_limits(pod)) {
             workers.limited_pod_changed().await;
-            rest = PERIOD;
+            pause = MIN_PAUSE;
         }
-        sleep(rest).await;
+        sleep(pause).await;
         let begun = Instant::now();
         for pod in workers.pods().into_iter().filter(|pod| has_disk_limits(pod)) {
-            if let Some(message) = exceeded(&config, runtime.as_ref(), &pod).await {
+            if let Some(message) = exceeded_limit_message(&config, runtime.as_ref(), &pod).await {
                 offenders.send((pod, message)).await.ok();
             }
         }
-        rest = begun.elapsed().saturating_mul(REST).clamp(PERIOD, LONGEST_REST);
+        pause = begun.elapsed().saturating_mul(PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
     }
 }
 
-async fn exceeded(config: &Config, runtime: &dyn Runtime, pod: &Arc<Pod>) -> Option<String> {
+async fn exceeded_limit_message(
+    config: &Config,
+    runtime: &dyn Runtime,
+    pod: &Arc<Pod>,
+) -> Option<String> {
     // A pod cannot free what ended containers hold.
-    let place = Place { volumes: true, containers: pod_limit(pod).is_some(), for_ranking: false };
-    match measure::disk(runtime, config, std::slice::from_ref(pod), Kind::Disk, place).await {
+    let place =
+        MeasuredParts { volumes: true, containers: pod_limit(pod).is_some(), for_ranking: false };
+    match measure::disk_usage_by_pod(runtime, config, std::slice::from_ref(pod), Kind::Disk, place)
+        .await
+    {
         Ok(uses) => limits::exceeded(pod, uses.get(uid(pod))?),
         Err(error) => {
             warn!(%error, pod = pod.metadata.name, "cannot check the pod's disk limits");

@@ -14,7 +14,7 @@ use crate::pod::disk_limits::{container_limit, limit_bytes, limited_volumes, pod
 /// The message for the limit that the pod exceeds, as the kubelet words it.
 pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
     for (volume, limit) in limited_volumes(pod) {
-        if beyond(used.volumes.get(&volume.name).copied(), limit) {
+        if exceeds_limit(used.volumes.get(&volume.name).copied(), limit) {
             let name = &volume.name;
             return Some(format!(
                 "Usage of {EMPTY_DIR} volume {name:?} {EXCEEDS_THE} limit {:?}. ",
@@ -25,7 +25,7 @@ pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
     if let Some(limit) = pod_limit(pod)
         && used.total() > limit
     {
-        let limit = super::rank::bytes(limit);
+        let limit = super::rank::format_bytes(limit);
         return Some(format!(
             "Pod ephemeral local storage usage {EXCEEDS_THE} total limit of containers {limit}. "
         ));
@@ -33,14 +33,14 @@ pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
     skiff_api::pod::spec(pod).containers.iter().find_map(|container| {
         let limit = container_limit(container)?;
         let used = used.containers.get(&container.name).copied();
-        beyond(used, limit).then(|| {
+        exceeds_limit(used, limit).then(|| {
             let name = &container.name;
             format!("Container {name} {EXCEEDED_ITS} local ephemeral storage limit {:?}. ", limit.0)
         })
     })
 }
 
-fn beyond(used: Option<u64>, limit: &Quantity) -> bool {
+fn exceeds_limit(used: Option<u64>, limit: &Quantity) -> bool {
     used.is_some_and(|used| limit_bytes(limit).is_some_and(|limit| used > limit))
 }
 
@@ -52,14 +52,14 @@ mod tests {
     use crate::pod::disk_limits::has_disk_limits;
     use crate::pod::testing::pod;
 
-    fn used(containers: &[(&str, u64)], volumes: &[(&str, u64)]) -> PodUse {
+    fn usage_in_mib(containers: &[(&str, u64)], volumes: &[(&str, u64)]) -> PodUse {
         let map = |all: &[(&str, u64)]| {
             all.iter().map(|(name, bytes)| ((*name).to_owned(), *bytes << 20)).collect()
         };
         PodUse { containers: map(containers), volumes: map(volumes), files: 0 }
     }
 
-    fn limited(name: &str, limit: &str) -> Value {
+    fn container_with_disk_limit(name: &str, limit: &str) -> Value {
         json!({"name": name, "resources": {"limits": {"ephemeral-storage": limit}}})
     }
 
@@ -67,34 +67,35 @@ mod tests {
     fn pods_beyond_a_disk_limit_get_the_kubelets_message() {
         let scratch = |medium: &str| json!([{"name": "scratch", "emptyDir": {"medium": medium, "sizeLimit": "10Mi"}}]);
         let volume = || json!({"containers": [{"name": "a"}], "volumes": scratch("")});
-        let two = || json!({"containers": [limited("a", "10Mi"), limited("b", "20Mi")]});
-        let some = || json!({"containers": [limited("a", "10Mi"), {"name": "b"}]});
+        let two = || json!({"containers": [container_with_disk_limit("a", "10Mi"), container_with_disk_limit("b", "20Mi")]});
+        let some =
+            || json!({"containers": [container_with_disk_limit("a", "10Mi"), {"name": "b"}]});
         let free = || json!({"containers": [{"name": "a"}]});
         let memory = || json!({"containers": [{"name": "a"}], "volumes": scratch("Memory")});
-        let mut sidecar = limited("s", "10Mi");
+        let mut sidecar = container_with_disk_limit("s", "10Mi");
         sidecar["restartPolicy"] = json!("Always");
-        let inits = json!({"initContainers": [sidecar, limited("i", "10Mi")], "containers": []});
+        let inits = json!({"initContainers": [sidecar, container_with_disk_limit("i", "10Mi")], "containers": []});
         let cases = [
-            ("beside a sidecar", inits, used(&[("s", 7), ("i", 11)], &[]), None),
-            ("a volume within", volume(), used(&[], &[("scratch", 10)]), None),
+            ("beside a sidecar", inits, usage_in_mib(&[("s", 7), ("i", 11)], &[]), None),
+            ("a volume within", volume(), usage_in_mib(&[], &[("scratch", 10)]), None),
             (
                 "a volume beyond",
                 volume(),
-                used(&[], &[("scratch", 11)]),
+                usage_in_mib(&[], &[("scratch", 11)]),
                 Some("Usage of EmptyDir volume \"scratch\" exceeds the limit \"10Mi\". "),
             ),
-            ("a volume in memory", memory(), used(&[], &[("scratch", 11)]), None),
-            ("all within", two(), used(&[("a", 9), ("b", 9)], &[("v", 9)]), None),
+            ("a volume in memory", memory(), usage_in_mib(&[], &[("scratch", 11)]), None),
+            ("all within", two(), usage_in_mib(&[("a", 9), ("b", 9)], &[("v", 9)]), None),
             (
                 "a container beyond",
                 two(),
-                used(&[("a", 11)], &[]),
+                usage_in_mib(&[("a", 11)], &[]),
                 Some("Container a exceeded its local ephemeral storage limit \"10Mi\". "),
             ),
             (
                 "together with volumes beyond",
                 two(),
-                used(&[("a", 9), ("b", 9)], &[("v", 13)]),
+                usage_in_mib(&[("a", 9), ("b", 9)], &[("v", 13)]),
                 Some(
                     "Pod ephemeral local storage usage exceeds the total limit of containers 30Mi. ",
                 ),
@@ -102,12 +103,12 @@ mod tests {
             (
                 "beside one without a limit",
                 some(),
-                used(&[("a", 5), ("b", 9)], &[]),
+                usage_in_mib(&[("a", 5), ("b", 9)], &[]),
                 Some(
                     "Pod ephemeral local storage usage exceeds the total limit of containers 10Mi. ",
                 ),
             ),
-            ("none at all", free(), used(&[("a", 900)], &[]), None),
+            ("none at all", free(), usage_in_mib(&[("a", 900)], &[]), None),
             ("not measured", two(), PodUse::default(), None),
         ];
         for (name, spec, used, expected) in cases {

@@ -1,25 +1,25 @@
 //! Words the advice about loaded images for the messages of a node under disk pressure. Pure.
 
-use super::rank::bytes;
+use super::rank::format_bytes;
 use crate::runtime::Image;
 
 /// Number of images that the advice names.
-const NAMED: usize = 3;
+const MAX_LISTED_IMAGES: usize = 3;
 
 /// The advice for the `unused` loaded images of a node, which are sorted with the largest first.
 ///
 /// The command has a placeholder instead of the images' names. An image without a container may
 /// be the only copy of what a CronJob or an evicted pod needs next, and the agent cannot know that.
 /// No image can have the name `IMAGE`, so the command removes nothing until the user has chosen.
-pub(super) fn advice(node: &str, unused: &[Image]) -> Option<String> {
+pub(super) fn removal_advice(node: &str, unused: &[Image]) -> Option<String> {
     if unused.is_empty() {
         return None;
     }
     // Images may share layers, so the sum is an upper bound.
     let size = unused.iter().map(|image| u64::try_from(image.size).unwrap_or(0)).sum::<u64>();
-    let size = bytes(size.next_multiple_of(1 << 20));
+    let size = format_bytes(size.next_multiple_of(1 << 20));
     let names = unused.iter().filter_map(|image| image.tags.first());
-    let largest = names.take(NAMED).cloned().collect::<Vec<_>>().join(", ");
+    let largest = names.take(MAX_LISTED_IMAGES).cloned().collect::<Vec<_>>().join(", ");
     Some(format!(
         "Loaded images that no container uses take up to {size} on this node (largest: {largest}). \
          Skiff never removes loaded images by itself. Remove each image that you no longer need \
@@ -38,10 +38,10 @@ mod tests {
             size: number * 100_000_000,
             ..Image::default()
         };
-        let text = advice("node-1", &[4, 3, 2, 1].map(image)).unwrap();
+        let text = removal_advice("node-1", &[4, 3, 2, 1].map(image)).unwrap();
         assert!(text.contains("954Mi on this node (largest: web:4, web:3, web:2)"), "{text}");
         assert!(text.contains("`skiffctl image rm --node node-1 IMAGE`"), "{text}");
         assert_eq!(crate::images::normalized("IMAGE"), None, "the placeholder is no image");
-        assert_eq!(advice("node-1", &[]), None);
+        assert_eq!(removal_advice("node-1", &[]), None);
     }
 }

@@ -15,23 +15,30 @@ use crate::config::Config;
 use crate::node::Kind;
 use crate::pod::disk_limits::is_on_disk;
 use crate::runtime::{Container, Result, Runtime, RuntimeError, State, labels};
-use crate::tree_size::Tree;
+use crate::tree_size::TreeSize;
 use crate::usage::Meter;
-use crate::volume::{blocking, volume_path};
+use crate::volume::{run_blocking, volume_path};
 
 /// Memory in bytes, or number of processes, of running containers by pod UID.
-pub(super) async fn running(meter: &Meter, kind: Kind) -> Result<BTreeMap<String, PodUse>> {
+pub(super) async fn memory_or_process_usage(
+    meter: &Meter,
+    kind: Kind,
+) -> Result<BTreeMap<String, PodUse>> {
     let mut uses: BTreeMap<String, PodUse> = BTreeMap::new();
-    for one in meter.containers().await? {
-        let used = if kind == Kind::Pids { one.stats.processes } else { one.stats.memory_bytes };
-        uses.entry(one.uid).or_default().containers.insert(one.name, used);
+    for container in meter.container_usages().await? {
+        let used = if kind == Kind::Pids {
+            container.stats.processes
+        } else {
+            container.stats.memory_bytes
+        };
+        uses.entry(container.uid).or_default().containers.insert(container.name, used);
     }
     Ok(uses)
 }
 
 /// Parts of a pod to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Place {
+pub(super) struct MeasuredParts {
     pub(super) volumes: bool,
     /// Writable layers and logs of containers.
     pub(super) containers: bool,
@@ -41,80 +48,86 @@ pub(super) struct Place {
 
 /// Disk use of `pods` by UID, in bytes, or in files for [`Kind::Inodes`]. Reads every
 /// directory in question, since the runtime counts only bytes of containers.
-pub(super) async fn disk(
+pub(super) async fn disk_usage_by_pod(
     runtime: &dyn Runtime,
     config: &Config,
     pods: &[Arc<Pod>],
     kind: Kind,
-    place: Place,
+    parts: MeasuredParts,
 ) -> Result<BTreeMap<String, PodUse>> {
     let mut uses: BTreeMap<String, PodUse> =
         pods.iter().map(|pod| (uid(pod).to_owned(), PodUse::default())).collect();
     for pod in pods {
         let Some(used) = uses.get_mut(uid(pod)) else { continue };
-        if place.containers {
+        if parts.containers {
             // Lists only the pod's containers: listing one also inspects it.
-            let mut wanted = config.container_labels();
-            wanted.insert(labels::POD_UID.into(), uid(pod).into());
-            for container in runtime.list(&wanted).await? {
-                if !place.for_ranking && !container.is_running() {
+            let mut selector = config.container_labels();
+            selector.insert(labels::POD_UID.into(), uid(pod).into());
+            for container in runtime.list(&selector).await? {
+                if !parts.for_ranking && !container.is_running() {
                     continue;
                 }
-                let taken = container_disk(runtime, &container, kind, place).await?;
+                let taken = container_disk_usage(runtime, &container, kind, parts).await?;
                 let name = container.label(labels::CONTAINER).to_owned();
                 *used.containers.entry(name).or_default() += taken;
             }
         }
-        if !place.volumes {
+        if !parts.volumes {
             continue;
         }
         let dir = config.pod_dir(uid(pod));
         for volume in spec(pod).volumes.iter().flatten().filter(|volume| is_on_disk(volume)) {
-            if let Some(amount) = directory(volume_path(&dir, &volume.name), kind).await {
+            if let Some(amount) = directory_usage(volume_path(&dir, &volume.name), kind).await {
                 used.volumes.insert(volume.name.clone(), amount);
             }
         }
         // Containers write here as well: three files of /etc, and termination messages.
-        used.files = directory(dir.join("containers"), kind).await.unwrap_or_default();
+        used.files = directory_usage(dir.join("containers"), kind).await.unwrap_or_default();
         for file in ["etc-hosts", "resolv.conf", "hostname"] {
-            let Ok(found) = tokio::fs::symlink_metadata(dir.join(file)).await else { continue };
-            used.files += if kind == Kind::Inodes { 1 } else { found.blocks() * 512 };
+            let Ok(metadata) = tokio::fs::symlink_metadata(dir.join(file)).await else { continue };
+            used.files += if kind == Kind::Inodes { 1 } else { metadata.blocks() * 512 };
         }
     }
     Ok(uses)
 }
 
 /// Bytes or files of one container.
-async fn container_disk(
+async fn container_disk_usage(
     runtime: &dyn Runtime,
     container: &Container,
     kind: Kind,
-    place: Place,
+    parts: MeasuredParts,
 ) -> Result<u64> {
-    let mut taken = layer_and_log(runtime, container, kind).await?;
-    if place.for_ranking {
+    let mut taken = layer_and_log_usage(runtime, container, kind).await?;
+    if parts.for_ranking {
         for (_, dir) in runtime.anonymous_volumes(&container.id).await.unwrap_or_default() {
-            taken += directory(dir, kind).await.unwrap_or_default();
+            taken += directory_usage(dir, kind).await.unwrap_or_default();
         }
     }
     Ok(taken)
 }
 
 /// Bytes or files in a directory. A pod that has not started or was removed has none.
-async fn directory(dir: PathBuf, kind: Kind) -> Option<u64> {
-    let tree = blocking(move || Tree::of(&dir)).await.ok()?;
+async fn directory_usage(dir: PathBuf, kind: Kind) -> Option<u64> {
+    let tree = run_blocking(move || TreeSize::measure(&dir)).await.ok()?;
     Some(if kind == Kind::Inodes { tree.files } else { tree.bytes })
 }
 
 /// Bytes of a container's layer and log, or files in its layer.
-async fn layer_and_log(runtime: &dyn Runtime, container: &Container, kind: Kind) -> Result<u64> {
+async fn layer_and_log_usage(
+    runtime: &dyn Runtime,
+    container: &Container,
+    kind: Kind,
+) -> Result<u64> {
     if kind == Kind::Inodes {
         let State::Running { pid, .. } = container.state else { return Ok(0) };
         let count = move || {
             let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
-            Tree::of(Path::new(writable_layer(&mounts).ok_or(io::ErrorKind::NotFound)?))
+            TreeSize::measure(Path::new(
+                writable_layer_path(&mounts).ok_or(io::ErrorKind::NotFound)?,
+            ))
         };
-        return Ok(blocking(count).await.unwrap_or_default().files);
+        return Ok(run_blocking(count).await.unwrap_or_default().files);
     }
     match runtime.disk_use(&container.id).await {
         Ok(taken) => Ok(taken.layer_bytes + taken.log_bytes),
@@ -127,7 +140,7 @@ async fn layer_and_log(runtime: &dyn Runtime, container: &Container, kind: Kind)
 }
 
 /// The upper directory of the overlay at `/` in a process's `mountinfo`.
-fn writable_layer(mounts: &str) -> Option<&str> {
+fn writable_layer_path(mounts: &str) -> Option<&str> {
     let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
     root.split(',').find_map(|option| option.strip_prefix("upperdir="))
 }
@@ -140,8 +153,8 @@ mod tests {
     fn the_writable_layer_is_that_of_the_root() {
         let other = "2 1 0:8 / /mnt rw - overlay overlay rw,upperdir=/other\n";
         let root = "1 0 0:7 / / rw - overlay overlay rw,lowerdir=/a:/b,upperdir=/c,workdir=/d";
-        assert_eq!(writable_layer(&format!("{other}{root}")), Some("/c"));
-        assert_eq!(writable_layer(other), None);
+        assert_eq!(writable_layer_path(&format!("{other}{root}")), Some("/c"));
+        assert_eq!(writable_layer_path(other), None);
     }
 
     #[tokio::test]
@@ -154,8 +167,8 @@ mod tests {
         let spec = crate::runtime::ContainerSpec { image: "db".into(), ..Default::default() };
         let container = runtime.inspect(&runtime.create(&spec).await.unwrap()).await.unwrap();
         for (kind, for_ranking) in [(Kind::Disk, true), (Kind::Inodes, true), (Kind::Disk, false)] {
-            let place = Place { for_ranking, ..Place::default() };
-            let taken = container_disk(&runtime, &container, kind, place).await.unwrap();
+            let place = MeasuredParts { for_ranking, ..MeasuredParts::default() };
+            let taken = container_disk_usage(&runtime, &container, kind, place).await.unwrap();
             assert_eq!(taken > 0, for_ranking, "{kind:?}");
         }
     }

@@ -43,12 +43,12 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, labels};
 use crate::usage::Meter;
 use crate::volume;
-use measure::Place;
+use measure::MeasuredParts;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
 use skiff_clock::after;
 
 /// The signal in metrics for a pod that exceeds one of its own limits.
-const DISK_LIMIT: &str = "ephemeralpodfs.limit";
+const DISK_LIMIT_SIGNAL: &str = "ephemeralpodfs.limit";
 /// Time for an evicted pod to end after its grace period before another one is
 /// selected; as in the kubelet.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,7 +87,9 @@ impl Evictor {
         workers: Arc<PodWorkers>,
         recorder: Recorder,
     ) -> Self {
-        for signal in config.thresholds.hard.keys().map(|one| one.name()).chain([DISK_LIMIT]) {
+        for signal in
+            config.thresholds.hard.keys().map(|signal| signal.name()).chain([DISK_LIMIT_SIGNAL])
+        {
             EVICTIONS.add(&[("eviction_signal", signal)], 0);
         }
         let meter = Meter::new(runtime.clone(), &config.instance, &config.node_name);
@@ -112,26 +114,26 @@ impl Evictor {
         cancel: CancellationToken,
     ) {
         // Checking disk limits can take minutes, so it runs beside the reaction to shortages.
-        let (found, mut offenders) = mpsc::channel(1);
+        let (offenders_tx, mut offenders_rx) = mpsc::channel(1);
         let runtime = self.runtime.clone();
         let workers = self.workers.clone();
         let mut monitor =
-            Box::pin(limit_monitor::run(self.config.clone(), runtime, workers, found));
+            Box::pin(limit_monitor::run(self.config.clone(), runtime, workers, offenders_tx));
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 Ok(()) = pressures.changed() => {
-                    let short = pressures.borrow_and_update().urgent;
-                    if let Some(short) = short && let Err(error) = self.relieve(&short).await {
+                    let shortage = pressures.borrow_and_update().urgent;
+                    if let Some(shortage) = shortage && let Err(error) = self.relieve_shortage(&shortage).await {
                         warn!(%error, "cannot select a pod to evict");
                     }
                     // A measurement taken meanwhile does not show what the pass has freed.
                     self.has_reclaimed &= pressures.borrow_and_update().urgent.is_some();
                 }
-                Some((pod, message)) = offenders.recv() => {
+                Some((pod, message)) = offenders_rx.recv() => {
                     // It may have ended during the measurement.
-                    if self.workers.pods().iter().any(|now| uid(now) == uid(&pod) && is_evictable(now)) {
-                        self.evict(&pod, DISK_LIMIT, message, EVICTION_GRACE);
+                    if self.workers.pods().iter().any(|current| uid(current) == uid(&pod) && is_evictable(current)) {
+                        self.evict(&pod, DISK_LIMIT_SIGNAL, message, EVICTION_GRACE);
                     }
                 }
                 never = &mut monitor => match never {},
@@ -140,8 +142,8 @@ impl Evictor {
     }
 
     /// Frees unused images and containers, or evicts a pod.
-    async fn relieve(&mut self, short: &Shortage) -> Result<()> {
-        let kind = Kind::of(short.signal);
+    async fn relieve_shortage(&mut self, shortage: &Shortage) -> Result<()> {
+        let kind = Kind::of(shortage.signal);
         let is_disk = matches!(kind, Kind::Disk | Kind::Inodes);
         for uid in self.evicted.iter().filter(|_| is_disk) {
             if self.remove_evicted_files(uid).await? {
@@ -149,11 +151,16 @@ impl Evictor {
             }
         }
         if self.is_evicting() {
-            self.shorten_grace(short);
+            self.shorten_grace(shortage);
             return Ok(());
         }
-        let place = if is_disk { self.place(short.signal).await? } else { Place::default() };
-        let removed = if place.containers { self.reclaim().await? } else { 0 };
+        let place = if is_disk {
+            self.pod_parts_on_disk(shortage.signal).await?
+        } else {
+            MeasuredParts::default()
+        };
+        let removed =
+            if place.containers { self.remove_unused_containers_and_images().await? } else { 0 };
         // The next measurement shows whether this was enough. It is awaited only once,
         // because a busy node always has something to remove.
         self.has_reclaimed = removed > 0 && !self.has_reclaimed;
@@ -171,16 +178,17 @@ impl Evictor {
         let mut pods = self.workers.pods();
         pods.retain(|pod| !self.evicted.contains(uid(pod)));
         let uses = if is_disk {
-            measure::disk(self.runtime.as_ref(), &self.config, &pods, kind, place).await?
+            measure::disk_usage_by_pod(self.runtime.as_ref(), &self.config, &pods, kind, place)
+                .await?
         } else {
-            measure::running(&self.meter, kind).await?
+            measure::memory_or_process_usage(&self.meter, kind).await?
         };
         if let Some(pod) = rank::victim(kind, &pods, &uses) {
             let used = uses.get(uid(pod)).cloned().unwrap_or_default();
-            let grace = self.config.thresholds.pod_grace(short.is_hard, spec_grace(pod));
-            let mut message = rank::message(short, pod, &used);
+            let grace = self.config.thresholds.pod_grace(shortage.is_hard, spec_grace(pod));
+            let mut message = rank::message(shortage, pod, &used);
             message.extend(advice);
-            self.evict(pod, short.signal.name(), message, grace);
+            self.evict(pod, shortage.signal.name(), message, grace);
         }
         Ok(())
     }
@@ -188,8 +196,8 @@ impl Evictor {
     /// Tells how to remove the unused loaded images, if there are any. An error only leaves the
     /// advice out, because it must not prevent an eviction.
     async fn advice_on_loaded_images(&self) -> Option<String> {
-        match self.images.unused_loaded().await {
-            Ok(unused) => loaded_images::advice(&self.config.node_name, &unused),
+        match self.images.unused_loaded_images().await {
+            Ok(unused) => loaded_images::removal_advice(&self.config.node_name, &unused),
             Err(error) => {
                 warn!(%error, "cannot list the unused loaded images");
                 None
@@ -199,24 +207,28 @@ impl Evictor {
 
     /// Parts of a pod that are on the disk of a signal: volumes are on the agent's
     /// disk, layers and logs of containers on the runtime's. Both may be the same.
-    async fn place(&self, signal: Signal) -> Result<Place> {
+    async fn pod_parts_on_disk(&self, signal: Signal) -> Result<MeasuredParts> {
         let root = self.runtime.version().await?.root_dir;
-        let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
-        let is_one = device(Path::new(&root)) == device(&self.config.data_dir);
-        let of_runtime = matches!(signal, Signal::Imagefs | Signal::ImagefsInodes);
-        Ok(Place {
-            volumes: is_one || !of_runtime,
-            containers: is_one || of_runtime,
+        let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
+        let is_same_disk = device(Path::new(&root)) == device(&self.config.data_dir);
+        let is_runtime_disk = matches!(signal, Signal::Imagefs | Signal::ImagefsInodes);
+        Ok(MeasuredParts {
+            volumes: is_same_disk || !is_runtime_disk,
+            containers: is_same_disk || is_runtime_disk,
             for_ranking: true,
         })
     }
 
     /// Removes ended containers that are kept for their logs, and unused images that
     /// Skiff pulled. Returns the number of both.
-    async fn reclaim(&self) -> Result<usize> {
-        let wanted = self.config.container_labels();
-        let found = self.runtime.list(&wanted).await?;
-        let dead = dead_containers::removable(&found, &self.workers.pods(), &self.evicted);
+    async fn remove_unused_containers_and_images(&self) -> Result<usize> {
+        let selector = self.config.container_labels();
+        let containers = self.runtime.list(&selector).await?;
+        let dead = dead_containers::removable_container_ids(
+            &containers,
+            &self.workers.pods(),
+            &self.evicted,
+        );
         let mut count = 0;
         for id in &dead {
             match self.runtime.remove(id).await {
@@ -242,14 +254,15 @@ impl Evictor {
         if !dir.exists() {
             return Ok(false);
         }
-        let mut wanted = self.config.container_labels();
-        wanted.insert(labels::POD_UID.into(), uid.into());
-        let found = self.runtime.list(&wanted).await?;
-        let is_sandbox = |one: &Container| one.label(labels::CONTAINER) == labels::SANDBOX;
-        if found.iter().any(|one| one.is_running() && !is_sandbox(one)) {
+        let mut selector = self.config.container_labels();
+        selector.insert(labels::POD_UID.into(), uid.into());
+        let containers = self.runtime.list(&selector).await?;
+        let is_sandbox =
+            |container: &Container| container.label(labels::CONTAINER) == labels::SANDBOX;
+        if containers.iter().any(|container| container.is_running() && !is_sandbox(container)) {
             return Ok(false);
         }
-        match volume::free_disk(&dir).await {
+        match volume::remove_files_except_records(&dir).await {
             Ok(freed) => Ok(freed),
             Err(error) => {
                 warn!(%error, dir = %dir.display(), "files of an evicted pod not removed");
@@ -261,14 +274,14 @@ impl Evictor {
     /// Whether an eviction is in progress.
     fn is_evicting(&self) -> bool {
         let Some(victim) = &self.victim else { return false };
-        let is_it = |pod: &Arc<Pod>| uid(pod) == victim.uid && !is_terminal(pod);
-        Instant::now() < victim.deadline && self.workers.pods().iter().any(is_it)
+        let is_running_victim = |pod: &Arc<Pod>| uid(pod) == victim.uid && !is_terminal(pod);
+        Instant::now() < victim.deadline && self.workers.pods().iter().any(is_running_victim)
     }
 
     /// Ends the grace period of a soft eviction when a hard threshold is crossed.
-    fn shorten_grace(&mut self, short: &Shortage) {
+    fn shorten_grace(&mut self, shortage: &Shortage) {
         let Some(victim) = &mut self.victim else { return };
-        let grace = self.config.thresholds.pod_grace(short.is_hard, victim.grace);
+        let grace = self.config.thresholds.pod_grace(shortage.is_hard, victim.grace);
         if grace < victim.grace {
             victim.grace = grace;
             victim.deadline = after(Instant::now(), EVICTION_TIMEOUT.saturating_add(grace));

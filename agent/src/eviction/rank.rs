@@ -45,16 +45,22 @@ pub fn victim<'a, P: AsRef<Pod>>(
         let meta = &pod.metadata;
         let used = meta.uid.as_ref().and_then(|uid| uses.get(uid)).map_or(0, PodUse::total);
         let used = i64::try_from(used).unwrap_or(i64::MAX);
-        let asked = requested(kind, pod);
-        let within = kind != Kind::Pids && used <= asked.unwrap_or(0);
-        let beyond = used - asked.unwrap_or(0);
+        let request = requested_amount(kind, pod);
+        let is_within_request = kind != Kind::Pids && used <= request.unwrap_or(0);
+        let excess = used - request.unwrap_or(0);
         // Ties are broken by name, so that the result is stable.
-        (within, spec(pod).priority.unwrap_or(0), Reverse(beyond), &meta.namespace, &meta.name)
+        (
+            is_within_request,
+            spec(pod).priority.unwrap_or(0),
+            Reverse(excess),
+            &meta.namespace,
+            &meta.name,
+        )
     })
 }
 
 /// The pod's request; `None` for resources that cannot be requested.
-fn requested(kind: Kind, pod: &Pod) -> Option<i64> {
+fn requested_amount(kind: Kind, pod: &Pod) -> Option<i64> {
     match kind {
         Kind::Memory | Kind::Disk => {
             let all = requests(pod, pod.status.as_ref());
@@ -70,7 +76,7 @@ pub fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
     let kind = Kind::of(signal);
     let resource = kind.resource();
     let amount = |amount: u64| match kind {
-        Kind::Memory | Kind::Disk => bytes(amount),
+        Kind::Memory | Kind::Disk => format_bytes(amount),
         Kind::Inodes | Kind::Pids => amount.to_string(),
     };
     let mut text = format!(
@@ -78,20 +84,22 @@ pub fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
         amount(least),
         amount(left)
     );
-    if requested(kind, pod).is_none() {
+    if requested_amount(kind, pod).is_none() {
         return text;
     }
     for container in all_containers(pod) {
-        let asked = container.resources.as_ref().and_then(|own| own.requests.as_ref());
-        let asked = asked.and_then(|all| all.get(resource)).and_then(parse_quantity);
+        let container_requests =
+            container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        let request =
+            container_requests.and_then(|requests| requests.get(resource)).and_then(parse_quantity);
         let used = used.containers.get(&container.name).copied().unwrap_or(0);
-        if i64::try_from(used).unwrap_or(i64::MAX) > asked.map_or(0, Quantity::bytes) {
-            let asked = asked.map_or_else(|| "0".to_owned(), |asked| asked.to_string());
+        if i64::try_from(used).unwrap_or(i64::MAX) > request.map_or(0, Quantity::bytes) {
+            let asked = request.map_or_else(|| "0".to_owned(), |asked| asked.to_string());
             let _ = write!(
                 text,
                 "Container {} was using {}, request is {asked}, has larger consumption of {resource}. ",
                 container.name,
-                bytes(used)
+                format_bytes(used)
             );
         }
     }
@@ -99,7 +107,7 @@ pub fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
 }
 
 /// Formats bytes as a quantity.
-pub(super) fn bytes(amount: u64) -> String {
+pub(super) fn format_bytes(amount: u64) -> String {
     Quantity::from_bytes(i64::try_from(amount).unwrap_or(i64::MAX)).to_string()
 }
 
@@ -120,9 +128,10 @@ mod tests {
         )
     }
 
-    fn uses(all: &[(&str, u64)]) -> BTreeMap<String, PodUse> {
-        let one = |used| PodUse { containers: [("c".into(), used)].into(), ..PodUse::default() };
-        all.iter().map(|(name, used)| ((*name).to_owned(), one(*used))).collect()
+    fn usage_by_pod(all: &[(&str, u64)]) -> BTreeMap<String, PodUse> {
+        let pod_use =
+            |used| PodUse { containers: [("c".into(), used)].into(), ..PodUse::default() };
+        all.iter().map(|(name, used)| ((*name).to_owned(), pod_use(*used))).collect()
     }
 
     #[test]
@@ -133,56 +142,56 @@ mod tests {
                 "beyond its request before all others",
                 Kind::Memory,
                 vec![pod("within", -10, "100Mi"), pod("beyond", 100, "10Mi")],
-                uses(&[("within", 90 * MI), ("beyond", 11 * MI)]),
+                usage_by_pod(&[("within", 90 * MI), ("beyond", 11 * MI)]),
                 Some("beyond"),
             ),
             (
                 "then the less important",
                 Kind::Memory,
                 vec![pod("high", 100, "10Mi"), pod("low", 1, "10Mi")],
-                uses(&[("high", 900 * MI), ("low", 11 * MI)]),
+                usage_by_pod(&[("high", 900 * MI), ("low", 11 * MI)]),
                 Some("low"),
             ),
             (
                 "then the one that is furthest beyond",
                 Kind::Memory,
                 vec![pod("large", 0, "800Mi"), pod("small", 0, "10Mi")],
-                uses(&[("large", 850 * MI), ("small", 100 * MI)]),
+                usage_by_pod(&[("large", 850 * MI), ("small", 100 * MI)]),
                 Some("small"),
             ),
             (
                 "or nearest to its request",
                 Kind::Memory,
                 vec![pod("far", 0, "800Mi"), pod("near", 0, "100Mi")],
-                uses(&[("far", 100 * MI), ("near", 90 * MI)]),
+                usage_by_pod(&[("far", 100 * MI), ("near", 90 * MI)]),
                 Some("near"),
             ),
             (
                 "who has not been measured uses nothing",
                 Kind::Memory,
                 vec![pod("unknown", 0, "0"), pod("known", 0, "0")],
-                uses(&[("known", 1)]),
+                usage_by_pod(&[("known", 1)]),
                 Some("known"),
             ),
             (
                 "processes cannot be asked for",
                 Kind::Pids,
                 vec![pod("many", 0, "0"), pod("few", 0, "0"), pod("high", 5, "0")],
-                uses(&[("many", 900), ("few", 2), ("high", 9000)]),
+                usage_by_pod(&[("many", 900), ("few", 2), ("high", 9000)]),
                 Some("many"),
             ),
             (
                 "critical pods stay",
                 Kind::Memory,
                 vec![pod("critical", SYSTEM_CRITICAL, "0")],
-                uses(&[("critical", MI)]),
+                usage_by_pod(&[("critical", MI)]),
                 None,
             ),
             (
                 "who has no files frees none",
                 Kind::Inodes,
                 vec![pod("none", 0, "0"), pod("some", 5, "0")],
-                uses(&[("some", 9)]),
+                usage_by_pod(&[("some", 9)]),
                 Some("some"),
             ),
             ("nobody is there", Kind::Disk, vec![], BTreeMap::new(), None),
@@ -206,7 +215,8 @@ mod tests {
         assert!(is_evictable(&phase("Running")));
         assert!(!is_evictable(&phase("Failed")) && !is_evictable(&phase("Succeeded")));
         let mut going = plain();
-        going.metadata.deletion_timestamp = Some(crate::time::seconds(jiff::Timestamp::UNIX_EPOCH));
+        going.metadata.deletion_timestamp =
+            Some(crate::time::to_api_time(jiff::Timestamp::UNIX_EPOCH));
         assert!(!is_evictable(&going));
         let mut of_file = plain();
         let source = ("kubernetes.io/config.source".to_owned(), "file".to_owned());

@@ -33,8 +33,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 pub use self::node::{MAX_NODES, name};
-use self::node::{new_node, status};
-use self::pod::{Addresses, Report, plan};
+use self::node::{new_node, ready_node_status};
+use self::pod::{PodAddressAllocator, PodReport, plan_report};
 use crate::node::new_lease;
 use crate::pod::api::{delete_object, write_status};
 
@@ -42,25 +42,25 @@ use crate::pod::api::{delete_object, write_status};
 const CONCURRENCY: usize = 64;
 /// Reports of pods at a time. Real nodes take their time to start containers, so that in a
 /// burst the bindings come first; so they do here.
-const POD_REPORTS: usize = 8;
+const MAX_CONCURRENT_POD_REPORTS: usize = 8;
 /// Duration of a lease. The masters take a node for lost when its own lease is over.
-const LEASE: Duration = Duration::from_secs(300);
+const LEASE_DURATION: Duration = Duration::from_secs(300);
 /// Time in which all leases are renewed once.
-const RENEWAL: Duration = Duration::from_secs(100);
+const RENEWAL_PERIOD: Duration = Duration::from_secs(100);
 /// Number of renewals in that time, each of an equal part of the leases.
-const PARTS: u32 = 20;
+const RENEWAL_BATCHES: u32 = 20;
 /// Delay before a failed request is repeated.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time for which the pod of a Job runs.
-const WORK: Duration = Duration::from_secs(1);
+const JOB_RUN_TIME: Duration = Duration::from_secs(1);
 
 /// Runs `count` hollow nodes until cancelled.
 pub async fn run(client: Client, count: u32, cancel: CancellationToken) {
-    let nodes = Hollow { client, count: count.min(MAX_NODES) };
+    let nodes = HollowNodes { client, count: count.min(MAX_NODES) };
     let work = async {
         // Pods may be bound to the first nodes while others register.
         tokio::join!(nodes.run_pods(), async {
-            nodes.register().await;
+            nodes.register_all().await;
             info!(nodes = nodes.count, "hollow nodes registered");
             nodes.renew_leases().await;
         })
@@ -71,12 +71,12 @@ pub async fn run(client: Client, count: u32, cancel: CancellationToken) {
     }
 }
 
-struct Hollow {
+struct HollowNodes {
     client: Client,
     count: u32,
 }
 
-impl Hollow {
+impl HollowNodes {
     fn nodes(&self) -> Api<Node> {
         Api::all(self.client.clone())
     }
@@ -85,12 +85,12 @@ impl Hollow {
         Api::namespaced(self.client.clone(), "kube-node-lease")
     }
 
-    async fn register(&self) {
+    async fn register_all(&self) {
         let all = stream::iter(1..=self.count);
         all.for_each_concurrent(CONCURRENCY, async |number| {
             while let Err(error) = self.register_one(number).await {
                 debug!(node = name(number), error = chain(&error), "not registered yet");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         })
         .await;
@@ -102,21 +102,24 @@ impl Hollow {
         let now = Timestamp::now();
         let node = match self.nodes().create(&PostParams::default(), &new_node(number, now)).await {
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
-                self.report(number).await?
+                self.report_ready(number).await?
             }
             created => Some(created?),
         };
         let Some(node) = node else { return Ok(()) };
-        let lease = new_lease(&name, node.metadata.uid, LEASE);
+        let lease = new_lease(&name, node.metadata.uid, LEASE_DURATION);
         match self.leases().create(&PostParams::default(), &lease).await {
-            Err(kube::Error::Api(status)) if status.is_already_exists() => self.renew(number).await,
+            Err(kube::Error::Api(status)) if status.is_already_exists() => {
+                self.renew_lease(number).await
+            }
             created => created.map(drop),
         }
     }
 
     /// Reports the node as ready; `None` if it is gone.
-    async fn report(&self, number: u32) -> kube::Result<Option<Node>> {
-        let patch = Patch::Strategic(json!({ "status": status(number, Timestamp::now()) }));
+    async fn report_ready(&self, number: u32) -> kube::Result<Option<Node>> {
+        let patch =
+            Patch::Strategic(json!({ "status": ready_node_status(number, Timestamp::now()) }));
         match self.nodes().patch_status(&name(number), &PatchParams::default(), &patch).await {
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(None),
             patched => patched.map(Some),
@@ -124,26 +127,26 @@ impl Hollow {
     }
 
     async fn renew_leases(&self) {
-        let mut is_silent = false;
-        for part in (0..PARTS).cycle() {
-            tokio::time::sleep(RENEWAL / PARTS).await;
-            let part = (1..=self.count).filter(|number| number % PARTS == part);
-            let renewed = join_all(part.map(|number| self.renew(number))).await;
+        let mut has_missed_renewals = false;
+        for batch in (0..RENEWAL_BATCHES).cycle() {
+            tokio::time::sleep(RENEWAL_PERIOD / RENEWAL_BATCHES).await;
+            let numbers = (1..=self.count).filter(|number| number % RENEWAL_BATCHES == batch);
+            let renewed = join_all(numbers.map(|number| self.renew_lease(number))).await;
             if let Some(error) = renewed.into_iter().find_map(Result::err) {
-                if !std::mem::replace(&mut is_silent, true) {
+                if !std::mem::replace(&mut has_missed_renewals, true) {
                     warn!(error = chain(&error), "leases not renewed, will be tried again");
                 }
-            } else if is_silent {
+            } else if has_missed_renewals {
                 // The masters may have marked the nodes as lost.
-                let all = stream::iter(1..=self.count).map(|number| self.report(number));
+                let all = stream::iter(1..=self.count).map(|number| self.report_ready(number));
                 let reported: Vec<_> = all.buffer_unordered(CONCURRENCY).collect().await;
-                is_silent = reported.iter().any(Result::is_err);
+                has_missed_renewals = reported.iter().any(Result::is_err);
             }
         }
     }
 
     /// Renews a lease, or creates it again. A deleted node stays deleted.
-    async fn renew(&self, number: u32) -> kube::Result<()> {
+    async fn renew_lease(&self, number: u32) -> kube::Result<()> {
         let now = MicroTime(Timestamp::now());
         let patch = Patch::Merge(json!({ "spec": { "renewTime": now } }));
         let params = PatchParams::default();
@@ -151,8 +154,8 @@ impl Hollow {
             Err(kube::Error::Api(status)) if status.is_not_found() => {}
             patched => return patched.map(drop),
         }
-        let Some(node) = self.report(number).await? else { return Ok(()) };
-        let lease = new_lease(&name(number), node.metadata.uid, LEASE);
+        let Some(node) = self.report_ready(number).await? else { return Ok(()) };
+        let lease = new_lease(&name(number), node.metadata.uid, LEASE_DURATION);
         self.leases().create(&PostParams::default(), &lease).await.map(drop)
     }
 
@@ -160,50 +163,56 @@ impl Hollow {
     async fn run_pods(&self) {
         let bound = Config::default().fields("spec.nodeName!=");
         let mut pods = Reflector::new(Api::<Pod>::all(self.client.clone()), bound);
-        let mut addresses = Addresses::default();
-        let [statuses, deletions] = [POD_REPORTS; 2].map(Semaphore::new);
+        let mut addresses = PodAddressAllocator::default();
+        let statuses = Semaphore::new(MAX_CONCURRENT_POD_REPORTS);
+        let deletions = Semaphore::new(MAX_CONCURRENT_POD_REPORTS);
         let mut tasks = JoinSet::new();
-        let slots = Arc::new(Slots { statuses, deletions });
+        let slots = Arc::new(ReportLimits { statuses, deletions });
         loop {
             let change = pods.next().await;
             while tasks.try_join_next().is_some() {}
             if let Change::Delete(pod) = &change {
-                addresses.free(pod);
+                addresses.release_address(pod);
             }
             let Change::Put(pod) = change else { continue };
-            let Some(number) = node::number(&pod).filter(|number| *number <= self.count) else {
+            let Some(number) =
+                node::hollow_node_number(&pod).filter(|number| *number <= self.count)
+            else {
                 continue;
             };
-            let address = addresses.take(&pod, number);
-            let Some(report) = plan(&pod, address, Timestamp::now()) else { continue };
-            tasks.spawn(send(self.client.clone(), Arc::clone(&slots), pod, report).boxed());
+            let address = addresses.reserve_address(&pod, number);
+            let Some(report) = plan_report(&pod, address, Timestamp::now()) else { continue };
+            tasks.spawn(
+                send_pod_report(self.client.clone(), Arc::clone(&slots), pod, report).boxed(),
+            );
         }
     }
 }
 
 /// Limits concurrent reports. Deletions do not queue behind the statuses of a burst.
-struct Slots {
+struct ReportLimits {
     statuses: Semaphore,
     deletions: Semaphore,
 }
 
 /// Sends a report until the API accepts it.
-async fn send(client: Client, slots: Arc<Slots>, pod: Pod, report: Report) {
-    if matches!(report, Report::Completed(_)) {
-        tokio::time::sleep(WORK).await;
+async fn send_pod_report(client: Client, slots: Arc<ReportLimits>, pod: Pod, report: PodReport) {
+    if matches!(report, PodReport::Completed(_)) {
+        tokio::time::sleep(JOB_RUN_TIME).await;
     }
     loop {
-        let queue = if matches!(report, Report::Gone) { &slots.deletions } else { &slots.statuses };
+        let queue =
+            if matches!(report, PodReport::Gone) { &slots.deletions } else { &slots.statuses };
         let slot = queue.acquire().await;
         let sent = match &report {
-            Report::Gone => delete_object(&client, &pod).await,
-            Report::Running(status) | Report::Completed(status) => {
+            PodReport::Gone => delete_object(&client, &pod).await,
+            PodReport::Running(status) | PodReport::Completed(status) => {
                 write_status(&client, &pod, status).await.map(drop).map_err(String::from)
             }
         };
         drop(slot);
         let Err(error) = sent else { return };
         debug!(error, "pod not reported, will be tried again");
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

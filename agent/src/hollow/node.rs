@@ -32,7 +32,7 @@ pub fn name(number: u32) -> String {
 }
 
 /// Number of the hollow node to which the pod is bound.
-pub(super) fn number(pod: &Pod) -> Option<u32> {
+pub(super) fn hollow_node_number(pod: &Pod) -> Option<u32> {
     pod.spec.as_ref()?.node_name.as_ref()?.strip_prefix(PREFIX)?.parse().ok()
 }
 
@@ -69,12 +69,12 @@ pub(super) fn new_node(number: u32, now: Timestamp) -> Node {
             pod_cidrs: Some(vec![pods]),
             ..NodeSpec::default()
         }),
-        status: Some(status(number, now)),
+        status: Some(ready_node_status(number, now)),
     }
 }
 
 /// The status of a ready node.
-pub(super) fn status(number: u32, now: Timestamp) -> NodeStatus {
+pub(super) fn ready_node_status(number: u32, now: Timestamp) -> NodeStatus {
     let resources = RESOURCES.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
     NodeStatus {
         addresses: Some(vec![NodeAddress { type_: "Hostname".into(), address: name(number) }]),

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container as Spec, Pod, PodStatus};
 use skiff_api::pod::{is_ready, is_sidecar, is_terminal, phase, spec, uid};
 use skiff_api::shape::equal;
 
-use super::node::{number, pod_address};
+use super::node::{hollow_node_number, pod_address};
 use crate::pod::model::{Observed, spec_hash};
 use crate::pod::resources::limits;
 use crate::pod::status;
@@ -17,7 +17,7 @@ use crate::runtime::{Container, State, labels};
 
 /// A report about a pod.
 #[derive(Debug, PartialEq)]
-pub(super) enum Report {
+pub(super) enum PodReport {
     /// It runs.
     Running(Box<PodStatus>),
     /// It has done the work of its Job.
@@ -27,29 +27,39 @@ pub(super) enum Report {
 }
 
 /// The next report about a pod, if one is due. `address` is for a pod without one.
-pub(super) fn plan(pod: &Pod, address: Option<Ipv4Addr>, now: Timestamp) -> Option<Report> {
+pub(super) fn plan_report(
+    pod: &Pod,
+    address: Option<Ipv4Addr>,
+    now: Timestamp,
+) -> Option<PodReport> {
     if pod.metadata.deletion_timestamp.is_some() {
-        return Some(Report::Gone);
+        return Some(PodReport::Gone);
     }
     if is_terminal(pod) {
         return None;
     }
-    let status = |ends| {
-        let status = status::compute(pod, &observed(pod, address, ends, now), &[], now);
+    let changed_status = |has_finished| {
+        let status =
+            status::compute(pod, &simulate_containers(pod, address, has_finished, now), &[], now);
         // The phase decides for a new pod; the full comparison would encode both statuses.
         let is_same = |known: &PodStatus| known.phase == status.phase && equal(known, &status);
         (!pod.status.as_ref().is_some_and(is_same)).then(|| Box::new(status))
     };
     if phase(pod) != "Running" || !is_ready(pod) {
-        return status(false).map(Report::Running);
+        return changed_status(false).map(PodReport::Running);
     }
     let owners = pod.metadata.owner_references.iter().flatten();
-    let is_work = owners.into_iter().any(|owner| owner.kind == "Job");
-    if is_work { status(true).map(Report::Completed) } else { None }
+    let belongs_to_job = owners.into_iter().any(|owner| owner.kind == "Job");
+    if belongs_to_job { changed_status(true).map(PodReport::Completed) } else { None }
 }
 
 /// The containers that a runtime would have: all run, or all have ended.
-fn observed(pod: &Pod, address: Option<Ipv4Addr>, ends: bool, now: Timestamp) -> Observed {
+fn simulate_containers(
+    pod: &Pod,
+    address: Option<Ipv4Addr>,
+    has_finished: bool,
+    now: Timestamp,
+) -> Observed {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let started = started.map_or(now, |time| time.0);
     let running = State::Running { pid: 1, started };
@@ -60,26 +70,37 @@ fn observed(pod: &Pod, address: Option<Ipv4Addr>, ends: bool, now: Timestamp) ->
         started: Some(started),
         finished: now,
     };
-    let of = |name: &str, own: Option<&Spec>, is_running: bool| Container {
+    let simulate = |name: &str, container_spec: Option<&Spec>, is_running: bool| Container {
         id: format!("{}-{}", uid(pod), name.trim_start_matches('/')),
         name: name.to_owned(),
         labels: [
             (labels::CONTAINER.to_owned(), name.to_owned()),
-            (labels::SPEC_HASH.to_owned(), own.map(spec_hash).unwrap_or_default()),
+            (labels::SPEC_HASH.to_owned(), container_spec.map(spec_hash).unwrap_or_default()),
         ]
         .into(),
-        image: own.and_then(|own| own.image.clone()).unwrap_or_default(),
+        image: container_spec
+            .and_then(|container_spec| container_spec.image.clone())
+            .unwrap_or_default(),
         image_id: "sha256:0".to_owned(),
         created: started,
         state: if is_running { running.clone() } else { ended.clone() },
-        limits: limits(spec(pod), own.and_then(|own| own.resources.as_ref())),
+        limits: limits(
+            spec(pod),
+            container_spec.and_then(|container_spec| container_spec.resources.as_ref()),
+        ),
         user: None,
     };
     let init = spec(pod).init_containers.iter().flatten();
-    let init = init.map(|own| of(&own.name, Some(own), is_sidecar(own) && !ends));
-    let main = spec(pod).containers.iter().map(|own| of(&own.name, Some(own), !ends));
-    let mut observed =
-        Observed::new([of(labels::SANDBOX, None, !ends)].into_iter().chain(init).chain(main));
+    let init = init.map(|container| {
+        simulate(&container.name, Some(container), is_sidecar(container) && !has_finished)
+    });
+    let main = spec(pod)
+        .containers
+        .iter()
+        .map(|container| simulate(&container.name, Some(container), !has_finished));
+    let mut observed = Observed::new(
+        [simulate(labels::SANDBOX, None, !has_finished)].into_iter().chain(init).chain(main),
+    );
     // As if all probes had passed.
     let health = Health { ready: Some(true), started: Some(true), ..Health::default() };
     observed.health =
@@ -91,42 +112,44 @@ fn observed(pod: &Pod, address: Option<Ipv4Addr>, ends: bool, now: Timestamp) ->
 
 /// The addresses in use, a bit for each, by the number of the node.
 #[derive(Debug, Default)]
-pub(super) struct Addresses(HashMap<u32, [u128; 2]>);
+pub(super) struct PodAddressAllocator(HashMap<u32, [u128; 2]>);
 
-impl Addresses {
+impl PodAddressAllocator {
     /// Takes the pod's address, or a free one for a pod without any. A pod of the host
     /// network has none.
-    pub(super) fn take(&mut self, pod: &Pod, number: u32) -> Option<Ipv4Addr> {
+    pub(super) fn reserve_address(&mut self, pod: &Pod, number: u32) -> Option<Ipv4Addr> {
         if spec(pod).host_network == Some(true) {
             return None;
         }
         let used = self.0.entry(number).or_default();
-        let last = match last_byte(pod) {
+        let last = match last_byte_of_pod_ip(pod) {
             Some(known) => known,
-            None => (1..u8::MAX).find(|last| used[half(*last)] & bit(*last) == 0)?,
+            None => {
+                (1..u8::MAX).find(|last| used[bitmap_index(*last)] & bitmap_mask(*last) == 0)?
+            }
         };
-        used[half(last)] |= bit(last);
+        used[bitmap_index(last)] |= bitmap_mask(last);
         Some(pod_address(number, last))
     }
 
     /// Frees the address of a pod that is gone.
-    pub(super) fn free(&mut self, pod: &Pod) {
-        let used = number(pod).and_then(|number| self.0.get_mut(&number));
-        if let (Some(used), Some(last)) = (used, last_byte(pod)) {
-            used[half(last)] &= !bit(last);
+    pub(super) fn release_address(&mut self, pod: &Pod) {
+        let used = hollow_node_number(pod).and_then(|number| self.0.get_mut(&number));
+        if let (Some(used), Some(last)) = (used, last_byte_of_pod_ip(pod)) {
+            used[bitmap_index(last)] &= !bitmap_mask(last);
         }
     }
 }
 
-fn half(last: u8) -> usize {
+fn bitmap_index(last: u8) -> usize {
     usize::from(last >> 7)
 }
 
-fn bit(last: u8) -> u128 {
+fn bitmap_mask(last: u8) -> u128 {
     1 << (last & 127)
 }
 
-fn last_byte(pod: &Pod) -> Option<u8> {
+fn last_byte_of_pod_ip(pod: &Pod) -> Option<u8> {
     let address: Ipv4Addr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
     Some(address.octets()[3])
 }
@@ -136,9 +159,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::{at, pod, typed};
+    use crate::pod::testing::{at, from_json, pod};
 
-    fn bound() -> Pod {
+    fn bound_pod() -> Pod {
         let init = json!([
             {"name": "init", "image": "i"},
             {"name": "sidecar", "image": "s", "restartPolicy": "Always"},
@@ -151,8 +174,8 @@ mod tests {
         }))
     }
 
-    fn reported(pod: &Pod, report: Option<Report>) -> Pod {
-        let (Some(Report::Running(status)) | Some(Report::Completed(status))) = report else {
+    fn with_reported_status(pod: &Pod, report: Option<PodReport>) -> Pod {
+        let (Some(PodReport::Running(status)) | Some(PodReport::Completed(status))) = report else {
             panic!("expected a status, not {report:?}")
         };
         Pod { status: Some(*status), ..pod.clone() }
@@ -161,53 +184,64 @@ mod tests {
     #[test]
     fn a_bound_pod_is_ready_at_once() {
         let address = Some(Ipv4Addr::new(100, 64, 6, 1));
-        let first = reported(&bound(), plan(&bound(), address, at(5)));
+        let first = with_reported_status(&bound_pod(), plan_report(&bound_pod(), address, at(5)));
         assert!(is_ready(&first) && phase(&first) == "Running");
         let status = first.status.clone().unwrap();
         assert_eq!(status.pod_ip.as_deref(), Some("100.64.6.1"));
         let ready = status.init_container_statuses.unwrap();
-        assert!(ready.iter().chain(&status.container_statuses.unwrap()).all(|one| one.ready));
-        assert_eq!(plan(&first, address, at(9)), None, "nothing is reported twice");
+        assert!(
+            ready
+                .iter()
+                .chain(&status.container_statuses.unwrap())
+                .all(|container| container.ready)
+        );
+        assert_eq!(plan_report(&first, address, at(9)), None, "nothing is reported twice");
 
         let mut marked = first.clone();
         for condition in marked.status.as_mut().unwrap().conditions.as_mut().unwrap() {
             condition.status = "False".into();
         }
-        assert!(is_ready(&reported(&marked, plan(&marked, None, at(9)))), "marked by the masters");
+        assert!(
+            is_ready(&with_reported_status(&marked, plan_report(&marked, None, at(9)))),
+            "marked by the masters"
+        );
 
         let mut deleted = first;
         deleted.metadata.deletion_timestamp = deleted.status.as_ref().unwrap().start_time.clone();
-        assert_eq!(plan(&deleted, None, at(9)), Some(Report::Gone));
+        assert_eq!(plan_report(&deleted, None, at(9)), Some(PodReport::Gone));
     }
 
     #[test]
     fn the_pod_of_a_job_succeeds() {
-        let mut pod = bound();
+        let mut pod = bound_pod();
         let owner = json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j"}]);
-        pod.metadata.owner_references = typed(owner);
+        pod.metadata.owner_references = from_json(owner);
         pod.spec.as_mut().unwrap().restart_policy = Some("Never".into());
-        let running = reported(&pod, plan(&pod, None, at(5)));
-        let done = reported(&running, plan(&running, None, at(6)));
+        let running = with_reported_status(&pod, plan_report(&pod, None, at(5)));
+        let done = with_reported_status(&running, plan_report(&running, None, at(6)));
         assert_eq!(phase(&done), "Succeeded");
-        assert_eq!(plan(&done, None, at(7)), None);
+        assert_eq!(plan_report(&done, None, at(7)), None);
     }
 
     #[test]
     fn addresses_are_unique_and_used_again() {
-        let mut addresses = Addresses::default();
+        let mut addresses = PodAddressAllocator::default();
         let with = |last: Option<u8>| {
-            let mut pod = bound();
+            let mut pod = bound_pod();
             let ip = last.map(|last| pod_address(7, last).to_string());
             pod.status = Some(PodStatus { pod_ip: ip, ..PodStatus::default() });
             pod
         };
         let new = with(None);
-        assert_eq!(addresses.take(&with(Some(2)), 7), Some(Ipv4Addr::new(100, 64, 6, 2)));
-        assert_eq!(addresses.take(&new, 7), Some(Ipv4Addr::new(100, 64, 6, 1)));
-        assert_eq!(addresses.take(&new, 7), Some(Ipv4Addr::new(100, 64, 6, 3)));
-        addresses.free(&with(Some(1)));
-        assert_eq!(addresses.take(&new, 7), Some(Ipv4Addr::new(100, 64, 6, 1)));
-        let more = std::iter::from_fn(|| addresses.take(&new, 7)).count();
+        assert_eq!(
+            addresses.reserve_address(&with(Some(2)), 7),
+            Some(Ipv4Addr::new(100, 64, 6, 2))
+        );
+        assert_eq!(addresses.reserve_address(&new, 7), Some(Ipv4Addr::new(100, 64, 6, 1)));
+        assert_eq!(addresses.reserve_address(&new, 7), Some(Ipv4Addr::new(100, 64, 6, 3)));
+        addresses.release_address(&with(Some(1)));
+        assert_eq!(addresses.reserve_address(&new, 7), Some(Ipv4Addr::new(100, 64, 6, 1)));
+        let more = std::iter::from_fn(|| addresses.reserve_address(&new, 7)).count();
         assert_eq!(more, 251, "up to .254");
     }
 }

@@ -31,7 +31,7 @@ pub struct PullSecret {
 impl PullSecret {
     /// Hashes that identify the Secret. It still matches after its password has
     /// changed, and another Secret with the same credentials matches as well.
-    fn marks(&self) -> [String; 2] {
+    fn fingerprints(&self) -> [String; 2] {
         let Credentials { username, password, registry } = &self.credentials;
         let mut hasher = Sha256::new();
         for part in [registry, username, password] {
@@ -56,7 +56,7 @@ pub enum Access {
 impl Access {
     /// The access of pods with one of these secrets.
     pub fn of<'a>(secrets: impl IntoIterator<Item = &'a PullSecret>) -> Self {
-        Self::Bearers(secrets.into_iter().flat_map(PullSecret::marks).collect())
+        Self::Bearers(secrets.into_iter().flat_map(PullSecret::fingerprints).collect())
     }
 
     /// The access after a registry accepted `secret`, or required none.
@@ -69,7 +69,7 @@ impl Access {
         match (self, pod) {
             (Self::Everybody, _) => true,
             (Self::Bearers(_), Self::Everybody) => false,
-            (Self::Bearers(wanted), Self::Bearers(brought)) => !wanted.is_disjoint(brought),
+            (Self::Bearers(accepted), Self::Bearers(presented)) => !accepted.is_disjoint(presented),
         }
     }
 
@@ -81,10 +81,10 @@ impl Access {
                 *self = Self::Everybody;
                 true
             }
-            (Self::Bearers(mine), Self::Bearers(others)) => {
-                let before = mine.len();
-                mine.extend(others);
-                mine.len() > before
+            (Self::Bearers(current), Self::Bearers(added)) => {
+                let before = current.len();
+                current.extend(added);
+                current.len() > before
             }
         }
     }
@@ -97,9 +97,9 @@ impl fmt::Display for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Everybody => f.write_str(EVERYBODY),
-            Self::Bearers(marks) => {
-                let marks: Vec<&str> = marks.iter().map(String::as_str).collect();
-                f.write_str(&marks.join(","))
+            Self::Bearers(fingerprints) => {
+                let fingerprints: Vec<&str> = fingerprints.iter().map(String::as_str).collect();
+                f.write_str(&fingerprints.join(","))
             }
         }
     }
@@ -112,8 +112,9 @@ impl FromStr for Access {
         if text == EVERYBODY {
             return Ok(Self::Everybody);
         }
-        let marks = text.split(',').map(str::trim).filter(|mark| !mark.is_empty());
-        Ok(Self::Bearers(marks.map(str::to_owned).collect()))
+        let fingerprints =
+            text.split(',').map(str::trim).filter(|fingerprint| !fingerprint.is_empty());
+        Ok(Self::Bearers(fingerprints.map(str::to_owned).collect()))
     }
 }
 
@@ -121,7 +122,7 @@ impl FromStr for Access {
 mod tests {
     use super::*;
 
-    fn secret(uid: &str, password: &str) -> PullSecret {
+    fn pull_secret(uid: &str, password: &str) -> PullSecret {
         let username = "u".into();
         let registry = "reg.example".into();
         let credentials = Credentials { username, password: password.into(), registry };
@@ -130,13 +131,13 @@ mod tests {
 
     #[test]
     fn secrets_match_by_uid_or_by_credentials() {
-        let given = Access::given_to(Some(&secret("a", "old")));
+        let given = Access::given_to(Some(&pull_secret("a", "old")));
         let cases = [
-            ("the same", vec![secret("a", "old")], true),
-            ("its password has changed", vec![secret("a", "new")], true),
-            ("another that says the same", vec![secret("b", "old")], true),
-            ("one of several", vec![secret("b", "x"), secret("c", "old")], true),
-            ("another", vec![secret("b", "x")], false),
+            ("the same", vec![pull_secret("a", "old")], true),
+            ("its password has changed", vec![pull_secret("a", "new")], true),
+            ("another that says the same", vec![pull_secret("b", "old")], true),
+            ("one of several", vec![pull_secret("b", "x"), pull_secret("c", "old")], true),
+            ("another", vec![pull_secret("b", "x")], false),
             ("none", vec![], false),
         ];
         for (name, secrets, expected) in cases {
@@ -148,16 +149,16 @@ mod tests {
 
     #[test]
     fn access_is_extended_and_serialized() {
-        let mut access = Access::given_to(Some(&secret("a", "1")));
-        assert!(!access.extend(Access::given_to(Some(&secret("a", "1")))));
-        assert!(access.extend(Access::given_to(Some(&secret("b", "2")))));
+        let mut access = Access::given_to(Some(&pull_secret("a", "1")));
+        assert!(!access.extend(Access::given_to(Some(&pull_secret("a", "1")))));
+        assert!(access.extend(Access::given_to(Some(&pull_secret("b", "2")))));
         for uid in ["a", "b"] {
-            assert!(access.permits(&Access::of(&[secret(uid, "3")])), "{uid}");
+            assert!(access.permits(&Access::of(&[pull_secret(uid, "3")])), "{uid}");
         }
         assert_eq!(access.to_string().parse(), Ok(access.clone()));
         assert_eq!("".parse(), Ok(Access::of(&[])), "nobody stays nobody");
         assert!(access.extend(Access::Everybody));
-        assert!(!access.extend(Access::of(&[secret("a", "1")])));
+        assert!(!access.extend(Access::of(&[pull_secret("a", "1")])));
         assert_eq!(access.to_string().parse(), Ok(Access::Everybody));
     }
 }

@@ -19,35 +19,42 @@ use crate::runtime::image_name::{DOCKER_HUB, canonical};
 
 /// The entries of `secrets` that match the image, longest path first.
 pub fn pull_secrets(image: &str, secrets: &[Arc<Secret>]) -> Vec<PullSecret> {
-    let mut found = Vec::new();
+    let mut matches = Vec::new();
     for secret in secrets {
         let uid = secret.metadata.uid.clone().unwrap_or_default();
-        for (key, wrapped) in [(".dockerconfigjson", true), (".dockercfg", false)] {
+        for (key, has_auths_key) in [(".dockerconfigjson", true), (".dockercfg", false)] {
             let Some(bytes) = secret.data.as_ref().and_then(|data| data.get(key)) else { continue };
-            let entries = matching(image, &bytes.0, wrapped).into_iter();
-            found.extend(entries.map(|credentials| PullSecret { uid: uid.clone(), credentials }));
+            let entries = credentials_for_image(image, &bytes.0, has_auths_key).into_iter();
+            matches.extend(entries.map(|credentials| PullSecret { uid: uid.clone(), credentials }));
         }
     }
-    found.sort_by_key(|secret| std::cmp::Reverse(meant_by(&secret.credentials.registry).1.len()));
-    found
+    matches.sort_by_key(|secret| {
+        std::cmp::Reverse(registry_host_and_path(&secret.credentials.registry).1.len())
+    });
+    matches
 }
 
-/// The entries of a Docker configuration that match the image; `wrapped` if they are
+/// The entries of a Docker configuration that match the image; `has_auths_key` if they are
 /// below `auths`. Invalid JSON has none.
-pub(super) fn matching(image: &str, config: &[u8], wrapped: bool) -> Vec<Credentials> {
+pub(super) fn credentials_for_image(
+    image: &str,
+    config: &[u8],
+    has_auths_key: bool,
+) -> Vec<Credentials> {
     let image = canonical(image);
     let (registry, path) = image.split_once('/').unwrap_or_default();
     let config: Value = serde_json::from_slice(config).unwrap_or_default();
-    let entries = if wrapped { field(&config, "auths") } else { Some(&config) };
+    let entries = if has_auths_key { field_ignoring_case(&config, "auths") } else { Some(&config) };
     let entries = entries.and_then(Value::as_object).into_iter().flatten().filter(|(server, _)| {
-        let (host, part) = meant_by(server);
-        (is_host(host, registry) || host == meant_by(registry).0) && path.starts_with(part)
+        let (host, path_prefix) = registry_host_and_path(server);
+        (host_matches_pattern(host, registry) || host == registry_host_and_path(registry).0)
+            && path.starts_with(path_prefix)
     });
     entries.filter_map(|(server, entry)| entry_credentials(server, entry)).collect()
 }
 
 /// A field by its name in any case, as Go reads JSON.
-fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+fn field_ignoring_case<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     object
         .as_object()?
         .iter()
@@ -56,63 +63,65 @@ fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
 
 /// The host and path of an entry. Docker Hub has several names, and some clients add
 /// the API version.
-fn meant_by(server: &str) -> (&str, &str) {
+fn registry_host_and_path(server: &str) -> (&str, &str) {
     let server = server.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = server.split_once('/').unwrap_or((server, ""));
     let path = match path.split_once('/').unwrap_or((path, "")) {
         ("v1" | "v2", rest) => rest,
         _ => path,
     };
-    let hub = matches!(host, "index.docker.io" | "registry-1.docker.io" | DOCKER_HUB);
-    (if hub { DOCKER_HUB } else { host }, path.trim_matches('/'))
+    let is_docker_hub = matches!(host, "index.docker.io" | "registry-1.docker.io" | DOCKER_HUB);
+    (if is_docker_hub { DOCKER_HUB } else { host }, path.trim_matches('/'))
 }
 
 /// Whether `host` matches `pattern`, compared by label and with the same port.
-fn is_host(pattern: &str, host: &str) -> bool {
-    let (pattern, wanted) = pattern.split_once(':').unwrap_or((pattern, ""));
+fn host_matches_pattern(pattern: &str, host: &str) -> bool {
+    let (pattern, pattern_port) = pattern.split_once(':').unwrap_or((pattern, ""));
     let (host, port) = host.split_once(':').unwrap_or((host, ""));
     let patterns = pattern.split('.');
     let parts = host.split('.');
-    wanted == port
+    pattern_port == port
         && patterns.clone().count() == parts.clone().count()
-        && patterns.zip(parts).all(|(pattern, part)| fits(pattern, part))
+        && patterns.zip(parts).all(|(pattern, part)| matches_wildcard_pattern(pattern, part))
 }
 
 /// Whether `text` matches a pattern with `*` for any text and `?` for any character.
 /// Backtracks only to the last `*`, so matching is never exponential.
-fn fits(pattern: &str, text: &str) -> bool {
+fn matches_wildcard_pattern(pattern: &str, text: &str) -> bool {
     let pattern = pattern.as_bytes();
     let text = text.as_bytes();
-    let mut at = 0;
-    let mut read = 0;
+    let mut pattern_index = 0;
+    let mut text_index = 0;
     // Position to continue at when the text after the last `*` does not match.
-    let mut again = None;
-    while read < text.len() {
-        match pattern.get(at) {
+    let mut backtrack_to = None;
+    while text_index < text.len() {
+        match pattern.get(pattern_index) {
             Some(b'*') => {
-                at += 1;
-                again = Some((at, read + 1));
+                pattern_index += 1;
+                backtrack_to = Some((pattern_index, text_index + 1));
             }
-            Some(one) if *one == b'?' || *one == text[read] => {
-                at += 1;
-                read += 1;
+            Some(byte) if *byte == b'?' || *byte == text[text_index] => {
+                pattern_index += 1;
+                text_index += 1;
             }
-            _ => match again {
+            _ => match backtrack_to {
                 None => return false,
-                Some((after_star, from)) => {
-                    (at, read) = (after_star, from);
-                    again = Some((after_star, from + 1));
+                Some((after_star, retry_index)) => {
+                    pattern_index = after_star;
+                    text_index = retry_index;
+                    backtrack_to = Some((after_star, retry_index + 1));
                 }
             },
         }
     }
-    pattern[at..].iter().all(|one| *one == b'*')
+    pattern[pattern_index..].iter().all(|byte| *byte == b'*')
 }
 
 /// The credentials of an entry. As in Kubernetes, `auth` takes precedence over separate
 /// user name and password.
 fn entry_credentials(server: &str, entry: &Value) -> Option<Credentials> {
-    let text = |key: &str| field(entry, key)?.as_str().filter(|text| !text.is_empty());
+    let text =
+        |key: &str| field_ignoring_case(entry, key)?.as_str().filter(|text| !text.is_empty());
     let (username, password) = match text("auth") {
         Some(auth) => decode_auth(auth)?,
         None => (text("username").unwrap_or_default().to_owned(), text("password")?.to_owned()),
@@ -188,7 +197,8 @@ mod tests {
         ];
         for (image, users) in cases {
             let found = pull_secrets(image, &secrets);
-            let found: Vec<_> = found.iter().map(|one| one.credentials.username.as_str()).collect();
+            let found: Vec<_> =
+                found.iter().map(|secret| secret.credentials.username.as_str()).collect();
             assert_eq!(found, users, "{image}");
         }
     }
@@ -208,7 +218,7 @@ mod tests {
             (many.as_str(), &"ab".repeat(60), false),
         ];
         for (pattern, text, expected) in cases {
-            assert_eq!(fits(pattern, text), expected, "{pattern} {text}");
+            assert_eq!(matches_wildcard_pattern(pattern, text), expected, "{pattern} {text}");
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::runtime::image_name::canonical;
 use crate::runtime::{Image, Runtime, RuntimeError};
 
 /// Interval of disk checks while no image is pulled.
-const PERIOD: Duration = Duration::from_secs(300);
+const DISK_CHECK_PERIOD: Duration = Duration::from_secs(300);
 
 /// Size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,28 +32,31 @@ pub struct Disk {
 impl Disk {
     /// The file system of `path`; `None` on errors.
     pub fn of(path: &Path) -> Option<Self> {
-        let found = nix::sys::statvfs::statvfs(path).ok()?;
-        let unit = found.fragment_size();
-        Some(Self { capacity: found.blocks() * unit, available: found.blocks_available() * unit })
+        let file_system = nix::sys::statvfs::statvfs(path).ok()?;
+        let block_size = file_system.fragment_size();
+        Some(Self {
+            capacity: file_system.blocks() * block_size,
+            available: file_system.blocks_available() * block_size,
+        })
     }
 
     /// Number of bytes to free; zero below the high threshold.
-    fn to_free(self, marks: GcThresholds) -> u64 {
+    fn bytes_to_free(self, thresholds: GcThresholds) -> u64 {
         let used = self.capacity.saturating_sub(self.available);
         // As in the kubelet, a threshold of 100 disables garbage collection.
         if self.capacity == 0
-            || marks.high_percent >= 100
-            || used.saturating_mul(100) / self.capacity < marks.high_percent.into()
+            || thresholds.high_percent >= 100
+            || used.saturating_mul(100) / self.capacity < thresholds.high_percent.into()
         {
             return 0;
         }
-        used.saturating_sub(self.capacity.saturating_mul(marks.low_percent.into()) / 100)
+        used.saturating_sub(self.capacity.saturating_mul(thresholds.low_percent.into()) / 100)
     }
 }
 
 /// Names of images to remove, in order, to free `bytes`. Skips images that were used
 /// after `unused_since`.
-fn plan(
+fn plan_image_removals(
     records: &BTreeMap<String, PullRecord>,
     images: &[Image],
     in_use: &BTreeSet<String>,
@@ -62,14 +65,14 @@ fn plan(
 ) -> Vec<String> {
     let mut idle: Vec<(&PullRecord, &String, &Image)> = records
         .iter()
-        .filter(|(_, brought)| brought.used <= unused_since)
-        .filter_map(|(name, brought)| {
-            let image = images.iter().find(|image| image.id == brought.id)?;
-            is_still_ours(name, image).then_some(())?;
-            (!in_use.contains(&image.id)).then_some((brought, name, image))
+        .filter(|(_, record)| record.used <= unused_since)
+        .filter_map(|(name, record)| {
+            let image = images.iter().find(|image| image.id == record.id)?;
+            let is_removable = image_matches_record(name, image) && !in_use.contains(&image.id);
+            is_removable.then_some((record, name, image))
         })
         .collect();
-    idle.sort_by_key(|(brought, name, _)| (brought.used, *name));
+    idle.sort_by_key(|(record, name, _)| (record.used, *name));
     let mut freed: u64 = 0;
     let mut names = Vec::new();
     let mut counted = BTreeSet::new();
@@ -89,12 +92,12 @@ fn plan(
 
 /// Whether an image still belongs to this pull record. A newer pull may have taken its
 /// tag; then the record has its id as name.
-fn is_still_ours(name: &str, image: &Image) -> bool {
+fn image_matches_record(name: &str, image: &Image) -> bool {
     let mut names = image.tags.iter().chain(&image.digests);
     if name == image.id {
         image.tags.is_empty()
     } else {
-        names.any(|known| canonical(known) == name)
+        names.any(|image_name| canonical(image_name) == name)
     }
 }
 
@@ -105,31 +108,31 @@ impl Images {
             if let Err(error) = self.make_room().await {
                 warn!(%error, "image garbage collection failed");
             }
-            if let Err(error) = self.prune().await {
+            if let Err(error) = self.prune_stale_records().await {
                 warn!(%error, "outdated image pull records stay");
             }
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = self.came.notified() => {}
-                () = tokio::time::sleep(PERIOD) => {}
+                () = self.image_added.notified() => {}
+                () = tokio::time::sleep(DISK_CHECK_PERIOD) => {}
             }
         }
     }
 
     /// Removes the records of images that are gone, and of interrupted pulls that brought
     /// nothing. They would claim an image that the user pulls or builds later.
-    async fn prune(&self) -> Result<(), RuntimeError> {
+    async fn prune_stale_records(&self) -> Result<(), RuntimeError> {
         let mut records = self.records.all();
         if !records.is_empty() {
             let ids = BTreeSet::from_iter(self.all().await?.into_iter().map(|image| image.id));
             records.retain(|_, record| record.pulling.is_some() || !ids.contains(&record.id));
         }
         for name in records.into_keys() {
-            let Ok(_no_pull) = self.slot(&name).try_lock_owned() else { continue };
+            let Ok(_no_pull) = self.cache_slot(&name).try_lock_owned() else { continue };
             let Some(record) = self.records.get(&name) else { continue };
             if record.pulling.is_some() {
                 let image = self.runtime.image(&name).await?;
-                if image.is_none_or(|image| !self.records.is_unverified(&name, &image)) {
+                if image.is_none_or(|image| !self.records.is_from_unfinished_pull(&name, &image)) {
                     self.records.failed(&name);
                 }
             } else if self.runtime.image(&record.id).await?.is_none() {
@@ -151,28 +154,28 @@ impl Images {
 
     /// Removes unused images down to the low threshold. Returns their number.
     pub async fn collect(&self, disk: Disk, now: Timestamp) -> Result<usize, RuntimeError> {
-        let in_use = self.in_use(now).await?;
-        match disk.to_free(self.marks) {
+        let in_use = self.record_images_in_use(now).await?;
+        match disk.bytes_to_free(self.gc_thresholds) {
             0 => Ok(0),
-            bytes => self.free(bytes, &in_use, now).await,
+            bytes => self.remove_images_to_free(bytes, &in_use, now).await,
         }
     }
 
     /// Removes all unused images that Skiff pulled. Returns their number.
     pub async fn remove_unused(&self, now: Timestamp) -> Result<usize, RuntimeError> {
-        let in_use = self.in_use(now).await?;
-        self.free(u64::MAX, &in_use, now).await
+        let in_use = self.record_images_in_use(now).await?;
+        self.remove_images_to_free(u64::MAX, &in_use, now).await
     }
 
     /// Ids of images with containers of any owner. Records their use, so that an image
     /// does not expire while a pod runs for long.
-    async fn in_use(&self, now: Timestamp) -> Result<BTreeSet<String>, RuntimeError> {
+    async fn record_images_in_use(&self, now: Timestamp) -> Result<BTreeSet<String>, RuntimeError> {
         let in_use = self.runtime.images_in_use().await?;
         self.records.in_use(&in_use, now);
         Ok(in_use)
     }
 
-    async fn free(
+    async fn remove_images_to_free(
         &self,
         bytes: u64,
         in_use: &BTreeSet<String>,
@@ -180,14 +183,20 @@ impl Images {
     ) -> Result<usize, RuntimeError> {
         let runtime: &dyn Runtime = self.runtime.as_ref();
         let images = runtime.images().await?;
-        let unused_since = earlier(now, signed(self.marks.least_age));
+        let unused_since = earlier(now, signed(self.gc_thresholds.least_age));
         let mut removed = 0;
-        for name in plan(&self.records.collectable(), &images, in_use, bytes, unused_since) {
+        for name in plan_image_removals(
+            &self.records.removable_records(),
+            &images,
+            in_use,
+            bytes,
+            unused_since,
+        ) {
             match runtime.remove_image(&name).await {
                 Ok(()) => {
                     info!(image = name, "removed to make room");
                     self.records.gone(&name);
-                    self.forget(&name);
+                    self.clear_cached_look_up(&name);
                     removed += 1;
                 }
                 Err(error) => warn!(image = name, %error, "image not removed"),
@@ -211,12 +220,12 @@ mod tests {
     fn garbage_collection_runs_from_the_high_to_the_low_threshold() {
         for (used, expected) in [(0, 0), (84, 0), (85, 5), (90, 10), (100, 20)] {
             let disk = Disk { capacity: 100, available: 100 - used };
-            assert_eq!(disk.to_free(GcThresholds::default()), expected, "{used}%");
+            assert_eq!(disk.bytes_to_free(GcThresholds::default()), expected, "{used}%");
         }
-        assert_eq!(Disk { capacity: 0, available: 0 }.to_free(GcThresholds::default()), 0);
+        assert_eq!(Disk { capacity: 0, available: 0 }.bytes_to_free(GcThresholds::default()), 0);
         let full = Disk { capacity: 100, available: 0 };
         assert_eq!(
-            full.to_free(GcThresholds {
+            full.bytes_to_free(GcThresholds {
                 high_percent: 50,
                 low_percent: 40,
                 ..GcThresholds::default()
@@ -224,7 +233,7 @@ mod tests {
             60
         );
         assert_eq!(
-            full.to_free(GcThresholds { high_percent: 100, ..GcThresholds::default() }),
+            full.bytes_to_free(GcThresholds { high_percent: 100, ..GcThresholds::default() }),
             0,
             "switched off"
         );
@@ -232,13 +241,13 @@ mod tests {
 
     #[test]
     fn records_match_images_by_any_spelling_of_the_name() {
-        let at = Timestamp::from_second(1).unwrap();
+        let time = Timestamp::from_second(1).unwrap();
         let digest = format!("sha256:{}", "d".repeat(64));
         let records = PullRecords::default();
-        records.brought("docker.io/me/app:1", "sha256:a", Access::Everybody, at);
-        records.brought(&format!("redis:7@{digest}"), "sha256:b", Access::Everybody, at);
-        records.brought("web", "sha256:c", Access::Everybody, at);
-        records.brought("web", "sha256:d", Access::Everybody, at);
+        records.brought("docker.io/me/app:1", "sha256:a", Access::Everybody, time);
+        records.brought(&format!("redis:7@{digest}"), "sha256:b", Access::Everybody, time);
+        records.brought("web", "sha256:c", Access::Everybody, time);
+        records.brought("web", "sha256:d", Access::Everybody, time);
         let image = |id: &str, tags: &[&str], digests: &[String]| Image {
             id: id.into(),
             tags: tags.iter().map(|&tag| tag.into()).collect(),
@@ -251,28 +260,32 @@ mod tests {
             image("sha256:c", &[], &[]),
             image("sha256:d", &["web:latest"], &[]),
         ];
-        let mut planned = plan(&records.all(), &images, &BTreeSet::new(), u64::MAX, at);
+        let mut planned =
+            plan_image_removals(&records.all(), &images, &BTreeSet::new(), u64::MAX, time);
         planned.sort();
         let redis = format!("docker.io/library/redis@{digest}");
         let all = [&redis, "docker.io/library/web:latest", "docker.io/me/app:1", "sha256:c"];
         assert_eq!(planned, all);
         // Another user tagged the old image, so it is no longer Skiff's.
-        let kept = [image("sha256:c", &["mine:1"], &[])];
-        assert_eq!(plan(&records.all(), &kept, &BTreeSet::new(), u64::MAX, at), [""; 0]);
+        let retagged = [image("sha256:c", &["mine:1"], &[])];
+        assert_eq!(
+            plan_image_removals(&records.all(), &retagged, &BTreeSet::new(), u64::MAX, time),
+            [""; 0]
+        );
     }
 
     #[tokio::test]
     async fn unused_pulled_images_are_removed_oldest_first() {
         let fake = Arc::new(FakeRuntime::new());
         let images = Images::new(fake.clone());
-        let at = |second| Timestamp::from_second(second).unwrap();
+        let at_second = |second| Timestamp::from_second(second).unwrap();
         for (name, second) in [("used:1", 1), ("old:1", 2), ("newer:1", 3), ("fresh:1", 1000)] {
             fake.add_image(name);
             let id = fake.image(name).await.unwrap().unwrap().id;
-            images.records.brought(name, &id, Access::Everybody, at(second));
+            images.records.brought(name, &id, Access::Everybody, at_second(second));
         }
         fake.add_image("theirs:1");
-        images.records.brought("replaced:1", "sha256:before", Access::Everybody, at(1));
+        images.records.brought("replaced:1", "sha256:before", Access::Everybody, at_second(1));
         fake.add_image("replaced:1");
         let spec = ContainerSpec { name: "c".into(), image: "used:1".into(), ..Default::default() };
         let container = fake.create(&spec).await.unwrap();
@@ -280,49 +293,52 @@ mod tests {
         let names = |images: Vec<Image>| {
             images.into_iter().flat_map(|image| image.tags).collect::<BTreeSet<_>>()
         };
-        let quiet = Disk { capacity: 100, available: 50 };
-        assert_eq!(images.collect(quiet, at(1010)).await.unwrap(), 0);
+        let half_full = Disk { capacity: 100, available: 50 };
+        assert_eq!(images.collect(half_full, at_second(1010)).await.unwrap(), 0);
         let size = fake.image("old:1").await.unwrap().unwrap().size.unsigned_abs();
-        let nearly = Disk { capacity: size * 5, available: 0 };
-        assert_eq!(images.collect(nearly, at(1010)).await.unwrap(), 1);
+        let one_image_too_full = Disk { capacity: size * 5, available: 0 };
+        assert_eq!(images.collect(one_image_too_full, at_second(1010)).await.unwrap(), 1);
         assert!(!names(fake.images().await.unwrap()).contains("old:1"), "the oldest suffices");
         let full = Disk { capacity: size * 1000, available: 0 };
-        images.collect(full, at(1010)).await.unwrap();
+        images.collect(full, at_second(1010)).await.unwrap();
         let left: Vec<String> = names(fake.images().await.unwrap()).into_iter().collect();
         assert_eq!(left, ["fresh:1", "replaced:1", "theirs:1", "used:1"]);
-        assert_eq!(images.remove_unused(at(1010)).await.unwrap(), 0);
-        assert_eq!(images.remove_unused(at(2000)).await.unwrap(), 1, "nobody waits for it");
+        assert_eq!(images.remove_unused(at_second(1010)).await.unwrap(), 0);
+        assert_eq!(images.remove_unused(at_second(2000)).await.unwrap(), 1, "nobody waits for it");
         // The first one was in use all the time.
         fake.remove(&container).await.unwrap();
-        assert_eq!(images.remove_unused(at(2100)).await.unwrap(), 0);
-        assert_eq!(images.remove_unused(at(2120)).await.unwrap(), 1);
+        assert_eq!(images.remove_unused(at_second(2100)).await.unwrap(), 0);
+        assert_eq!(images.remove_unused(at_second(2120)).await.unwrap(), 1);
     }
 
     #[test]
     fn only_the_last_tag_frees_space() {
         let records = PullRecords::default();
-        let at = Timestamp::UNIX_EPOCH;
+        let time = Timestamp::UNIX_EPOCH;
         let tags = vec!["a:1".to_owned(), "a:2".to_owned()];
-        tags.iter().for_each(|tag| records.brought(tag, "sha256:a", Access::Everybody, at));
+        tags.iter().for_each(|tag| records.brought(tag, "sha256:a", Access::Everybody, time));
         let image = Image { id: "sha256:a".into(), tags, size: 10, ..Image::default() };
-        assert_eq!(plan(&records.all(), &[image], &BTreeSet::new(), 1, at).len(), 2);
+        assert_eq!(
+            plan_image_removals(&records.all(), &[image], &BTreeSet::new(), 1, time).len(),
+            2
+        );
     }
 
     #[tokio::test]
     async fn records_without_an_image_are_pruned() {
         let fake = Arc::new(FakeRuntime::new());
-        let at = Timestamp::UNIX_EPOCH;
+        let time = Timestamp::UNIX_EPOCH;
         let images = Images::new(fake.clone());
         for name in ["r.io/kept:1", "r.io/removed:1"] {
-            images.records.brought(name, &format!("sha256:{name}"), Access::of([]), at);
+            images.records.brought(name, &format!("sha256:{name}"), Access::of([]), time);
         }
         for name in ["r.io/arrived:1", "r.io/cancelled:1", "r.io/running:1"] {
-            images.records.begins(name, &Access::of([]), at);
+            images.records.begins(name, &Access::of([]), time);
         }
         fake.add_image("r.io/kept:1");
         fake.add_image("r.io/arrived:1");
-        let _pull = images.slot("r.io/running:1").lock_owned().await;
-        images.prune().await.unwrap();
+        let _pull = images.cache_slot("r.io/running:1").lock_owned().await;
+        images.prune_stale_records().await.unwrap();
         let left = Vec::from_iter(images.records.all().into_keys());
         assert_eq!(left, ["r.io/arrived:1", "r.io/kept:1", "r.io/running:1"]);
     }

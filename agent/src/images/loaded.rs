@@ -10,7 +10,7 @@ use crate::runtime::{Image, RuntimeError};
 
 impl Images {
     /// The loaded images that have a tag but no container, the largest first.
-    pub(crate) async fn unused_loaded(&self) -> Result<Vec<Image>, RuntimeError> {
+    pub(crate) async fn unused_loaded_images(&self) -> Result<Vec<Image>, RuntimeError> {
         let in_use = self.runtime.images_in_use().await?;
         let mut images = self.runtime.images().await?;
         images.retain(|image| {
@@ -46,12 +46,12 @@ mod tests {
             runtime.add_image(name);
             let id = runtime.image(name).await.unwrap().unwrap().id;
             images.records.brought(name, &id, Access::Everybody, Timestamp::UNIX_EPOCH);
-            images.records.note_origin(&id, origin);
+            images.records.record_origin(&id, origin);
         }
         let spec = ContainerSpec { name: "c".into(), image: "used:1".into(), ..Default::default() };
         runtime.create(&spec).await.unwrap();
 
-        let unused = images.unused_loaded().await.unwrap();
+        let unused = images.unused_loaded_images().await.unwrap();
         let names: Vec<String> = unused.into_iter().flat_map(|image| image.tags).collect();
         assert_eq!(names, ["idle:1"]);
     }

@@ -8,14 +8,15 @@ use crate::runtime::image_name::{canonical, split_registry, split_tag};
 /// digest.
 pub fn reference(name: &str, image: &Image) -> String {
     let name = canonical(name);
-    let own = repository(&name);
+    let wanted_repository = without_tag_and_digest(&name);
     let digests = image.digests.iter().map(|digest| canonical(digest));
-    let best = digests.min_by_key(|digest| (repository(digest) != own, digest.clone()));
+    let best = digests
+        .min_by_key(|digest| (without_tag_and_digest(digest) != wanted_repository, digest.clone()));
     best.unwrap_or_else(|| image.id.clone())
 }
 
 /// The name without tag and digest.
-fn repository(name: &str) -> &str {
+fn without_tag_and_digest(name: &str) -> &str {
     split_tag(name.split_once('@').map_or(name, |(rest, _)| rest)).0
 }
 
@@ -30,7 +31,7 @@ pub fn normalized(name: &str) -> Option<String> {
         Some((_, tag)) => (&rest[..rest.len() - tag.len() - 1], Some(tag)),
         None => (rest, None),
     };
-    let component = |text: &str| {
+    let is_valid_component = |text: &str| {
         !text.is_empty()
             && text.chars().all(|c| {
                 c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
@@ -38,19 +39,19 @@ pub fn normalized(name: &str) -> Option<String> {
             && text.starts_with(|c: char| c.is_ascii_alphanumeric())
             && text.ends_with(|c: char| c.is_ascii_alphanumeric())
     };
-    let is_host = |text: &str| {
+    let is_valid_host = |text: &str| {
         text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '[' | ']'))
     };
     let (registry, path) = split_registry(path);
-    if !registry.is_none_or(is_host) || !path.split('/').all(component) {
+    if !registry.is_none_or(is_valid_host) || !path.split('/').all(is_valid_component) {
         return None;
     }
-    let tag_valid = |tag: &str| {
+    let is_valid_tag = |tag: &str| {
         (1..=128).contains(&tag.len())
             && tag.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
             && !tag.starts_with(['.', '-'])
     };
-    if tag.is_some_and(|tag| !tag_valid(tag)) {
+    if tag.is_some_and(|tag| !is_valid_tag(tag)) {
         return None;
     }
     match (tag, digest) {

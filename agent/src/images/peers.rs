@@ -33,20 +33,20 @@ use tokio::sync::Mutex;
 use tracing::debug;
 
 use super::access::Access;
-use crate::join::{Identity, obtain_client};
+use crate::join::{Identity, obtain_client_certificate};
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Result as Answer, RuntimeError, sandbox_image};
 use crate::tls;
 
 /// Largest number of nodes to ask for one image.
-const ASKED: usize = 32;
+const MAX_CANDIDATES: usize = 32;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time-out for the start of a node's response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of an error response that are read.
-const MAX_REFUSAL_BYTES: usize = 1024;
+const MAX_ERROR_BODY_BYTES: usize = 1024;
 /// Port of agents whose Node does not name another.
-const DEFAULT_PORT: u16 = 10250;
+const DEFAULT_AGENT_PORT: u16 = 10250;
 
 /// Header with hashes of secrets: those of the pod in a request, those of the image in
 /// a response.
@@ -88,22 +88,23 @@ impl ClusterPeers {
     }
 
     /// Gets `path` from the agent of another node.
-    pub(crate) async fn get(
+    pub(crate) async fn get_from_agent(
         &self,
         node: &Node,
         path: &str,
     ) -> anyhow::Result<http::Response<Incoming>> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let address = address(node).context("it has no address")?;
-        send(self.tls().await?, name, address, http::Request::get(path)).await
+        let address = agent_address(node).context("it has no address")?;
+        send_to_agent(self.client_tls_config().await?, name, address, http::Request::get(path))
+            .await
     }
 
-    async fn tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
+    async fn client_tls_config(&self) -> anyhow::Result<Arc<ClientConfig>> {
         let mut identity = self.identity.lock().await;
         let now = skiff_clock::now();
-        let current = match identity.take().filter(|kept| kept.due(now) > now) {
+        let current = match identity.take().filter(|cached| cached.next_renewal_time(now) > now) {
             Some(current) => current,
-            None => obtain_client(&self.client, &self.node).await?.into(),
+            None => obtain_client_certificate(&self.client, &self.node).await?.into(),
         };
         let tls = tls::client_config(&self.ca_pem, &current.certificate_pem, &current.key_pem)?;
         *identity = Some(current);
@@ -117,84 +118,101 @@ impl Peers for ClusterPeers {
         let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await;
         let nodes = nodes.inspect_err(|error| debug!(%error, "cannot list other nodes"));
         let nodes = nodes.unwrap_or_default();
-        let candidates = candidates(&nodes, &self.node, name, sandbox_image::architecture());
+        let candidates = candidate_nodes(&nodes, &self.node, name, sandbox_image::architecture());
         let wanted = Arc::new((name.to_owned(), pod.to_string()));
-        let asked = futures::stream::iter(candidates).filter_map(move |one| {
+        let offers = futures::stream::iter(candidates).filter_map(move |candidate| {
             let wanted = wanted.clone();
             async move {
                 let offer = async {
-                    anyhow::ensure!(one.ready, "it is not ready");
+                    anyhow::ensure!(candidate.ready, "it is not ready");
                     let (name, pod) = wanted.as_ref();
-                    ask(self.tls().await?, &one, name, pod).await
+                    request_image(self.client_tls_config().await?, &candidate, name, pod).await
                 };
                 match offer.await {
                     Ok(offer) => offer.map(Ok),
-                    Err(error) if error.is::<Withheld>() => {
-                        Some(Err(format!("node {} does not give it: {error}", one.node)))
+                    Err(error) if error.is::<ImageAccessDenied>() => {
+                        Some(Err(format!("node {} does not give it: {error}", candidate.node)))
                     }
-                    Err(error) if one.has => Some(Err(format!(
+                    Err(error) if candidate.lists_image => Some(Err(format!(
                         "node {} has it and cannot be asked: {error:#}",
-                        one.node
+                        candidate.node
                     ))),
                     Err(error) => {
                         let error = format!("{error:#}");
-                        debug!(one.node, error, "cannot request an image from a node");
+                        debug!(
+                            one.node = candidate.node,
+                            error, "cannot request an image from a node"
+                        );
                         None
                     }
                 }
             }
         });
-        Box::pin(asked)
+        Box::pin(offers)
     }
 }
 
 /// A node that may have an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Candidate {
+struct CandidateNode {
     node: String,
     address: SocketAddr,
     /// Whether its status lists the image.
-    has: bool,
+    lists_image: bool,
     ready: bool,
 }
 
 /// Nodes to ask: those of the same architecture that are ready or list the image. The
 /// latter come first. Quarantined nodes are left out.
-fn candidates(nodes: &[Node], me: &str, image: &str, arch: &str) -> Vec<Candidate> {
-    let mut found: Vec<Candidate> = nodes
+fn candidate_nodes(
+    nodes: &[Node],
+    local_node: &str,
+    image: &str,
+    arch: &str,
+) -> Vec<CandidateNode> {
+    let mut candidates: Vec<CandidateNode> = nodes
         .iter()
         .filter_map(|node| {
-            let name = node.metadata.name.clone().filter(|name| name != me)?;
+            let name = node.metadata.name.clone().filter(|name| name != local_node)?;
             let labels = node.metadata.labels.as_ref();
-            let kind = labels.and_then(|labels| labels.get("kubernetes.io/arch"));
+            let node_arch = labels.and_then(|labels| labels.get("kubernetes.io/arch"));
             let status = node.status.as_ref()?;
             let ready = skiff_api::node::is_ready(node);
-            if kind.is_some_and(|kind| kind != arch) || is_quarantined(node) {
+            if node_arch.is_some_and(|node_arch| node_arch != arch) || is_quarantined(node) {
                 return None;
             }
             let images = status.images.iter().flatten();
-            let names = images.flat_map(|one| one.names.iter().flatten());
-            let has = names.into_iter().any(|name| canonical(name) == canonical(image));
-            let candidate = Candidate { node: name, address: address(node)?, has, ready };
-            (ready || has).then_some(candidate)
+            let names = images.flat_map(|listed| listed.names.iter().flatten());
+            let lists_image = names.into_iter().any(|name| canonical(name) == canonical(image));
+            let candidate =
+                CandidateNode { node: name, address: agent_address(node)?, lists_image, ready };
+            (ready || lists_image).then_some(candidate)
         })
         .collect();
-    found.sort_by(|a, b| (!a.has, !a.ready, &a.node).cmp(&(!b.has, !b.ready, &b.node)));
-    found.truncate(ASKED);
-    found
+    candidates.sort_by(|a, b| {
+        (!a.lists_image, !a.ready, &a.node).cmp(&(!b.lists_image, !b.ready, &b.node))
+    });
+    candidates.truncate(MAX_CANDIDATES);
+    candidates
 }
 
-fn address(node: &Node) -> Option<SocketAddr> {
+fn agent_address(node: &Node) -> Option<SocketAddr> {
     let status = node.status.as_ref()?;
     let addresses = status.addresses.iter().flatten();
-    let ip = addresses.into_iter().find(|one| one.type_ == "InternalIP")?.address.parse().ok()?;
-    let endpoint = status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
+    let ip = addresses
+        .into_iter()
+        .find(|address| address.type_ == "InternalIP")?
+        .address
+        .parse()
+        .ok()?;
+    let endpoint =
+        status.daemon_endpoints.as_ref().and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());
     let port = endpoint.and_then(|endpoint| u16::try_from(endpoint.port).ok());
-    Some(SocketAddr::new(ip, port.unwrap_or(DEFAULT_PORT)))
+    Some(SocketAddr::new(ip, port.unwrap_or(DEFAULT_AGENT_PORT)))
 }
 
 /// Sends one request to the agent of `node`.
-async fn send(
+async fn send_to_agent(
     tls: Arc<ClientConfig>,
     node: &str,
     address: SocketAddr,
@@ -211,31 +229,37 @@ async fn send(
     };
     let stream = tokio::time::timeout(DIAL_TIMEOUT, dial).await??;
     let request = request.header(http::header::HOST, node).body(Empty::<Bytes>::new())?;
-    Ok(tokio::time::timeout(ANSWER_TIMEOUT, skiff_http::send_once(stream, request)).await??)
+    Ok(tokio::time::timeout(RESPONSE_TIMEOUT, skiff_http::send_once(stream, request)).await??)
 }
 
 /// Requests the image from one node; `None` when it does not have it.
-async fn ask(
+async fn request_image(
     tls: Arc<ClientConfig>,
-    one: &Candidate,
+    candidate: &CandidateNode,
     image: &str,
-    pod: &str,
+    pod_access: &str,
 ) -> anyhow::Result<Option<Offer>> {
     let image: String = form_urlencoded::byte_serialize(image.as_bytes()).collect();
     let request = http::Request::get(format!("/images/tar?name={image}"));
-    let response = send(tls, &one.node, one.address, request.header(ACCESS_HEADER, pod)).await?;
+    let response = send_to_agent(
+        tls,
+        &candidate.node,
+        candidate.address,
+        request.header(ACCESS_HEADER, pod_access),
+    )
+    .await?;
     match response.status() {
         http::StatusCode::OK => {}
         http::StatusCode::NOT_FOUND => return Ok(None),
-        other => {
-            let refusal = Limited::new(response.into_body(), MAX_REFUSAL_BYTES).collect().await;
+        status => {
+            let refusal = Limited::new(response.into_body(), MAX_ERROR_BODY_BYTES).collect().await;
             // Without a readable body, the status code has to do.
             let refusal = refusal.map(|refusal| refusal.to_bytes()).unwrap_or_default();
             let refusal = String::from_utf8_lossy(&refusal);
-            if other == http::StatusCode::FORBIDDEN {
-                return Err(Withheld(refusal.into_owned()).into());
+            if status == http::StatusCode::FORBIDDEN {
+                return Err(ImageAccessDenied(refusal.into_owned()).into());
             }
-            anyhow::bail!("it answered {other}: {refusal}");
+            anyhow::bail!("it answered {status}: {refusal}");
         }
     }
     let access = response.headers().get(ACCESS_HEADER).and_then(|value| value.to_str().ok());
@@ -243,13 +267,13 @@ async fn ask(
     let body = response.into_body().into_data_stream().map(|piece| {
         piece.map_err(|error| RuntimeError::Refused(format!("the other node broke off: {error}")))
     });
-    Ok(Some(Offer { node: one.node.clone(), access, tar: Box::pin(body) }))
+    Ok(Some(Offer { node: candidate.node.clone(), access, tar: Box::pin(body) }))
 }
 
 /// The node refuses the image to this pod; with its message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Withheld(String);
+struct ImageAccessDenied(String);
 
 /// A cluster without other nodes.
 pub struct Alone;
@@ -267,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    fn node(name: &str, ready: &str, arch: &str, images: Value) -> Node {
+    fn node_with_images(name: &str, ready: &str, arch: &str, images: Value) -> Node {
         let node = json!({
             "metadata": {"name": name, "labels": {"kubernetes.io/arch": arch}},
             "status": {
@@ -284,12 +308,12 @@ mod tests {
         for (cordoned, effect, asked) in
             [(true, "NoExecute", 0), (true, "NoSchedule", 1), (false, "NoExecute", 1)]
         {
-            let mut node = node("a", "True", "amd64", json!(["web:1"]));
+            let mut node = node_with_images("a", "True", "amd64", json!(["web:1"]));
             let spec =
                 json!({"unschedulable": cordoned, "taints": [{"key": "k", "effect": effect}]});
             node.spec = serde_json::from_value(spec).unwrap();
             assert_eq!(
-                candidates(&[node], "me", "web:1", "amd64").len(),
+                candidate_nodes(&[node], "me", "web:1", "amd64").len(),
                 asked,
                 "{cordoned} {effect}"
             );
@@ -299,16 +323,28 @@ mod tests {
     #[test]
     fn nodes_that_list_the_image_are_asked_first() {
         let nodes = [
-            node("a", "True", "amd64", json!([])),
-            node("b", "True", "amd64", json!(["web:1"])),
-            node("c", "Unknown", "amd64", json!([])),
-            node("down", "Unknown", "amd64", json!(["web:1"])),
-            node("me", "True", "amd64", json!(["web:1"])),
-            node("other", "True", "arm64", json!(["web:1"])),
+            node_with_images("a", "True", "amd64", json!([])),
+            node_with_images("b", "True", "amd64", json!(["web:1"])),
+            node_with_images("c", "Unknown", "amd64", json!([])),
+            node_with_images("down", "Unknown", "amd64", json!(["web:1"])),
+            node_with_images("me", "True", "amd64", json!(["web:1"])),
+            node_with_images("other", "True", "arm64", json!(["web:1"])),
         ];
-        let at = "192.0.2.1:10250".parse().unwrap();
-        let one = |node: &str, has, ready| Candidate { node: node.into(), address: at, has, ready };
-        let found = candidates(&nodes, "me", "web:1", "amd64");
-        assert_eq!(found, [one("b", true, true), one("down", true, false), one("a", false, true)]);
+        let address = "192.0.2.1:10250".parse().unwrap();
+        let candidate = |node: &str, lists_image, ready| CandidateNode {
+            node: node.into(),
+            address,
+            lists_image,
+            ready,
+        };
+        let found = candidate_nodes(&nodes, "me", "web:1", "amd64");
+        assert_eq!(
+            found,
+            [
+                candidate("b", true, true),
+                candidate("down", true, false),
+                candidate("a", false, true)
+            ]
+        );
     }
 }

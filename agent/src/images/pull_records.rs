@@ -27,10 +27,10 @@ use super::access::Access;
 use crate::runtime::Image;
 use crate::runtime::image_name::canonical;
 
-const FILE: &str = "agent/images.json";
+const RECORDS_FILE: &str = "agent/images.json";
 
 /// Ends the key of a record for a user's own image. No image has such a name.
-const PRELOADED: &str = " (preloaded)";
+const PRELOADED_SUFFIX: &str = " (preloaded)";
 
 /// One pulled image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,10 +96,10 @@ pub struct PullRecords {
     /// By image id. Locked after `images`.
     origins: Mutex<HashMap<String, Origin>>,
     /// The directory of the lab that this node belongs to.
-    lab: Option<PathBuf>,
+    lab_dir: Option<PathBuf>,
     /// Whether the last write of the file failed.
-    unsaved: AtomicBool,
-    damage: Option<Damage>,
+    last_write_failed: AtomicBool,
+    unreadable: Option<UnreadableRecords>,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
@@ -107,7 +107,7 @@ impl std::panic::RefUnwindSafe for PullRecords {}
 
 /// State of an agent that cannot read its records. Any local image may be private.
 #[derive(Debug)]
-struct Damage {
+struct UnreadableRecords {
     message: String,
     /// Access by image id, from the pulls and loads since the agent's start.
     verified: Mutex<HashMap<String, Access>>,
@@ -117,8 +117,8 @@ impl PullRecords {
     /// Opens the records in this data directory. An unreadable file is left as it is, and
     /// no pod may use an image before it is pulled or loaded again.
     pub fn open(data_dir: &Path) -> Self {
-        let file = data_dir.join(FILE);
-        let images = match read(&file) {
+        let file = data_dir.join(RECORDS_FILE);
+        let images = match read_records_file(&file) {
             Ok(images) => images,
             Err(error) => {
                 let message = format!(
@@ -127,26 +127,29 @@ impl PullRecords {
                     file.display()
                 );
                 tracing::error!("{message}");
-                let damage = Some(Damage { message, verified: Mutex::default() });
-                return Self { damage, ..Self::default() };
+                let unreadable = Some(UnreadableRecords { message, verified: Mutex::default() });
+                return Self { unreadable, ..Self::default() };
             }
         };
-        let origin = |saved: &Saved| Some((saved.record.id.clone(), saved.origin()?));
-        let origins = Mutex::new(images.values().filter_map(origin).collect());
+        let id_and_origin = |saved: &Saved| Some((saved.record.id.clone(), saved.origin()?));
+        let origins = Mutex::new(images.values().filter_map(id_and_origin).collect());
         // Early versions stored names as pods spell them.
         let images = images.into_iter().map(|(name, saved)| (canonical(&name), saved.record));
         Self {
             file: Some(file),
             images: Mutex::new(images.collect()),
             origins,
-            lab: data_dir.parent().filter(|dir| dir.join("lab.json").exists()).map(Path::to_owned),
+            lab_dir: data_dir
+                .parent()
+                .filter(|dir| dir.join("lab.json").exists())
+                .map(Path::to_owned),
             ..Self::default()
         }
     }
 
     /// Notes the origin of an image that has a record.
-    pub(super) fn note_origin(&self, id: &str, origin: Origin) {
-        self.change(|images| {
+    pub(super) fn record_origin(&self, id: &str, origin: Origin) {
+        self.edit_and_save(|images| {
             let mut origins = self.origins.lock();
             let origin = origins.get(id).map_or(origin, |known| origin.max(*known));
             images.values().any(|record| record.id == id)
@@ -156,7 +159,7 @@ impl PullRecords {
 
     /// Whether the image came from a registry or was loaded. The earliest records do not tell;
     /// then a digest is the sign, although the containerd image store gives every image one.
-    pub(super) fn is_original(&self, image: &Image) -> bool {
+    pub(super) fn is_from_registry_or_loaded(&self, image: &Image) -> bool {
         let origin = self.origins.lock().get(&image.id).copied();
         origin.map_or(!image.digests.is_empty(), |origin| origin >= Origin::Registry)
     }
@@ -167,22 +170,22 @@ impl PullRecords {
     }
 
     /// The records without those of a loaded image's tags, since it may have no other copy.
-    pub(super) fn collectable(&self) -> BTreeMap<String, PullRecord> {
-        let mut all = self.all();
-        all.retain(|name, PullRecord { id, .. }| name == id || !self.is_loaded(id));
-        all
+    pub(super) fn removable_records(&self) -> BTreeMap<String, PullRecord> {
+        let mut records = self.all();
+        records.retain(|name, PullRecord { id, .. }| name == id || !self.is_loaded(id));
+        records
     }
 
     /// The error, if the file is unreadable.
-    pub(super) fn damage(&self) -> Option<&str> {
-        self.damage.as_ref().map(|damage| damage.message.as_str())
+    pub(super) fn unreadable_file_error(&self) -> Option<&str> {
+        self.unreadable.as_ref().map(|unreadable| unreadable.message.as_str())
     }
 
     /// Adds to the verified access of an image, and returns it; `None` if the file is sound.
-    fn verify(&self, id: &str, more: &Access) -> Option<Access> {
-        let mut all = self.damage.as_ref()?.verified.lock();
-        let access = all.entry(id.to_owned()).or_insert_with(|| Access::of([]));
-        access.extend(more.clone());
+    fn extend_verified_access(&self, id: &str, added: &Access) -> Option<Access> {
+        let mut verified = self.unreadable.as_ref()?.verified.lock();
+        let access = verified.entry(id.to_owned()).or_insert_with(|| Access::of([]));
+        access.extend(added.clone());
         Some(access.clone())
     }
 
@@ -191,7 +194,7 @@ impl PullRecords {
         if *access == Access::Everybody {
             return;
         }
-        self.change(|images| {
+        self.edit_and_save(|images| {
             let entry = images.entry(canonical(name)).or_insert_with(|| PullRecord {
                 id: String::new(),
                 used: now,
@@ -204,15 +207,18 @@ impl PullRecords {
     }
 
     /// Notes the user's own image before a pull of its name, whose start writes the file.
-    pub(super) fn preloaded(&self, name: &str, id: &str, used: Timestamp) {
-        let own = PullRecord { id: id.to_owned(), used, access: Access::Everybody, pulling: None };
-        self.images.lock().insert(canonical(name) + PRELOADED, own);
+    pub(super) fn record_preloaded_image(&self, name: &str, id: &str, used: Timestamp) {
+        let record =
+            PullRecord { id: id.to_owned(), used, access: Access::Everybody, pulling: None };
+        self.images.lock().insert(canonical(name) + PRELOADED_SUFFIX, record);
     }
 
     /// Whether the image may have come by a pull whose end was not recorded.
-    pub(super) fn is_unverified(&self, name: &str, image: &Image) -> bool {
-        self.get(name).is_some_and(|one| one.pulling.is_some() && one.id != image.id)
-            && self.get(&(canonical(name) + PRELOADED)).is_none_or(|own| own.id != image.id)
+    pub(super) fn is_from_unfinished_pull(&self, name: &str, image: &Image) -> bool {
+        self.get(name).is_some_and(|record| record.pulling.is_some() && record.id != image.id)
+            && self
+                .get(&(canonical(name) + PRELOADED_SUFFIX))
+                .is_none_or(|preloaded| preloaded.id != image.id)
     }
 
     /// The record of a name.
@@ -221,14 +227,14 @@ impl PullRecords {
     }
 
     /// The file, if it lacks the last change.
-    pub(super) fn unsaved(&self) -> Option<&Path> {
-        self.file.as_deref().filter(|_| self.unsaved.load(Ordering::Relaxed))
+    pub(super) fn file_if_write_failed(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|_| self.last_write_failed.load(Ordering::Relaxed))
     }
 
     /// Records the end of a pull that brought no new image.
     pub fn failed(&self, name: &str) {
-        self.change(|images| {
-            images.remove(&(canonical(name) + PRELOADED));
+        self.edit_and_save(|images| {
+            images.remove(&(canonical(name) + PRELOADED_SUFFIX));
             let name = canonical(name);
             let Some(entry) = images.get_mut(&name) else { return false };
             let changed = entry.pulling.take().is_some();
@@ -242,13 +248,13 @@ impl PullRecords {
     /// Records a pulled image and its access. The image that had the name is kept under
     /// its id.
     pub fn brought(&self, name: &str, id: &str, access: Access, now: Timestamp) {
-        self.verify(id, &access);
-        self.change(|images| {
-            let image = PullRecord { id: id.to_owned(), used: now, access, pulling: None };
-            images.remove(&(canonical(name) + PRELOADED));
-            let before = images.insert(canonical(name), image);
-            if let Some(before) = before.filter(|old| !old.id.is_empty() && old.id != id) {
-                let nameless = PullRecord { pulling: None, ..before };
+        self.extend_verified_access(id, &access);
+        self.edit_and_save(|images| {
+            let record = PullRecord { id: id.to_owned(), used: now, access, pulling: None };
+            images.remove(&(canonical(name) + PRELOADED_SUFFIX));
+            let previous = images.insert(canonical(name), record);
+            if let Some(previous) = previous.filter(|old| !old.id.is_empty() && old.id != id) {
+                let nameless = PullRecord { pulling: None, ..previous };
                 images.entry(nameless.id.clone()).or_insert(nameless);
             }
             true
@@ -257,11 +263,11 @@ impl PullRecords {
 
     /// Extends the access to an image that Skiff pulled.
     pub fn opened(&self, id: &str, access: &Access) {
-        self.verify(id, access);
-        self.change(|images| {
+        self.extend_verified_access(id, access);
+        self.edit_and_save(|images| {
             let mut changed = false;
-            for image in images.values_mut().filter(|image| image.id == id) {
-                changed |= image.access.extend(access.clone());
+            for record in images.values_mut().filter(|record| record.id == id) {
+                changed |= record.access.extend(access.clone());
             }
             changed
         });
@@ -270,10 +276,10 @@ impl PullRecords {
     /// The pods that may use a local image. An image with a name that another user gave
     /// it is available to all.
     pub fn access(&self, image: &Image) -> Access {
-        if let Some(verified) = self.verify(&image.id, &Access::of([])) {
+        if let Some(verified) = self.extend_verified_access(&image.id, &Access::of([])) {
             return verified;
         }
-        let neighbours = match self.of_neighbours() {
+        let neighbours = match self.read_neighbour_records() {
             Ok(records) => records,
             Err(error) => {
                 tracing::error!(%error, "local images are withheld; restore or remove that file");
@@ -281,40 +287,50 @@ impl PullRecords {
             }
         };
         let images = self.images.lock();
-        let records = || images.iter().chain(neighbours.iter().map(|(name, it)| (name, it)));
-        let named = |name: &String| {
+        let records =
+            || images.iter().chain(neighbours.iter().map(|(name, record)| (name, record)));
+        let records_named = |name: &String| {
             let name = canonical(name);
-            records().filter(move |(known, _)| **known == name).map(|(_, record)| record)
+            records()
+                .filter(move |(record_name, _)| **record_name == name)
+                .map(|(_, record)| record)
         };
-        if !image.tags.iter().all(|tag| named(tag).any(|known| known.is(image))) {
+        if !image.tags.iter().all(|tag| records_named(tag).any(|record| record.is(image))) {
             return Access::Everybody;
         }
-        let by_id = records().filter(|(_, it)| it.id == image.id).map(|(_, it)| &it.access);
-        let begun = image.tags.iter().chain(&image.digests).flat_map(named);
-        let begun = begun.filter(|known| known.id != image.id);
-        let all = by_id.chain(begun.filter_map(|known| known.pulling.as_ref()));
-        let access = all.cloned().reduce(|mut all, one| {
-            all.extend(one);
-            all
+        // Combine the access from the records of this image id and from unfinished pulls of the
+        // image's names.
+        let same_id = records().filter(|(_, record)| record.id == image.id);
+        let finished_access = same_id.map(|(_, record)| &record.access);
+        let same_name = image.tags.iter().chain(&image.digests).flat_map(records_named);
+        let other_id = same_name.filter(|record| record.id != image.id);
+        let unfinished_access = other_id.filter_map(|record| record.pulling.as_ref());
+        let all_access = finished_access.chain(unfinished_access);
+        let combined = all_access.cloned().reduce(|mut combined, access| {
+            combined.extend(access);
+            combined
         });
-        access.unwrap_or_default()
+        combined.unwrap_or_default()
     }
 
     /// Whether another node of a lab has pulled this image under this name with a secret.
     pub(super) fn is_restricted_by_neighbour(&self, name: &str, id: &str) -> bool {
-        self.of_neighbours().unwrap_or_default().iter().any(|(known, record)| {
-            *known == canonical(name) && record.id == id && record.access != Access::Everybody
+        self.read_neighbour_records().unwrap_or_default().iter().any(|(record_name, record)| {
+            *record_name == canonical(name) && record.id == id && record.access != Access::Everybody
         })
     }
 
     /// The records of the other nodes of a lab.
-    fn of_neighbours(&self) -> io::Result<Vec<(String, PullRecord)>> {
+    fn read_neighbour_records(&self) -> io::Result<Vec<(String, PullRecord)>> {
         let mut records = Vec::new();
-        for machine in self.lab.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
-            let file = machine?.path().join(FILE);
+        for machine in
+            self.lab_dir.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten()
+        {
+            let file = machine?.path().join(RECORDS_FILE);
             if Some(&file) != self.file.as_ref() {
-                let named = |error| io::Error::other(format!("{}: {error}", file.display()));
-                let saved = read(&file).map_err(named)?.into_iter();
+                let with_file_name =
+                    |error| io::Error::other(format!("{}: {error}", file.display()));
+                let saved = read_records_file(&file).map_err(with_file_name)?.into_iter();
                 records.extend(saved.map(|(name, saved)| (canonical(&name), saved.record)));
             }
         }
@@ -324,69 +340,69 @@ impl PullRecords {
     /// Records the use of an image. Kept only in memory: after a restart, an older time
     /// removes no image that is in use.
     pub fn used(&self, name: &str, now: Timestamp) {
-        if let Some(image) = self.images.lock().get_mut(&canonical(name)) {
-            image.used = now;
+        if let Some(record) = self.images.lock().get_mut(&canonical(name)) {
+            record.used = now;
         }
     }
 
     /// Records the use of all images with containers; kept only in memory.
     pub fn in_use(&self, ids: &BTreeSet<String>, now: Timestamp) {
-        for image in self.images.lock().values_mut().filter(|image| ids.contains(&image.id)) {
-            image.used = now;
+        for record in self.images.lock().values_mut().filter(|record| ids.contains(&record.id)) {
+            record.used = now;
         }
     }
 
     /// Removes a record.
     pub fn gone(&self, name: &str) {
-        self.change(|images| {
-            images.remove(&(canonical(name) + PRELOADED));
+        self.edit_and_save(|images| {
+            images.remove(&(canonical(name) + PRELOADED_SUFFIX));
             images.remove(&canonical(name)).is_some()
         });
     }
 
     /// The records of all pulls.
     pub fn all(&self) -> BTreeMap<String, PullRecord> {
-        let mut all = self.images.lock().clone();
-        all.retain(|name, _| !name.ends_with(PRELOADED));
-        all
+        let mut records = self.images.lock().clone();
+        records.retain(|name, _| !name.ends_with(PRELOADED_SUFFIX));
+        records
     }
 
     /// Applies `edit`, and writes the file if it returns true.
-    fn change(&self, edit: impl FnOnce(&mut BTreeMap<String, PullRecord>) -> bool) {
+    fn edit_and_save(&self, edit: impl FnOnce(&mut BTreeMap<String, PullRecord>) -> bool) {
         let mut images = self.images.lock();
         if edit(&mut images)
             && let Some(file) = &self.file
         {
-            let written = write(file, &self.to_save(&images)).inspect_err(|error| {
+            let written = write_records_file(file, &self.to_saved_records(&images)).inspect_err(|error| {
                 tracing::warn!(%error, file = %file.display(), "the image pull records were not written");
             });
-            self.unsaved.store(written.is_err(), Ordering::Relaxed);
+            self.last_write_failed.store(written.is_err(), Ordering::Relaxed);
         }
     }
 
     /// The records with their origins. Forgets the origins of all other images.
-    fn to_save(&self, images: &BTreeMap<String, PullRecord>) -> BTreeMap<String, Saved> {
+    fn to_saved_records(&self, images: &BTreeMap<String, PullRecord>) -> BTreeMap<String, Saved> {
         let mut origins = self.origins.lock();
         origins.retain(|id, _| images.values().any(|record| record.id == *id));
         let saved = |(name, record): (&String, &PullRecord)| {
             let origin = origins.get(&record.id).copied();
-            let from_registry = origin.map(|it| it == Origin::Registry);
-            let is_certain = |it: &Origin| *it != Origin::NodeOrLoaded;
-            let loaded = origin.filter(is_certain).map(|it| it == Origin::Loaded);
+            let from_registry = origin.map(|origin| origin == Origin::Registry);
+            let is_certain = |origin: &Origin| *origin != Origin::NodeOrLoaded;
+            let loaded = origin.filter(is_certain).map(|origin| origin == Origin::Loaded);
             (name.clone(), Saved { record: record.clone(), from_registry, loaded })
         };
         images.iter().map(saved).collect()
     }
 }
 
-fn read(file: &Path) -> io::Result<BTreeMap<String, Saved>> {
+fn read_records_file(file: &Path) -> io::Result<BTreeMap<String, Saved>> {
     match std::fs::read(file) {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(BTreeMap::new()),
         text => Ok(serde_json::from_slice(&text?)?),
     }
 }
 
-fn write(file: &Path, images: &BTreeMap<String, Saved>) -> io::Result<()> {
+fn write_records_file(file: &Path, images: &BTreeMap<String, Saved>) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -400,22 +416,26 @@ mod tests {
 
     use super::*;
 
-    fn bearers(mark: &str) -> Access {
-        mark.parse().unwrap()
+    fn access_for(fingerprints: &str) -> Access {
+        fingerprints.parse().unwrap()
     }
 
     #[test]
     fn records_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let at = Timestamp::from_second(10).unwrap();
+        let time = Timestamp::from_second(10).unwrap();
         let records = PullRecords::open(dir.path());
-        records.brought("a:1", "sha256:a", bearers("x"), at);
-        records.brought("b:1", "sha256:b", Access::Everybody, at);
+        records.brought("a:1", "sha256:a", access_for("x"), time);
+        records.brought("b:1", "sha256:b", Access::Everybody, time);
         records.gone("b:1");
-        let again = PullRecords::open(dir.path()).all();
-        let brought =
-            PullRecord { id: "sha256:a".into(), used: at, access: bearers("x"), pulling: None };
-        assert_eq!(again, BTreeMap::from([("docker.io/library/a:1".into(), brought)]));
+        let reopened = PullRecords::open(dir.path()).all();
+        let expected = PullRecord {
+            id: "sha256:a".into(),
+            used: time,
+            access: access_for("x"),
+            pulling: None,
+        };
+        assert_eq!(reopened, BTreeMap::from([("docker.io/library/a:1".into(), expected)]));
         let file = dir.path().join("agent/images.json");
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
         let old = r#"{"a:1": {"id": "sha256:a", "used": "2026-01-01T00:00:00Z"}}"#;
@@ -430,59 +450,69 @@ mod tests {
     fn the_nodes_of_a_lab_obey_each_others_records() {
         let dir = tempfile::tempdir().unwrap();
         let open = |node: &str| PullRecords::open(&dir.path().join(node));
-        let alone = open("two");
+        let outside_lab = open("two");
         std::fs::write(dir.path().join("lab.json"), "").unwrap();
-        let one = open("one");
-        let two = open("two");
-        one.brought("a:1", "sha256:a", bearers("x"), Timestamp::UNIX_EPOCH);
-        assert_eq!(alone.access(&image("sha256:a", &["a:1"])), Access::Everybody);
-        assert_eq!(two.access(&image("sha256:a", &["a:1"])), bearers("x"));
-        two.brought("b:1", "sha256:a", bearers("y"), Timestamp::UNIX_EPOCH);
-        assert_eq!(one.access(&image("sha256:a", &["a:1", "b:1"])), bearers("x,y"));
-        assert_eq!(one.access(&image("sha256:c", &["mine:1"])), Access::Everybody);
+        let first_node = open("one");
+        let second_node = open("two");
+        first_node.brought("a:1", "sha256:a", access_for("x"), Timestamp::UNIX_EPOCH);
+        assert_eq!(outside_lab.access(&image_with_tags("sha256:a", &["a:1"])), Access::Everybody);
+        assert_eq!(second_node.access(&image_with_tags("sha256:a", &["a:1"])), access_for("x"));
+        second_node.brought("b:1", "sha256:a", access_for("y"), Timestamp::UNIX_EPOCH);
+        assert_eq!(
+            first_node.access(&image_with_tags("sha256:a", &["a:1", "b:1"])),
+            access_for("x,y")
+        );
+        assert_eq!(first_node.access(&image_with_tags("sha256:c", &["mine:1"])), Access::Everybody);
     }
 
     #[test]
     fn access_depends_on_the_image_id() {
-        let at = Timestamp::from_second(10).unwrap();
+        let time = Timestamp::from_second(10).unwrap();
         let records = PullRecords::default();
-        records.brought("a:1", "sha256:a", bearers("x"), at);
-        records.brought("b:1", "sha256:a", bearers("y"), at);
-        records.brought("c:1", "sha256:c", Access::Everybody, at);
+        records.brought("a:1", "sha256:a", access_for("x"), time);
+        records.brought("b:1", "sha256:a", access_for("y"), time);
+        records.brought("c:1", "sha256:c", Access::Everybody, time);
         let both: Access = "x,y".parse().unwrap();
         let cases = [
-            ("by both names", image("sha256:a", &["a:1", "b:1"]), &both),
-            ("by none, as with a digest", image("sha256:a", &[]), &both),
+            ("by both names", image_with_tags("sha256:a", &["a:1", "b:1"]), &both),
+            ("by none, as with a digest", image_with_tags("sha256:a", &[]), &both),
             (
                 "somebody else calls it so",
-                image("sha256:a", &["a:1", "mine:1"]),
+                image_with_tags("sha256:a", &["a:1", "mine:1"]),
                 &Access::Everybody,
             ),
-            ("the name is another's now", image("sha256:a", &["c:1"]), &Access::Everybody),
-            ("it came without a secret", image("sha256:c", &["c:1"]), &Access::Everybody),
-            ("it is not ours", image("sha256:z", &["a:1"]), &Access::Everybody),
+            (
+                "the name is another's now",
+                image_with_tags("sha256:a", &["c:1"]),
+                &Access::Everybody,
+            ),
+            ("it came without a secret", image_with_tags("sha256:c", &["c:1"]), &Access::Everybody),
+            ("it is not ours", image_with_tags("sha256:z", &["a:1"]), &Access::Everybody),
         ];
         for (name, image, expected) in cases {
             assert_eq!(records.access(&image), *expected, "{name}");
         }
-        records.opened("sha256:a", &bearers("z"));
-        records.opened("sha256:z", &bearers("z"));
-        assert_eq!(records.access(&image("sha256:a", &["a:1"])), "x,y,z".parse().unwrap());
+        records.opened("sha256:a", &access_for("z"));
+        records.opened("sha256:z", &access_for("z"));
+        assert_eq!(
+            records.access(&image_with_tags("sha256:a", &["a:1"])),
+            "x,y,z".parse().unwrap()
+        );
         assert_eq!(records.all().len(), 3);
     }
-    fn image(id: &str, tags: &[&str]) -> Image {
+    fn image_with_tags(id: &str, tags: &[&str]) -> Image {
         let tags = tags.iter().map(|&tag| tag.into()).collect();
         Image { id: id.into(), tags, ..Image::default() }
     }
 
     #[test]
     fn access_does_not_depend_on_how_a_name_is_spelled() {
-        let at = Timestamp::from_second(10).unwrap();
+        let time = Timestamp::from_second(10).unwrap();
         for name in ["docker.io/me/app:1", "me/app:1", "index.docker.io/me/app:1"] {
             let records = PullRecords::default();
-            records.brought(name, "sha256:a", bearers("x"), at);
-            let seen_by_docker = image("sha256:a", &["me/app:1"]);
-            assert_eq!(records.access(&seen_by_docker), bearers("x"), "{name}");
+            records.brought(name, "sha256:a", access_for("x"), time);
+            let seen_by_docker = image_with_tags("sha256:a", &["me/app:1"]);
+            assert_eq!(records.access(&seen_by_docker), access_for("x"), "{name}");
             records.gone("me/app:1");
             assert!(records.all().is_empty(), "{name}");
         }
@@ -491,24 +521,28 @@ mod tests {
     #[test]
     fn an_interrupted_pull_opens_no_private_image() {
         let dir = tempfile::tempdir().unwrap();
-        let at = Timestamp::from_second(10).unwrap();
+        let time = Timestamp::from_second(10).unwrap();
         let records = PullRecords::open(dir.path());
-        records.begins("docker.io/me/app:1", &bearers("x"), at);
+        records.begins("docker.io/me/app:1", &access_for("x"), time);
         // Simulates an agent that dies after Docker has the image.
         let records = PullRecords::open(dir.path());
-        let came = image("sha256:a", &["me/app:1"]);
-        assert_eq!(records.access(&came), bearers("x"));
+        let arrived = image_with_tags("sha256:a", &["me/app:1"]);
+        assert_eq!(records.access(&arrived), access_for("x"));
         records.failed("me/app:1");
-        assert_eq!(records.access(&came), Access::Everybody, "somebody else's after a failure");
+        assert_eq!(records.access(&arrived), Access::Everybody, "somebody else's after a failure");
         assert!(records.all().is_empty());
 
         // The same name already has an image with other access.
-        records.brought("me/app:1", "sha256:a", bearers("y"), at);
-        records.begins("me/app:1", &bearers("x"), at);
-        assert_eq!(records.access(&came), bearers("y"));
-        assert_eq!(records.access(&image("sha256:b", &["me/app:1"])), bearers("x"));
-        records.brought("me/app:1", "sha256:b", bearers("x"), at);
-        assert_eq!(records.access(&image("sha256:a", &[])), bearers("y"), "without its name");
+        records.brought("me/app:1", "sha256:a", access_for("y"), time);
+        records.begins("me/app:1", &access_for("x"), time);
+        assert_eq!(records.access(&arrived), access_for("y"));
+        assert_eq!(records.access(&image_with_tags("sha256:b", &["me/app:1"])), access_for("x"));
+        records.brought("me/app:1", "sha256:b", access_for("x"), time);
+        assert_eq!(
+            records.access(&image_with_tags("sha256:a", &[])),
+            access_for("y"),
+            "without its name"
+        );
         assert_eq!(records.all().len(), 2);
     }
 }

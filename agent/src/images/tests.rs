@@ -7,10 +7,10 @@ use super::*;
 use crate::runtime::fake::FakeRuntime;
 
 /// Scripted nodes that offer `a:1`, one after the other.
-struct Others(Vec<(&'static str, Does)>);
+struct ScriptedPeers(Vec<(&'static str, PeerBehaviour)>);
 
 #[derive(Clone, Copy)]
-enum Does {
+enum PeerBehaviour {
     Refuse,
     BreakOff,
     GoSilent,
@@ -19,34 +19,34 @@ enum Does {
 }
 
 #[async_trait::async_trait]
-impl Peers for Others {
+impl Peers for ScriptedPeers {
     async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<peers::Offer, String>> {
-        let offers = self.0.iter().map(|(node, does)| {
+        let offers = self.0.iter().map(|(node, behaviour)| {
             let begin = Ok(bytes::Bytes::from_static(b"\0"));
             let broken = Err(RuntimeError::Refused("cable cut".into()));
-            let tar: Tar = match does {
-                Does::Refuse => return Err(format!("node {node} is not ready")),
-                Does::BreakOff => Box::pin(stream::iter([begin, broken])),
-                Does::GoSilent => Box::pin(stream::iter([begin]).chain(stream::pending())),
-                Does::SendAnother => archive("b:1"),
-                Does::Send => archive("a:1"),
+            let tar: Tar = match behaviour {
+                PeerBehaviour::Refuse => return Err(format!("node {node} is not ready")),
+                PeerBehaviour::BreakOff => Box::pin(stream::iter([begin, broken])),
+                PeerBehaviour::GoSilent => Box::pin(stream::iter([begin]).chain(stream::pending())),
+                PeerBehaviour::SendAnother => image_archive("b:1"),
+                PeerBehaviour::Send => image_archive("a:1"),
             };
             let node = (*node).to_owned();
-            let access = Access::of(&[secret("theirs")]);
+            let access = Access::of(&[pull_secret("theirs")]);
             Ok(peers::Offer { node, access, tar })
         });
         Box::pin(stream::iter(offers))
     }
 }
 
-fn secret(uid: &str) -> PullSecret {
+fn pull_secret(uid: &str) -> PullSecret {
     let username = uid.into();
     let password = "p".into();
     let registry = "docker.io".into();
     PullSecret { uid: uid.into(), credentials: Credentials { username, password, registry } }
 }
 
-fn archive(name: &str) -> Tar {
+fn image_archive(name: &str) -> Tar {
     let manifest = json!([{"RepoTags": [name]}]).to_string();
     let mut tar = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
@@ -57,13 +57,17 @@ fn archive(name: &str) -> Tar {
 
 #[tokio::test(start_paused = true)]
 async fn after_a_broken_transfer_the_next_node_is_tried() {
-    let all = [("x", Does::Refuse), ("y", Does::BreakOff), ("z", Does::GoSilent)];
+    let failing = [
+        ("x", PeerBehaviour::Refuse),
+        ("y", PeerBehaviour::BreakOff),
+        ("z", PeerBehaviour::GoSilent),
+    ];
     let cases = [
-        (vec![("n", Does::Send)], Ok("n")),
-        ([&all[..], &[("n", Does::Send)]].concat(), Ok("n")),
-        (vec![("s", Does::SendAnother), ("n", Does::Send)], Ok("n")),
+        (vec![("n", PeerBehaviour::Send)], Ok("n")),
+        ([&failing[..], &[("n", PeerBehaviour::Send)]].concat(), Ok("n")),
+        (vec![("s", PeerBehaviour::SendAnother), ("n", PeerBehaviour::Send)], Ok("n")),
         (
-            [&all[..], &[("s", Does::SendAnother)]].concat(),
+            [&failing[..], &[("s", PeerBehaviour::SendAnother)]].concat(),
             Err("manifest for a:1 not found; node x is not ready; from node y: cable cut; \
                      from node z: it went silent; node s sent another image than a:1"),
         ),
@@ -71,13 +75,13 @@ async fn after_a_broken_transfer_the_next_node_is_tried() {
     ];
     for (others, expected) in cases {
         let images = Images::new(Arc::new(FakeRuntime::new()));
-        let images = images.with(Arc::new(Others(others)), PullRecords::default());
+        let images = images.with(Arc::new(ScriptedPeers(others)), PullRecords::default());
         let pulled = images.pull("a:1", &[], &|_| {}).await;
-        let told = pulled.map(|pulled| pulled.node.unwrap()).map_err(|why| why.to_string());
-        assert_eq!(told, expected.map(str::to_owned).map_err(str::to_owned));
+        let outcome = pulled.map(|pulled| pulled.node.unwrap()).map_err(|why| why.to_string());
+        assert_eq!(outcome, expected.map(str::to_owned).map_err(str::to_owned));
         let noted = images.records.all().remove("docker.io/library/a:1");
-        let noted = noted.map(|brought| brought.access);
-        assert_eq!(noted, expected.ok().map(|_| Access::of(&[secret("theirs")])));
+        let noted = noted.map(|record| record.access);
+        assert_eq!(noted, expected.ok().map(|_| Access::of(&[pull_secret("theirs")])));
     }
 }
 
@@ -85,22 +89,25 @@ async fn after_a_broken_transfer_the_next_node_is_tried() {
 async fn pods_with_the_same_secrets_share_a_pull() {
     let cases = [
         ("none", vec![], vec![], 1),
-        ("the same", vec![secret("a")], vec![secret("a")], 1),
-        ("others", vec![secret("a")], vec![secret("b")], 2),
-        ("none for one", vec![secret("a")], vec![], 2),
+        ("the same", vec![pull_secret("a")], vec![pull_secret("a")], 1),
+        ("others", vec![pull_secret("a")], vec![pull_secret("b")], 2),
+        ("none for one", vec![pull_secret("a")], vec![], 2),
     ];
-    for (name, one, other, expected) in cases {
+    for (name, first_secrets, second_secrets, expected) in cases {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_remote_image("a:1");
         let images = Images::new(fake.clone());
         // Both wait for a task that only looks the image up.
-        let slot = images.slot("a:1");
-        let held = slot.lock().await;
-        let told = |_| {};
+        let slot = images.cache_slot("a:1");
+        let guard = slot.lock().await;
+        let on_progress = |_| {};
         let both = async {
-            tokio::join!(images.pull("a:1", &one, &told), images.pull("a:1", &other, &told))
+            tokio::join!(
+                images.pull("a:1", &first_secrets, &on_progress),
+                images.pull("a:1", &second_secrets, &on_progress)
+            )
         };
-        let (both, ()) = tokio::join!(both, async { drop(held) });
+        let (both, ()) = tokio::join!(both, async { drop(guard) });
         both.0.unwrap();
         both.1.unwrap();
         let pulls = fake.calls().iter().filter(|call| call.starts_with("pull ")).count();
@@ -117,7 +124,7 @@ async fn pods_that_start_together_share_a_look_up() {
         assert!(images.local("a:1").await.unwrap().is_some());
     }
     assert_eq!(fake.calls(), ["image a:1"]);
-    tokio::time::advance(LOOK_UP_LIFE).await;
+    tokio::time::advance(LOOK_UP_CACHE_TTL).await;
     assert!(images.local("a:1").await.unwrap().is_some());
     assert_eq!(fake.calls().len(), 2);
 }
@@ -126,11 +133,11 @@ async fn pods_that_start_together_share_a_look_up() {
 async fn only_a_successful_pull_opens_the_image_of_an_interrupted_one() {
     let fake = Arc::new(FakeRuntime::new());
     let images = Images::new(fake.clone());
-    let right = [secret("right")];
-    images.begin("a:1", &Access::of(&right)).unwrap();
+    let right = [pull_secret("right")];
+    images.record_private_pull_start("a:1", &Access::of(&right)).unwrap();
     fake.add_image("a:1");
     let image = images.now("a:1").await.unwrap().unwrap();
-    for secrets in [vec![], vec![secret("wrong")]] {
+    for secrets in [vec![], vec![pull_secret("wrong")]] {
         images.pull("a:1", &secrets, &|_| {}).await.unwrap_err();
         assert!(!images.access(&image).permits(&Access::of(&secrets)));
     }
@@ -147,9 +154,9 @@ async fn the_users_image_is_neither_replaced_nor_restricted() {
         if in_registry {
             fake.add_remote_image("a:1");
         }
-        let others = Arc::new(Others(vec![("n", Does::Send)]));
+        let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
         let images = Images::new(fake.clone()).with(others, PullRecords::default());
-        let pulled = images.pull("a:1", &[secret("a")], &|_| {}).await.unwrap();
+        let pulled = images.pull("a:1", &[pull_secret("a")], &|_| {}).await.unwrap();
         assert_eq!(images.access(&pulled.image), Access::Everybody);
         assert!(!fake.calls().iter().any(|call| call.starts_with("load")));
     }
@@ -163,11 +170,11 @@ async fn a_private_pull_needs_its_record_but_the_nodes_login_does_not() {
     let logins = dir.path().join("config.json");
     fake.add_remote_image("a:1");
     let images = Images::new(fake).with(Arc::new(Alone), PullRecords::open(dir.path()));
-    let images = images.with_logins(logins.clone());
-    let error = images.pull("a:1", &[secret("a")], &|_| {}).await.unwrap_err();
+    let images = images.with_node_logins(logins.clone());
+    let error = images.pull("a:1", &[pull_secret("a")], &|_| {}).await.unwrap_err();
     assert!(error.to_string().contains("cannot record"), "{error}");
     std::fs::write(logins, r#"{"auths": {"docker.io": {"auth": "dTpw"}}}"#).unwrap();
-    let pulled = images.pull("a:1", &[secret("a")], &|_| {}).await.unwrap();
+    let pulled = images.pull("a:1", &[pull_secret("a")], &|_| {}).await.unwrap();
     assert_eq!(images.access(&pulled.image), Access::Everybody);
 }
 
@@ -176,8 +183,8 @@ async fn a_local_image_does_not_wait_for_a_pull() {
     let fake = Arc::new(FakeRuntime::new());
     fake.add_image("a:1");
     let images = Images::new(fake);
-    let _pull = images.slot("a:1").lock_owned().await;
-    let found = tokio::time::timeout(SILENCE, images.local("a:1")).await;
+    let _pull = images.cache_slot("a:1").lock_owned().await;
+    let found = tokio::time::timeout(PEER_READ_TIMEOUT, images.local("a:1")).await;
     assert!(found.unwrap().unwrap().is_some());
 }
 
@@ -189,25 +196,25 @@ async fn damaged_records_open_no_image() {
     for start in ["first", "second"] {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_image("a:1");
-        let others = Arc::new(Others(vec![("n", Does::Send)]));
+        let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
         let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
-        assert!(images.damage().unwrap().contains("images.json"), "{start}");
+        assert!(images.unreadable_records_error().unwrap().contains("images.json"), "{start}");
         let image = images.now("a:1").await.unwrap().unwrap();
-        images.pull("a:1", &[secret("wrong")], &|_| {}).await.unwrap_err();
+        images.pull("a:1", &[pull_secret("wrong")], &|_| {}).await.unwrap_err();
         assert_eq!(images.access(&image), Access::of([]), "{start}");
         fake.add_remote_image("a:1");
-        images.pull("a:1", &[secret("right")], &|_| {}).await.unwrap();
-        assert_eq!(images.access(&image), Access::of(&[secret("right")]), "{start}");
-        images.load(archive("a:1")).await.unwrap();
+        images.pull("a:1", &[pull_secret("right")], &|_| {}).await.unwrap();
+        assert_eq!(images.access(&image), Access::of(&[pull_secret("right")]), "{start}");
+        images.load(image_archive("a:1")).await.unwrap();
         assert_eq!(images.access(&image), Access::Everybody, "{start}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_pull_does_not_withhold_the_users_image() {
-    struct Silent;
+    struct UnresponsivePeers;
     #[async_trait::async_trait]
-    impl Peers for Silent {
+    impl Peers for UnresponsivePeers {
         async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<peers::Offer, String>> {
             Box::pin(stream::pending())
         }
@@ -215,19 +222,23 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
     let fake = Arc::new(FakeRuntime::new());
     let dir = tempfile::tempdir().unwrap();
     fake.add_image("a:1");
-    let start = || Images::new(fake.clone()).with(Arc::new(Silent), PullRecords::open(dir.path()));
+    let start = || {
+        Images::new(fake.clone()).with(Arc::new(UnresponsivePeers), PullRecords::open(dir.path()))
+    };
     assert!(
-        tokio::time::timeout(SILENCE, start().pull("a:1", &[secret("a")], &|_| {})).await.is_err()
+        tokio::time::timeout(PEER_READ_TIMEOUT, start().pull("a:1", &[pull_secret("a")], &|_| {}))
+            .await
+            .is_err()
     );
     let images = start();
-    let own = images.now("a:1").await.unwrap().unwrap();
-    assert_eq!(images.access(&own), Access::Everybody);
-    let pulled = Image { id: "sha256:other".into(), ..own };
+    let preloaded = images.now("a:1").await.unwrap().unwrap();
+    assert_eq!(images.access(&preloaded), Access::Everybody);
+    let pulled = Image { id: "sha256:other".into(), ..preloaded };
     assert_eq!(images.access(&pulled), Access::of([]));
 }
 
 #[tokio::test]
-async fn a_pull_without_news_protects_the_image_from_garbage_collection() {
+async fn pulling_an_unchanged_image_protects_it_from_garbage_collection() {
     let fake = Arc::new(FakeRuntime::new());
     let before = Timestamp::now();
     fake.add_remote_image("a:1");
@@ -241,11 +252,12 @@ async fn a_pull_without_news_protects_the_image_from_garbage_collection() {
 #[tokio::test(start_paused = true)]
 async fn a_pull_outlasts_its_caller() {
     let fake = Arc::new(FakeRuntime::new());
-    let others = Arc::new(Others(vec![("z", Does::GoSilent), ("n", Does::Send)]));
+    let others =
+        Arc::new(ScriptedPeers(vec![("z", PeerBehaviour::GoSilent), ("n", PeerBehaviour::Send)]));
     let images = Images::new(fake).with(others, PullRecords::default());
-    let early = tokio::time::timeout(SILENCE / 2, images.pull("a:1", &[], &|_| {})).await;
+    let early = tokio::time::timeout(PEER_READ_TIMEOUT / 2, images.pull("a:1", &[], &|_| {})).await;
     assert!(early.is_err());
-    tokio::time::sleep(SILENCE).await;
+    tokio::time::sleep(PEER_READ_TIMEOUT).await;
     assert!(images.local("a:1").await.unwrap().is_some());
 }
 
@@ -263,12 +275,16 @@ async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
         let id = fake.image("a:1").await.unwrap().unwrap().id;
         let records = PullRecords::open(dir.path());
         records.brought("a:1", &id, Access::Everybody, Timestamp::now());
-        records.note_origin(&id, origin);
+        records.record_origin(&id, origin);
         // The origin outlasts the agent.
-        let others = Arc::new(Others(vec![("n", Does::Send)]));
+        let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
         let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
-        let fallback =
-            images.obtain("a:1", Policy::Always, &[], &|_| {}).await.unwrap().fallback.unwrap();
+        let fallback = images
+            .pull_with_policy("a:1", Policy::Always, &[], &|_| {})
+            .await
+            .unwrap()
+            .fallback
+            .unwrap();
         assert_eq!(fallback.error, "manifest for a:1 not found");
         assert_eq!(fallback.is_kept, is_kept);
         assert_eq!(fake.calls().iter().any(|call| call.starts_with("load")), !is_kept);
@@ -279,20 +295,21 @@ async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
 #[tokio::test]
 async fn a_loaded_image_is_collected_only_without_its_tag() {
     let images = Images::new(Arc::new(FakeRuntime::new()));
-    images.load(archive("a:1")).await.unwrap();
+    images.load(image_archive("a:1")).await.unwrap();
     assert_eq!(images.remove_unused(Timestamp::MAX).await.unwrap(), 0);
     let loaded = images.now("a:1").await.unwrap().unwrap().id;
     images.records.brought("a:1", "sha256:newer", Access::Everybody, Timestamp::now());
-    assert!(images.records.collectable().contains_key(&loaded));
+    assert!(images.records.removable_records().contains_key(&loaded));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_load_ends_the_pull_of_its_name() {
-    let others = Arc::new(Others(vec![("z", Does::GoSilent), ("n", Does::Send)]));
+    let others =
+        Arc::new(ScriptedPeers(vec![("z", PeerBehaviour::GoSilent), ("n", PeerBehaviour::Send)]));
     let images = Images::new(Arc::new(FakeRuntime::new())).with(others, PullRecords::default());
     let load = async {
-        tokio::time::sleep(SILENCE / 2).await;
-        images.load(archive("a:1")).await.unwrap();
+        tokio::time::sleep(PEER_READ_TIMEOUT / 2).await;
+        images.load(image_archive("a:1")).await.unwrap();
     };
     let (pulled, ()) = tokio::join!(images.pull("a:1", &[], &|_| {}), load);
     assert_eq!(pulled.unwrap_err().to_string(), "the image was loaded or removed during its pull");
@@ -300,10 +317,11 @@ async fn a_load_ends_the_pull_of_its_name() {
 
 #[tokio::test(start_paused = true)]
 async fn a_removal_ends_the_first_pull_of_its_name() {
-    let others = Arc::new(Others(vec![("z", Does::GoSilent), ("n", Does::Send)]));
+    let others =
+        Arc::new(ScriptedPeers(vec![("z", PeerBehaviour::GoSilent), ("n", PeerBehaviour::Send)]));
     let images = Images::new(Arc::new(FakeRuntime::new())).with(others, PullRecords::default());
     let remove = async {
-        tokio::time::sleep(SILENCE / 2).await;
+        tokio::time::sleep(PEER_READ_TIMEOUT / 2).await;
         assert!(images.is_pulling("a:1"));
         images.remove("a:1").await.unwrap();
     };
@@ -322,8 +340,8 @@ async fn a_second_node_of_a_lab_records_its_own_login() {
     for node in ["one", "two"] {
         let records = PullRecords::open(&lab.path().join(node));
         let images = Images::new(fake.clone()).with(Arc::new(Alone), records);
-        let pulled = images.pull("a:1", &[secret(node)], &|_| {}).await.unwrap();
-        secrets.push(secret(node));
+        let pulled = images.pull("a:1", &[pull_secret(node)], &|_| {}).await.unwrap();
+        secrets.push(pull_secret(node));
         assert_eq!(images.access(&pulled.image), Access::of(&secrets));
     }
 }

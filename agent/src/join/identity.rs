@@ -47,11 +47,12 @@ impl Identity {
             read => read?,
         };
         let identity: Self = serde_json::from_str(&text)?;
-        let der = der(&identity.certificate_pem)?;
+        let der = pem_to_der(&identity.certificate_pem)?;
         let (_, certificate) = X509Certificate::from_der(&der)?;
         let user = format!("system:node:{node_name}");
-        let own = certificate.subject().iter_common_name().any(|name| name.as_str() == Ok(&user));
-        Ok(own.then_some(identity))
+        let is_for_this_node =
+            certificate.subject().iter_common_name().any(|name| name.as_str() == Ok(&user));
+        Ok(is_for_this_node.then_some(identity))
     }
 
     /// Replaces the identity in `dir`.
@@ -63,33 +64,33 @@ impl Identity {
 
     /// Whether the certificate is valid at `now`.
     pub(crate) fn is_valid(&self, now: Timestamp) -> bool {
-        validity(&self.certificate_pem).is_some_and(|validity| validity.contains(&now))
+        validity_period(&self.certificate_pem).is_some_and(|validity| validity.contains(&now))
     }
 
     /// The end of the certificate; 1970 for an unreadable one.
-    pub(crate) fn end(&self) -> Timestamp {
-        validity(&self.certificate_pem).unwrap_or_default().end
+    pub(crate) fn expires_at(&self) -> Timestamp {
+        validity_period(&self.certificate_pem).unwrap_or_default().end
     }
 
     /// Whether the certificate has ended at `now`.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
-        validity(&self.certificate_pem).is_none_or(|validity| now >= validity.end)
+        validity_period(&self.certificate_pem).is_none_or(|validity| now >= validity.end)
     }
 
     /// Whether a start keeps this identity although it has a token. While the clock is not set,
     /// the master's may not be either, and a new certificate would end with their correction.
-    pub(super) fn is_kept(&self, now: Timestamp) -> bool {
+    pub(super) fn is_reusable_at_start(&self, now: Timestamp) -> bool {
         self.is_valid(now) || (now < EARLIEST_PLAUSIBLE && !self.has_expired(EARLIEST_PLAUSIBLE))
     }
 
     /// Time of the next renewal: `now` for a certificate that is not valid.
-    pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
+    pub(crate) fn next_renewal_time(&self, now: Timestamp) -> Timestamp {
         renewal_at(&self.certificate_pem).filter(|_| self.is_valid(now)).unwrap_or(now)
     }
 }
 
-impl From<super::request::Issued> for Identity {
-    fn from(issued: super::request::Issued) -> Self {
+impl From<super::request::IssuedCertificate> for Identity {
+    fn from(issued: super::request::IssuedCertificate) -> Self {
         Self {
             ca_pem: String::new(),
             certificate_pem: issued.certificate_pem,
@@ -104,11 +105,11 @@ pub(super) struct CurrentIdentity(RwLock<Arc<CertifiedKey>>);
 
 impl CurrentIdentity {
     pub(super) fn new(identity: &Identity) -> Result<Self, IdentityError> {
-        Ok(Self(RwLock::new(certified(identity)?)))
+        Ok(Self(RwLock::new(parse_certified_key(identity)?)))
     }
 
     pub(super) fn replace(&self, identity: &Identity) -> Result<(), IdentityError> {
-        *self.0.write() = certified(identity)?;
+        *self.0.write() = parse_certified_key(identity)?;
         Ok(())
     }
 }
@@ -123,7 +124,7 @@ impl ResolvesClientCert for CurrentIdentity {
     }
 }
 
-fn certified(identity: &Identity) -> Result<Arc<CertifiedKey>, IdentityError> {
+fn parse_certified_key(identity: &Identity) -> Result<Arc<CertifiedKey>, IdentityError> {
     let certificate = CertificateDer::from_pem_slice(identity.certificate_pem.as_bytes())?;
     let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes())?;
     let key = ring::sign::any_supported_type(&key)?;
@@ -134,27 +135,31 @@ fn certified(identity: &Identity) -> Result<Arc<CertifiedKey>, IdentityError> {
 
 /// Renewal time: after two thirds of the certificate's lifetime.
 fn renewal_at(certificate_pem: &str) -> Option<Timestamp> {
-    let Range { start, end } = validity(certificate_pem)?;
+    let Range { start, end } = validity_period(certificate_pem)?;
     Some(earlier(end, end.duration_since(start) / 3))
 }
 
 /// The time in which a certificate is valid; `None` for an unreadable one.
-fn validity(certificate_pem: &str) -> Option<Range<Timestamp>> {
-    let der = der(certificate_pem).ok()?;
+fn validity_period(certificate_pem: &str) -> Option<Range<Timestamp>> {
+    let der = pem_to_der(certificate_pem).ok()?;
     let (_, certificate) = X509Certificate::from_der(&der).ok()?;
-    let time = |at: x509_parser::time::ASN1Time| Timestamp::from_second(at.timestamp()).ok();
-    Some(time(certificate.validity().not_before)?..time(certificate.validity().not_after)?)
+    let to_timestamp =
+        |time: x509_parser::time::ASN1Time| Timestamp::from_second(time.timestamp()).ok();
+    Some(
+        to_timestamp(certificate.validity().not_before)?
+            ..to_timestamp(certificate.validity().not_after)?,
+    )
 }
 
 /// The first certificate of a PEM text.
-pub(super) fn der(pem: &str) -> Result<Vec<u8>, IdentityError> {
+pub(super) fn pem_to_der(pem: &str) -> Result<Vec<u8>, IdentityError> {
     CertificateDer::from_pem_slice(pem.as_bytes())
         .map(|der| der.to_vec())
         .map_err(IdentityError::NoCertificate)
 }
 
 /// Encodes a certificate as PEM.
-pub(super) fn pem(der: &[u8]) -> String {
+pub(super) fn der_to_pem(der: &[u8]) -> String {
     let mut pem = String::from("-----BEGIN CERTIFICATE-----\n");
     for line in BASE64.encode(der).as_bytes().chunks(64) {
         pem.extend(line.iter().copied().map(char::from));
@@ -181,7 +186,7 @@ mod tests {
         params.not_after = rcgen::date_time_ymd(2026, 1, 31);
         let certificate = params.self_signed(&key).unwrap();
         Identity {
-            ca_pem: pem(certificate.der()),
+            ca_pem: der_to_pem(certificate.der()),
             certificate_pem: certificate.pem(),
             key_pem: key.serialize_pem(),
         }
@@ -215,8 +220,8 @@ mod tests {
         ] {
             assert_eq!(identity.is_valid(at(now)), valid, "{now}");
         }
-        assert!(identity.is_kept(Timestamp::UNIX_EPOCH));
-        assert!(!identity.is_kept(at("2026-01-31T00:00:00Z")));
+        assert!(identity.is_reusable_at_start(Timestamp::UNIX_EPOCH));
+        assert!(!identity.is_reusable_at_start(at("2026-01-31T00:00:00Z")));
     }
 
     #[test]

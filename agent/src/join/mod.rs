@@ -25,9 +25,9 @@ use skiff_client::Credentials;
 use identity::CurrentIdentity;
 pub(crate) use identity::Identity;
 pub use renewal::Renewal;
-use request::Purpose;
+use request::CertificatePurpose;
 pub use request::RequestError;
-pub(crate) use request::{obtain_client, obtain_serving};
+pub(crate) use request::{obtain_client_certificate, obtain_serving_certificate};
 pub use token::{JoinToken, TokenError};
 
 /// Number of further requests of a node that joins, and the pause before each. After a
@@ -87,7 +87,7 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    fn identity(dir: &Path, why: impl ToString) -> Self {
+    fn identity_error(dir: &Path, why: impl ToString) -> Self {
         Self::Identity { path: dir.to_owned(), why: why.to_string() }
     }
 }
@@ -103,28 +103,35 @@ pub async fn join(
     node_name: &str,
     lost_quorum: impl Fn(SocketAddr) + Clone + Send + Sync + 'static,
 ) -> Result<Joined, JoinError> {
-    let server = parse_server(server_url)?;
+    let server = parse_server_url(server_url)?;
     let token = token.map(str::parse::<JoinToken>).transpose()?;
     let dir = data_dir.join(PKI_DIR);
     let now = skiff_clock::now();
-    let identity = match (kept_identity(&dir, node_name, token.as_ref())?, token) {
-        (Some(kept), _) if kept.is_kept(now) => kept,
-        (kept, token) => {
+    let identity = match (load_stored_identity(&dir, node_name, token.as_ref())?, token) {
+        (Some(stored), _) if stored.is_reusable_at_start(now) => stored,
+        (stored, token) => {
             let new = match token {
                 Some(token) => {
-                    by_token(&server, &token, node_name, kept.is_some(), lost_quorum.clone()).await
+                    obtain_identity_with_token(
+                        &server,
+                        &token,
+                        node_name,
+                        stored.is_some(),
+                        lost_quorum.clone(),
+                    )
+                    .await
                 }
                 None => Err(JoinError::NoToken(dir.clone())),
             };
-            match (new, kept) {
+            match (new, stored) {
                 (Ok(new), _) => {
-                    new.save(&dir).map_err(|error| JoinError::identity(&dir, error))?;
+                    new.save(&dir).map_err(|error| JoinError::identity_error(&dir, error))?;
                     new
                 }
                 // The machine has booted in the past. The certificate works once the clock is set.
-                (Err(_), Some(kept)) if !kept.has_expired(now) => kept,
+                (Err(_), Some(stored)) if !stored.has_expired(now) => stored,
                 (Err(error), Some(_)) => {
-                    tracing::warn!("{}", out_of_date());
+                    tracing::warn!("{}", certificate_not_valid_warning());
                     return Err(error);
                 }
                 (Err(error), None) => return Err(error),
@@ -133,10 +140,13 @@ pub async fn join(
     };
     let ca_pem = identity.ca_pem.clone();
     let current =
-        CurrentIdentity::new(&identity).map_err(|error| JoinError::identity(&dir, error))?;
+        CurrentIdentity::new(&identity).map_err(|error| JoinError::identity_error(&dir, error))?;
     let current = Arc::new(current);
-    let client =
-        remote(server, &ca_pem, Credentials::Certificate(Arc::<CurrentIdentity>::clone(&current)))?;
+    let client = new_api_client(
+        server,
+        &ca_pem,
+        Credentials::Certificate(Arc::<CurrentIdentity>::clone(&current)),
+    )?;
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
     let renewal =
         Renewal { client: client.clone(), identity, current, dir, node_name: node_name.to_owned() };
@@ -144,18 +154,18 @@ pub async fn join(
 }
 
 /// Obtains an identity with a token. `is_known` tells that the node has had one before.
-async fn by_token(
+async fn obtain_identity_with_token(
     server: &http::Uri,
     token: &JoinToken,
     node_name: &str,
     is_known: bool,
     lost_quorum: impl Fn(SocketAddr) + Send + Sync + 'static,
 ) -> Result<Identity, JoinError> {
-    let (client, ca_pem) = pinned_client(server, token).await?;
+    let (client, ca_pem) = verify_server_and_connect(server, token).await?;
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
     let mut retries = 0..REJOIN_RETRIES;
     loop {
-        match request::obtain(&client, node_name, Purpose::Client).await {
+        match request::obtain_certificate(&client, node_name, CertificatePurpose::Client).await {
             Ok(issued) => return Ok(Identity { ca_pem, ..Identity::from(issued) }),
             Err(RequestError::Denied(why)) if is_known && retries.next().is_some() => {
                 tracing::info!(why, "waiting for the node's name");
@@ -179,7 +189,7 @@ async fn by_token(
 }
 
 /// The warning for a certificate outside its validity.
-fn out_of_date() -> String {
+fn certificate_not_valid_warning() -> String {
     format!(
         "the node's certificate is not valid at {}; if that time is wrong, set the clock \
          (`timedatectl set-ntp true`), else give a new token (`skiff token create`)",
@@ -189,50 +199,53 @@ fn out_of_date() -> String {
 
 /// Whether the node of `data_dir` is in the cluster of `token`, and so starts without it.
 pub fn has_joined(data_dir: &Path, token: &str) -> bool {
-    let (Ok(Some(name)), Ok(token)) = (crate::name::read(data_dir), token.parse()) else {
-        return false;
-    };
-    let kept = kept_identity(&data_dir.join(PKI_DIR), &name, Some(&token));
-    matches!(kept, Ok(Some(kept)) if kept.is_kept(skiff_clock::now()))
+    let Ok(Some(name)) = crate::name::read(data_dir) else { return false };
+    let Ok(token) = token.parse::<JoinToken>() else { return false };
+    let stored = load_stored_identity(&data_dir.join(PKI_DIR), &name, Some(&token));
+    matches!(stored, Ok(Some(identity)) if identity.is_reusable_at_start(skiff_clock::now()))
 }
 
 /// The stored identity, unless `token` is for another cluster.
-fn kept_identity(
+fn load_stored_identity(
     dir: &Path,
     node_name: &str,
     token: Option<&JoinToken>,
 ) -> Result<Option<Identity>, JoinError> {
     Ok(Identity::load(dir, node_name)
-        .map_err(|error| JoinError::identity(dir, error))?
-        .filter(|identity| token.is_none_or(|token| token.is_for(&identity.ca_pem))))
+        .map_err(|error| JoinError::identity_error(dir, error))?
+        .filter(|identity| token.is_none_or(|token| token.is_for_ca(&identity.ca_pem))))
 }
 
 /// A client that authenticates with `token`, after the server at `server_url` was
 /// verified by the token's pin.
 pub async fn token_client(server_url: &str, token: &str) -> Result<Client, JoinError> {
     let token: JoinToken = token.parse()?;
-    let server = parse_server(server_url)?;
-    Ok(pinned_client(&server, &token).await?.0)
+    let server = parse_server_url(server_url)?;
+    Ok(verify_server_and_connect(&server, &token).await?.0)
 }
 
-fn parse_server(url: &str) -> Result<http::Uri, JoinError> {
+fn parse_server_url(url: &str) -> Result<http::Uri, JoinError> {
     let is_valid =
         |server: &http::Uri| server.scheme_str() == Some("https") && server.host().is_some();
     url.parse().ok().filter(is_valid).ok_or_else(|| JoinError::Address(url.to_owned()))
 }
 
-async fn pinned_client(
+async fn verify_server_and_connect(
     server: &http::Uri,
     token: &JoinToken,
 ) -> Result<(Client, String), JoinError> {
     let ca_pem = pinned::fetch_ca(server, token).await?;
-    let token = Credentials::Token(token.bearer());
-    let client = remote(server.clone(), &ca_pem, token)?;
+    let token = Credentials::Token(token.bearer_token());
+    let client = new_api_client(server.clone(), &ca_pem, token)?;
     Ok((client, ca_pem))
 }
 
-fn remote(server: http::Uri, ca_pem: &str, credentials: Credentials) -> Result<Client, JoinError> {
-    let ca = identity::der(ca_pem).map_err(|error| JoinError::Client(error.to_string()))?;
+fn new_api_client(
+    server: http::Uri,
+    ca_pem: &str,
+    credentials: Credentials,
+) -> Result<Client, JoinError> {
+    let ca = identity::pem_to_der(ca_pem).map_err(|error| JoinError::Client(error.to_string()))?;
     // Managed fields record this name as the writer; tools expect the kubelet.
     skiff_client::connect(server, ca.into(), credentials, "kubelet")
         .map_err(|error| JoinError::Client(error.to_string()))
@@ -270,7 +283,7 @@ mod tests {
         assert!(has_joined(dir, &token));
         assert!(!has_joined(dir, &token_for(b"another cluster")));
         assert!(!has_joined(dir, ""));
-        crate::name::release(dir).unwrap();
+        crate::name::allow_new_name(dir).unwrap();
         assert!(!has_joined(dir, &token), "the next name may be another");
     }
 }

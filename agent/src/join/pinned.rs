@@ -33,25 +33,25 @@ pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<St
     let untrusted = |why: &str| JoinError::Server { server: server.to_string(), why: why.into() };
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
     let name = skiff_http::server_name(host).map_err(|error| untrusted(&error.to_string()))?;
-    let tls = Arc::new(skiff_http::client_config(trust(token.clone()), None, &[]));
+    let tls = Arc::new(skiff_http::client_config(trust_pinned_ca(token.clone()), None, &[]));
     let dial = async {
         let stream = TcpStream::connect((host, server.port_u16().unwrap_or(443))).await?;
         skiff_http::connect_tls(tls, name, stream).await
     };
     let dialled =
         tokio::time::timeout(TIMEOUT, dial).await.map_err(|_| untrusted("no answer in time"))?;
-    let stream = dialled.map_err(|error| untrusted(&explain(&error, host)))?;
+    let stream = dialled.map_err(|error| untrusted(&explain_handshake_error(&error, host)))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let authority = chain.iter().find(|certificate| token.pins(certificate));
-    Ok(identity::pem(authority.ok_or_else(|| untrusted("it showed no authority"))?))
+    let authority = chain.iter().find(|certificate| token.pin_matches(certificate));
+    Ok(identity::der_to_pem(authority.ok_or_else(|| untrusted("it showed no authority"))?))
 }
 
-fn trust(token: JoinToken) -> Trust {
-    Trust::Pinned(Box::new(move |certificate| token.pins(certificate)))
+fn trust_pinned_ca(token: JoinToken) -> Trust {
+    Trust::Pinned(Box::new(move |certificate| token.pin_matches(certificate)))
 }
 
 /// The reason of a failed handshake, with advice.
-fn explain(error: &std::io::Error, host: &str) -> String {
+fn explain_handshake_error(error: &std::io::Error, host: &str) -> String {
     match HandshakeFailure::of(error) {
         HandshakeFailure::Certificate(CertificateError::UnknownIssuer) => {
             "it is not of the cluster that the token is for, and did not get the token; \
@@ -97,17 +97,24 @@ mod tests {
         let pin: String = Sha256::digest(pinned).iter().map(|byte| format!("{byte:02x}")).collect();
         let token = format!("skiff1.{pin}.abcdef.0123456789abcdef").parse().unwrap();
         let name = ServerName::try_from(host.to_owned()).unwrap();
-        trust(token).verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now())
+        trust_pinned_ca(token).verify_server_cert(
+            &chain[0],
+            &chain[1..],
+            &name,
+            &[],
+            UnixTime::now(),
+        )
     }
 
     #[test]
     fn errors_of_the_handshake_name_the_way_out() {
-        let told =
-            |invalid| explain(&std::io::Error::other(Error::InvalidCertificate(invalid)), "a");
-        assert!(told(CertificateError::NotValidForName).contains("`--tls-san a`"));
-        assert!(told(CertificateError::UnknownIssuer).contains("`skiff token create`"));
-        assert!(told(CertificateError::NotValidYet).contains("timedatectl"));
-        assert_eq!(explain(&std::io::Error::other("reset"), "a"), "reset");
+        let explanation = |invalid| {
+            explain_handshake_error(&std::io::Error::other(Error::InvalidCertificate(invalid)), "a")
+        };
+        assert!(explanation(CertificateError::NotValidForName).contains("`--tls-san a`"));
+        assert!(explanation(CertificateError::UnknownIssuer).contains("`skiff token create`"));
+        assert!(explanation(CertificateError::NotValidYet).contains("timedatectl"));
+        assert_eq!(explain_handshake_error(&std::io::Error::other("reset"), "a"), "reset");
     }
 
     #[test]

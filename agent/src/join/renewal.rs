@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::JoinError;
 use super::identity::{CurrentIdentity, Identity};
-use super::request::{self, Purpose};
+use super::request::{self, CertificatePurpose};
 use crate::metrics::operations::{CLIENT_RENEW_ERRORS, CLIENT_TTL};
 
 /// Pauses between attempts. The first are short: after a suspend the network is back soon.
@@ -39,10 +39,10 @@ impl Renewal {
         let mut pauses = PAUSES;
         CLIENT_RENEW_ERRORS.add(&[], 0);
         loop {
-            CLIENT_TTL.count_down(self.identity.end());
+            CLIENT_TTL.count_down(self.identity.expires_at());
             let timer = WallTimer::start();
             let now = skiff_clock::now();
-            let due = self.identity.due(now);
+            let due = self.identity.next_renewal_time(now);
             if due > now {
                 pauses = PAUSES;
                 timer.wait_until(due).await;
@@ -58,7 +58,7 @@ impl Renewal {
                 Err(error) if self.identity.is_valid(now) => {
                     tracing::warn!(%error, "cannot renew the node's certificate, will try again");
                 }
-                Err(error) => tracing::warn!(%error, "{}", super::out_of_date()),
+                Err(error) => tracing::warn!(%error, "{}", super::certificate_not_valid_warning()),
             }
             // Also after a success: if the clocks differ, the new certificate is due at once.
             timer.wait_until(later(skiff_clock::now(), pauses.next().unwrap_or_default())).await;
@@ -66,16 +66,18 @@ impl Renewal {
     }
 
     async fn renew(&mut self) -> Result<(), JoinError> {
-        let issued = request::obtain(&self.client, &self.node_name, Purpose::Client).await?;
+        let issued =
+            request::obtain_certificate(&self.client, &self.node_name, CertificatePurpose::Client)
+                .await?;
         let identity = Identity { ca_pem: self.identity.ca_pem.clone(), ..Identity::from(issued) };
-        let at = |error| JoinError::identity(&self.dir, error);
+        let to_join_error = |error| JoinError::identity_error(&self.dir, error);
         let now = skiff_clock::now();
         if identity.has_expired(now) || (self.identity.is_valid(now) && !identity.is_valid(now)) {
             let why = "the new certificate is not valid now; check the clocks of node and masters";
-            return Err(JoinError::identity(&self.dir, why));
+            return Err(JoinError::identity_error(&self.dir, why));
         }
-        identity.save(&self.dir).map_err(at)?;
-        self.current.replace(&identity).map_err(at)?;
+        identity.save(&self.dir).map_err(to_join_error)?;
+        self.current.replace(&identity).map_err(to_join_error)?;
         self.identity = identity;
         Ok(())
     }

@@ -16,20 +16,20 @@ use skiff_clock::after;
 use tokio::time::Instant;
 
 /// Time-out for the certificate. The server signs at once unless it refuses.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const SIGNING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time for which refusals are retried: a server that has just started may not have
 /// loaded its policies.
-const WARM_UP: Duration = Duration::from_secs(10);
+const SERVER_WARM_UP_PERIOD: Duration = Duration::from_secs(10);
 /// Wait between these retries.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Annotation of a request with the id of the machine's boot.
 const BOOT_ID: &str = "skiff.dev/boot-id";
 
 /// Purpose of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum CertificatePurpose {
     /// Client certificate for API requests.
     Client,
     /// Serving certificate for the agent, with these addresses and the node's name.
@@ -37,7 +37,7 @@ pub(super) enum Purpose {
 }
 
 /// A certificate with its key.
-pub(crate) struct Issued {
+pub(crate) struct IssuedCertificate {
     pub(crate) certificate_pem: String,
     pub(crate) key_pem: String,
 }
@@ -80,65 +80,68 @@ impl RequestError {
 
 /// Requests a serving certificate for the node's name and these addresses. The API
 /// server verifies only the name; Prometheus needs the addresses.
-pub(crate) async fn obtain_serving(
+pub(crate) async fn obtain_serving_certificate(
     client: &Client,
     node: &str,
     addresses: &[IpAddr],
-) -> Result<Issued, RequestError> {
-    obtain(client, node, Purpose::Serving(addresses.to_vec())).await
+) -> Result<IssuedCertificate, RequestError> {
+    obtain_certificate(client, node, CertificatePurpose::Serving(addresses.to_vec())).await
 }
 
 /// Requests a client certificate for calls to other nodes.
-pub(crate) async fn obtain_client(client: &Client, node: &str) -> Result<Issued, RequestError> {
-    obtain(client, node, Purpose::Client).await
-}
-
-pub(super) async fn obtain(
+pub(crate) async fn obtain_client_certificate(
     client: &Client,
     node: &str,
-    purpose: Purpose,
-) -> Result<Issued, RequestError> {
+) -> Result<IssuedCertificate, RequestError> {
+    obtain_certificate(client, node, CertificatePurpose::Client).await
+}
+
+pub(super) async fn obtain_certificate(
+    client: &Client,
+    node: &str,
+    purpose: CertificatePurpose,
+) -> Result<IssuedCertificate, RequestError> {
     let key = KeyPair::generate()?;
     let api: Api<CertificateSigningRequest> = Api::all(client.clone());
     let refused = |error| RequestError::Refused(Box::new(error));
-    let request = request(&key, node, purpose)?;
-    let give_up = after(Instant::now(), WARM_UP);
+    let request = new_signing_request(&key, node, purpose)?;
+    let give_up = after(Instant::now(), SERVER_WARM_UP_PERIOD);
     let created = loop {
         match api.create(&PostParams::default(), &request).await {
-            Err(error) if may_pass(&error) && Instant::now() < give_up => {
-                tokio::time::sleep(RETRY).await;
+            Err(error) if is_retryable(&error) && Instant::now() < give_up => {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             other => break other.map_err(refused)?,
         }
     };
     let name = created.metadata.name.unwrap_or_default();
-    let decided = |request: Option<&CertificateSigningRequest>| {
-        request.is_none_or(|request| outcome(request).is_some())
+    let is_decided = |request: Option<&CertificateSigningRequest>| {
+        request.is_none_or(|request| signing_result(request).is_some())
     };
-    let decided = tokio::time::timeout(TIMEOUT, await_condition(api, &name, decided))
+    let decided = tokio::time::timeout(SIGNING_TIMEOUT, await_condition(api, &name, is_decided))
         .await
         .map_err(|_| RequestError::TimedOut(name))?
         .map_err(|error| RequestError::Wait(error.to_string()))?;
     let deleted = || RequestError::Denied("the request was deleted".to_owned());
-    let certificate_pem = decided.as_ref().and_then(outcome).ok_or_else(deleted)??;
-    Ok(Issued { certificate_pem, key_pem: key.serialize_pem() })
+    let certificate_pem = decided.as_ref().and_then(signing_result).ok_or_else(deleted)??;
+    Ok(IssuedCertificate { certificate_pem, key_pem: key.serialize_pem() })
 }
 
 /// Whether a retry may succeed.
-fn may_pass(error: &kube::Error) -> bool {
+fn is_retryable(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if matches!(status.code, 403 | 429 | 500..))
 }
 
-fn request(
+fn new_signing_request(
     key: &KeyPair,
     node: &str,
-    purpose: Purpose,
+    purpose: CertificatePurpose,
 ) -> Result<CertificateSigningRequest, rcgen::Error> {
     let (signer, usage, names) = match purpose {
-        Purpose::Client => {
+        CertificatePurpose::Client => {
             ("kubernetes.io/kube-apiserver-client-kubelet", "client auth", Vec::new())
         }
-        Purpose::Serving(addresses) => {
+        CertificatePurpose::Serving(addresses) => {
             let addresses = addresses.iter().map(IpAddr::to_string);
             let names = std::iter::once(node.to_owned()).chain(addresses).collect();
             ("kubernetes.io/kubelet-serving", "server auth", names)
@@ -168,15 +171,16 @@ fn request(
 }
 
 /// The certificate or the reason for a refusal; `None` while undecided.
-fn outcome(request: &CertificateSigningRequest) -> Option<Result<String, RequestError>> {
+fn signing_result(request: &CertificateSigningRequest) -> Option<Result<String, RequestError>> {
     let status = request.status.as_ref()?;
     if let Some(certificate) = &status.certificate {
         let pem = String::from_utf8(certificate.0.clone());
         return Some(pem.map_err(|error| RequestError::Denied(error.to_string())));
     }
     let conditions = status.conditions.as_deref().unwrap_or_default();
-    let refused =
-        conditions.iter().find(|one| matches!(one.type_.as_str(), "Denied" | "Failed"))?;
+    let refused = conditions
+        .iter()
+        .find(|condition| matches!(condition.type_.as_str(), "Denied" | "Failed"))?;
     Some(Err(RequestError::Denied(refused.message.as_ref().unwrap_or(&refused.type_).clone())))
 }
 
@@ -189,9 +193,10 @@ mod tests {
     #[test]
     fn requests_are_decided_by_status() {
         let key = KeyPair::generate().unwrap();
-        let mut request = request(&key, "n1", Purpose::Serving(Vec::new())).unwrap();
+        let mut request =
+            new_signing_request(&key, "n1", CertificatePurpose::Serving(Vec::new())).unwrap();
         let outcome = |request: &CertificateSigningRequest| {
-            Some(outcome(request)?.map_err(|error| match error {
+            Some(signing_result(request)?.map_err(|error| match error {
                 RequestError::Denied(why) => why,
                 other => panic!("{other}"),
             }))

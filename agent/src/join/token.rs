@@ -32,12 +32,12 @@ impl FromStr for JoinToken {
         if *version != "skiff1" {
             return Err(TokenError::Version);
         }
-        let hex = pin.len() == 64 && pin.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let plain = |text: &str, length| {
+        let is_pin_valid = pin.len() == 64 && pin.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_valid_part = |text: &str, length| {
             text.len() == length
                 && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
         };
-        if !hex || !plain(id, 6) || !plain(secret, 16) {
+        if !is_pin_valid || !is_valid_part(id, 6) || !is_valid_part(secret, 16) {
             return Err(TokenError::Shape);
         }
         Ok(Self {
@@ -50,7 +50,7 @@ impl FromStr for JoinToken {
 
 impl JoinToken {
     /// Whether the pin matches a certificate.
-    pub(super) fn pins(&self, certificate: &[u8]) -> bool {
+    pub(super) fn pin_matches(&self, certificate: &[u8]) -> bool {
         use sha2::{Digest, Sha256};
         let digest = Sha256::digest(certificate);
         let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -58,12 +58,12 @@ impl JoinToken {
     }
 
     /// Whether the pin matches the CA.
-    pub(super) fn is_for(&self, ca_pem: &str) -> bool {
-        identity::der(ca_pem).is_ok_and(|der| self.pins(&der))
+    pub(super) fn is_for_ca(&self, ca_pem: &str) -> bool {
+        identity::pem_to_der(ca_pem).is_ok_and(|der| self.pin_matches(&der))
     }
 
     /// The bearer token that the server receives.
-    pub(super) fn bearer(&self) -> String {
+    pub(super) fn bearer_token(&self) -> String {
         format!("{}.{}", self.id, self.secret)
     }
 }
@@ -77,7 +77,7 @@ mod tests {
         let pin = "ab".repeat(32);
         let good = format!("skiff1.{pin}.abcdef.0123456789abcdef");
         let token: JoinToken = format!(" {good}\n").parse().unwrap();
-        assert_eq!(token.bearer(), "abcdef.0123456789abcdef");
+        assert_eq!(token.bearer_token(), "abcdef.0123456789abcdef");
         let cases = [
             (String::new(), TokenError::Shape),
             ("abcdef.0123456789abcdef".to_owned(), TokenError::Shape),

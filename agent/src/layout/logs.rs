@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use skiff_files::data_dir::remove_if_empty;
 
-use super::{Layout, entries};
+use super::{Layout, list_dir};
 
 /// The longest file name, without `.log`. The kubelet cuts there too.
-const NAME_BYTES: usize = 251;
+const MAX_NAME_BYTES: usize = 251;
 
 /// Keeps [`prune`] from removing a directory that is about to get a link.
-static CHANGING: Mutex<()> = Mutex::new(());
+static LINKS_LOCK: Mutex<()> = Mutex::new(());
 
 /// The parts of a log's names.
-pub(crate) struct Name<'a> {
+pub(crate) struct LogLinkName<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) pod: &'a str,
     pub(crate) uid: &'a str,
@@ -30,41 +30,46 @@ pub(crate) struct Name<'a> {
 }
 
 /// Creates both links to a container's log `file`. Can be repeated.
-pub(crate) fn link(layout: &Layout, name: &Name<'_>, file: &Path) -> io::Result<()> {
-    let _changing = CHANGING.lock();
-    if is_removed(file) {
+pub(crate) fn ensure_log_links(
+    layout: &Layout,
+    name: &LogLinkName<'_>,
+    file: &Path,
+) -> io::Result<()> {
+    let _guard = LINKS_LOCK.lock();
+    if is_container_removed(file) {
         return Ok(());
     }
-    let Name { namespace, pod, uid, container, restarts, id } = name;
+    let LogLinkName { namespace, pod, uid, container, restarts, id } = name;
     // A long name gives way to the UID, which collectors search for.
-    let room = NAME_BYTES.saturating_sub(uid.len()) + 3;
-    let of_pod = format!("{namespace}_{pod}");
-    let inner = format!("{of_pod:.room$}_{uid}/{container}/{restarts}.log");
-    let first = layout.pod_logs().join(&inner);
-    for dir in first.ancestors().skip(1).take(2) {
+    let room = MAX_NAME_BYTES.saturating_sub(uid.len()) + 3;
+    let namespace_and_pod = format!("{namespace}_{pod}");
+    let inner = format!("{namespace_and_pod:.room$}_{uid}/{container}/{restarts}.log");
+    let pod_link = layout.pod_logs_dir().join(&inner);
+    for dir in pod_link.ancestors().skip(1).take(2) {
         fs::create_dir_all(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     }
-    if first.read_link().is_ok_and(|known| known != file) {
+    if pod_link.read_link().is_ok_and(|known| known != file) {
         // Another container had this number. Its second link must not lead to the new log.
-        fs::remove_file(&first)?;
+        fs::remove_file(&pod_link)?;
         prune_container_links(layout)?;
     }
-    ensure_link(file, &first)?;
+    ensure_link(file, &pod_link)?;
     let flat = format!("{pod}_{namespace}_{container}-{id}");
-    let second = layout.container_logs().join(format!("{flat:.NAME_BYTES$}.log"));
-    fs::create_dir_all(layout.container_logs())?;
+    let container_link = layout.container_logs_dir().join(format!("{flat:.MAX_NAME_BYTES$}.log"));
+    fs::create_dir_all(layout.container_logs_dir())?;
     // Relative, so that it works wherever the directories are.
-    ensure_link(&Path::new("../pods").join(inner), &second)
+    ensure_link(&Path::new("../pods").join(inner), &container_link)
 }
 
 /// Removes the links of removed containers, and the directories that this empties.
-pub(crate) fn prune(layout: &Layout) -> io::Result<()> {
-    let _changing = CHANGING.lock();
-    let inside = |dir: PathBuf| if dir.is_symlink() { Vec::new() } else { entries(&dir) };
-    let is_dead =
-        |file: PathBuf| file.to_string_lossy().ends_with("-json.log") && is_removed(&file);
-    for link in entries(&layout.pod_logs()).into_iter().flat_map(inside).flat_map(inside) {
+pub(crate) fn prune_log_links(layout: &Layout) -> io::Result<()> {
+    let _guard = LINKS_LOCK.lock();
+    let inside = |dir: PathBuf| if dir.is_symlink() { Vec::new() } else { list_dir(&dir) };
+    let is_dead = |file: PathBuf| {
+        file.to_string_lossy().ends_with("-json.log") && is_container_removed(&file)
+    };
+    for link in list_dir(&layout.pod_logs_dir()).into_iter().flat_map(inside).flat_map(inside) {
         if link.read_link().is_ok_and(is_dead) {
             fs::remove_file(&link)?;
             link.ancestors().skip(1).take(2).try_for_each(remove_if_empty)?;
@@ -75,14 +80,15 @@ pub(crate) fn prune(layout: &Layout) -> io::Result<()> {
 
 fn prune_container_links(layout: &Layout) -> io::Result<()> {
     let is_dead = |to: PathBuf| {
-        to.strip_prefix("../pods").is_ok_and(|inner| !layout.pod_logs().join(inner).is_symlink())
+        to.strip_prefix("../pods")
+            .is_ok_and(|inner| !layout.pod_logs_dir().join(inner).is_symlink())
     };
-    let links = entries(&layout.container_logs()).into_iter();
+    let links = list_dir(&layout.container_logs_dir()).into_iter();
     links.filter(|link| link.read_link().is_ok_and(is_dead)).try_for_each(fs::remove_file)
 }
 
 /// Asks for the container's directory, since the file is missing during a rotation.
-fn is_removed(file: &Path) -> bool {
+fn is_container_removed(file: &Path) -> bool {
     !file.parent().is_some_and(Path::exists)
 }
 
@@ -101,18 +107,19 @@ mod tests {
     #[test]
     fn links_live_as_long_as_their_container() {
         let root = tempfile::tempdir().unwrap();
-        let layout = Layout::within(root.path());
+        let layout = Layout::in_data_dir(root.path());
         let file = |id: &str| root.path().join(format!("docker/{id}/{id}-json.log"));
         let long = "p".repeat(253);
         let all = [("p", "0", "a"), ("p", "0", "a"), ("p", "1", "b"), ("p", "1", "c")];
         for (pod, restarts, id) in all.into_iter().chain([(long.as_str(), "0", "d")]) {
             fs::create_dir_all(file(id).parent().unwrap()).unwrap();
             fs::write(file(id), id).unwrap();
-            let name = Name { namespace: "ns", pod, uid: "u", container: "web", restarts, id };
-            link(&layout, &name, &file(id)).unwrap();
+            let name =
+                LogLinkName { namespace: "ns", pod, uid: "u", container: "web", restarts, id };
+            ensure_log_links(&layout, &name, &file(id)).unwrap();
         }
         fs::remove_file(file("a")).unwrap();
-        prune(&layout).unwrap();
+        prune_log_links(&layout).unwrap();
         fs::write(file("a"), "rotated").unwrap();
         for (path, text) in [
             ("pods/ns_p_u/web/0.log", Some("rotated")),
@@ -122,11 +129,11 @@ mod tests {
         ] {
             assert_eq!(fs::read_to_string(layout.log.join(path)).ok().as_deref(), text, "{path}");
         }
-        let foreign = layout.container_logs().join("theirs.log");
+        let foreign = layout.container_logs_dir().join("theirs.log");
         symlink("/nowhere", &foreign).unwrap();
         skiff_files::remove_tree(&root.path().join("docker")).unwrap();
-        prune(&layout).unwrap();
-        assert!(entries(&layout.pod_logs()).is_empty());
-        assert_eq!(entries(&layout.container_logs()), [foreign]);
+        prune_log_links(&layout).unwrap();
+        assert!(list_dir(&layout.pod_logs_dir()).is_empty());
+        assert_eq!(list_dir(&layout.container_logs_dir()), [foreign]);
     }
 }

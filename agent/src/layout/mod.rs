@@ -9,7 +9,7 @@ mod owner;
 
 use std::path::{Path, PathBuf};
 
-use owner::is_machines_node;
+use owner::is_in_host_network_namespace;
 
 const KUBELET: &str = "/var/lib/kubelet";
 const LOG: &str = "/var/log";
@@ -25,14 +25,14 @@ impl Layout {
     /// The layout of the node with this data directory. Creates nothing.
     pub fn of(data_dir: &Path) -> Self {
         let standard = Self::standard();
-        if standard.belongs_to(data_dir) { standard } else { Self::within(data_dir) }
+        if standard.belongs_to(data_dir) { standard } else { Self::in_data_dir(data_dir) }
     }
 
     fn standard() -> Self {
         Self { kubelet: KUBELET.into(), log: LOG.into() }
     }
 
-    fn within(data_dir: &Path) -> Self {
+    fn in_data_dir(data_dir: &Path) -> Self {
         Self { kubelet: data_dir.join("agent/kubelet"), log: data_dir.join("agent/log") }
     }
 
@@ -57,7 +57,7 @@ impl Layout {
     }
 
     /// The part of [`Self::plugins`] in which the agent has volumes staged.
-    pub(crate) fn staging(&self) -> PathBuf {
+    pub(crate) fn staging_dir(&self) -> PathBuf {
         self.plugins().join("kubernetes.io")
     }
 
@@ -76,40 +76,40 @@ impl Layout {
         self.log.clone()
     }
 
-    fn pod_logs(&self) -> PathBuf {
+    fn pod_logs_dir(&self) -> PathBuf {
         self.log.join("pods")
     }
 
-    fn container_logs(&self) -> PathBuf {
+    fn container_logs_dir(&self) -> PathBuf {
         self.log.join("containers")
     }
 
     /// The real place of a path that a pod or a plug-in names.
     pub fn on_host(&self, path: impl AsRef<Path>) -> PathBuf {
         // The machine's other logs are not those of a lab's node.
-        if path.as_ref() == Path::new(LOG) && !is_machines_node() {
+        if path.as_ref() == Path::new(LOG) && !is_in_host_network_namespace() {
             return self.log_dir();
         }
-        Self::standard().translate(path.as_ref(), self)
+        Self::standard().translate_path(path.as_ref(), self)
     }
 
     /// The name that pods have for a real path: the reverse of [`Self::on_host`].
     pub fn in_pods(&self, path: impl AsRef<Path>) -> PathBuf {
-        self.translate(path.as_ref(), &Self::standard())
+        self.translate_path(path.as_ref(), &Self::standard())
     }
 
-    fn translate(&self, path: &Path, to: &Self) -> PathBuf {
-        let roots = [Self::kubelet_dir, Self::pod_logs, Self::container_logs];
+    fn translate_path(&self, path: &Path, to: &Self) -> PathBuf {
+        let roots = [Self::kubelet_dir, Self::pod_logs_dir, Self::container_logs_dir];
         let moved = roots.iter().find_map(|root| {
-            let rest = path.strip_prefix(root(self)).ok()?;
-            Some(root(to).iter().chain(rest).collect::<PathBuf>())
+            let relative = path.strip_prefix(root(self)).ok()?;
+            Some(root(to).iter().chain(relative).collect::<PathBuf>())
         });
         moved.unwrap_or_else(|| path.to_owned())
     }
 }
 
 /// The entries of a directory; none if it cannot be read.
-fn entries(dir: &Path) -> Vec<PathBuf> {
+fn list_dir(dir: &Path) -> Vec<PathBuf> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn only_the_kubelets_paths_are_redirected() {
-        let layout = Layout::within(Path::new("/d"));
+        let layout = Layout::in_data_dir(Path::new("/d"));
         for (named, real) in [
             ("/var/lib/kubelet/", "/d/agent/kubelet"),
             ("/var/lib//kubelet/plugins/a/csi.sock", "/d/agent/kubelet/plugins/a/csi.sock"),

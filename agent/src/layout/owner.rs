@@ -11,15 +11,18 @@ use std::path::{Path, PathBuf};
 use skiff_files::data_dir::{is_ours, remove_if_empty};
 use skiff_files::{is_same_place, remove_tree};
 
-use super::{Layout, entries};
+use super::{Layout, list_dir};
 
 /// Files that only a real kubelet has.
-const OF_A_KUBELET: [&str; 4] = ["config.yaml", "kubeadm-flags.env", "pki", "cpu_manager_state"];
+const REAL_KUBELET_FILES: [&str; 4] =
+    ["config.yaml", "kubeadm-flags.env", "pki", "cpu_manager_state"];
 
 /// Whether this process is in the network namespace of process 1, as no node of a lab is.
-pub(super) fn is_machines_node() -> bool {
+pub(super) fn is_in_host_network_namespace() -> bool {
     // Each namespace has its own inode for this file.
-    let inode = |of: &str| fs::metadata(format!("/proc/{of}/net/dev")).ok().map(|one| one.ino());
+    let inode = |process: &str| {
+        fs::metadata(format!("/proc/{process}/net/dev")).ok().map(|metadata| metadata.ino())
+    };
     inode("1").is_some_and(|first| Some(first) == inode("thread-self"))
 }
 
@@ -27,12 +30,12 @@ impl Layout {
     /// Creates the node's directories, at the standard paths if they are free.
     pub(crate) fn create(data_dir: &Path) -> io::Result<Self> {
         // Mounts and drivers' data cannot move, so a node keeps the place that it has.
-        let own = Self::within(data_dir).kubelet;
-        if is_machines_node()
-            && !own.exists()
-            && let Err(why) = Self::standard().take(data_dir)
+        let private_dir = Self::in_data_dir(data_dir).kubelet;
+        if is_in_host_network_namespace()
+            && !private_dir.exists()
+            && let Err(why) = Self::standard().take_ownership(data_dir)
         {
-            tracing::warn!(%why, "/var/lib/kubelet is left alone; pods get {}", own.display());
+            tracing::warn!(%why, "/var/lib/kubelet is left alone; pods get {}", private_dir.display());
         }
         let layout = Self::of(data_dir);
         layout.make_directories()?;
@@ -43,122 +46,125 @@ impl Layout {
     /// with it the mark of the owner. No container or mount may be left.
     pub(crate) fn remove(&self) -> io::Result<()> {
         if self.has_kubelet() {
-            return remove_tree(&self.mark());
+            return remove_tree(&self.owner_link());
         }
         // `csi/DRIVER/VOLUME/globalmount`
-        remove_records(&self.staging(), 4)?;
+        remove_staging_records(&self.staging_dir(), 4)?;
         // A driver's socket is in `plugins/NAME`. Anything deeper is its data.
-        let mut dirs = entries(&self.plugins());
-        dirs.extend(self.directories().map(|(dir, _)| dir));
+        let mut dirs = list_dir(&self.plugins());
+        dirs.extend(self.directories_with_modes().map(|(dir, _)| dir));
         for dir in dirs.iter().filter(|dir| !dir.is_symlink()) {
-            entries(dir).iter().filter(|one| is_socket(one)).try_for_each(fs::remove_file)?;
+            list_dir(dir).iter().filter(|path| is_socket(path)).try_for_each(fs::remove_file)?;
             remove_if_empty(dir)?;
         }
-        let rest = entries(&self.kubelet).into_iter();
-        rest.filter(|one| !one.ends_with("lost+found"))
-            .try_for_each(|one| remove_if_empty(&one))?;
-        if entries(&self.kubelet) == [self.mark()] {
-            fs::remove_file(self.mark())?;
+        let remaining = list_dir(&self.kubelet).into_iter();
+        remaining
+            .filter(|path| !path.ends_with("lost+found"))
+            .try_for_each(|path| remove_if_empty(&path))?;
+        if list_dir(&self.kubelet) == [self.owner_link()] {
+            fs::remove_file(self.owner_link())?;
         }
         remove_if_empty(&self.kubelet)
     }
 
     /// The UIDs of pods that have a directory only here. An older Skiff leaves these.
     pub(crate) fn stray_pods(&self, data_dir: &Path) -> Vec<String> {
-        let dirs = if self.has_kubelet() { Vec::new() } else { entries(&self.pods()) };
+        let dirs = if self.has_kubelet() { Vec::new() } else { list_dir(&self.pods()) };
         let uids = dirs.iter().filter_map(|dir| dir.file_name()?.to_str());
-        let is_stray = |own: String| is_ours(&own) && !data_dir.join(&own).exists();
+        let is_stray = |pod_path: String| is_ours(&pod_path) && !data_dir.join(&pod_path).exists();
         uids.filter(|uid| is_stray(format!("pods/{uid}"))).map(str::to_owned).collect()
     }
 
     pub(super) fn belongs_to(&self, data_dir: &Path) -> bool {
-        self.mark().read_link().is_ok_and(|owner| is_same_place(&owner, data_dir))
+        self.owner_link().read_link().is_ok_and(|owner| is_same_place(&owner, data_dir))
     }
 
-    fn take(&self, data_dir: &Path) -> io::Result<()> {
-        let owner = self.mark().read_link().ok();
-        let busy = owner.as_ref().filter(|owner| !entries(&owner.join("pods")).is_empty());
+    fn take_ownership(&self, data_dir: &Path) -> io::Result<()> {
+        let owner = self.owner_link().read_link().ok();
+        let owner_with_pods =
+            owner.as_ref().filter(|owner| !list_dir(&owner.join("pods")).is_empty());
         if self.belongs_to(data_dir) {
-            if busy.is_some() || !self.has_kubelet() {
+            if owner_with_pods.is_some() || !self.has_kubelet() {
                 return Ok(());
             }
-            fs::remove_file(self.mark())?;
+            fs::remove_file(self.owner_link())?;
         }
         if self.has_kubelet() || (owner.is_none() && !self.is_unused()) {
             return Err(io::Error::other("it or /var/log/pods has files of a kubelet"));
         }
-        if let Some(other) = busy {
+        if let Some(other) = owner_with_pods {
             let other = skiff_advice::quote(other);
             let why = format!("another Skiff has it until `skiff down --data-dir {other}`");
             return Err(io::Error::other(why));
         }
         self.make_directories()?;
-        remove_tree(&self.mark())?;
-        symlink(std::path::absolute(data_dir)?, self.mark())?;
-        skiff_files::sync_parent(&self.mark())
+        remove_tree(&self.owner_link())?;
+        symlink(std::path::absolute(data_dir)?, self.owner_link())?;
+        skiff_files::sync_parent(&self.owner_link())
     }
 
     /// Whether a real kubelet uses the directory. Empty files and directories do not count:
     /// the `hostPath`s of monitoring pods create them.
     pub(crate) fn has_kubelet(&self) -> bool {
-        let is_filled =
-            |path: &PathBuf| path.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
-        let mut paths = OF_A_KUBELET.iter().map(|name| self.kubelet.join(name));
-        paths.any(|path| is_filled(&path) || entries(&path).iter().any(is_filled))
+        let is_filled = |path: &PathBuf| {
+            path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
+        };
+        let mut paths = REAL_KUBELET_FILES.iter().map(|name| self.kubelet.join(name));
+        paths.any(|path| is_filled(&path) || list_dir(&path).iter().any(is_filled))
     }
 
     /// Whether it has at most what the `hostPath`s of pods create.
     fn is_unused(&self) -> bool {
-        let is_empty = |dir: &PathBuf| entries(dir).is_empty();
-        let of_plugins = [self.plugins(), self.plugins_registry(), self.device_plugins()];
+        let is_empty = |dir: &PathBuf| list_dir(dir).is_empty();
+        let plugin_dirs = [self.plugins(), self.plugins_registry(), self.device_plugins()];
         let is_harmless =
-            |one: &PathBuf| of_plugins.contains(one) || (one.is_dir() && is_empty(one));
-        entries(&self.kubelet).iter().all(is_harmless)
-            && is_empty(&self.pod_logs())
+            |path: &PathBuf| plugin_dirs.contains(path) || (path.is_dir() && is_empty(path));
+        list_dir(&self.kubelet).iter().all(is_harmless)
+            && is_empty(&self.pod_logs_dir())
             && !self.device_plugins().join("kubelet.sock").exists()
     }
 
     fn make_directories(&self) -> io::Result<()> {
-        self.directories().iter().try_for_each(|(dir, mode)| {
+        self.directories_with_modes().iter().try_for_each(|(dir, mode)| {
             fs::create_dir_all(dir)?;
             fs::set_permissions(dir, Permissions::from_mode(*mode))
         })
     }
 
-    fn directories(&self) -> [(PathBuf, u32); 6] {
+    fn directories_with_modes(&self) -> [(PathBuf, u32); 6] {
         [
             (self.pods(), 0o750),
             (self.plugins(), 0o750),
             (self.plugins_registry(), 0o750),
             (self.device_plugins(), 0o750),
-            (self.pod_logs(), 0o755),
-            (self.container_logs(), 0o755),
+            (self.pod_logs_dir(), 0o755),
+            (self.container_logs_dir(), 0o755),
         ]
     }
 
-    fn mark(&self) -> PathBuf {
+    fn owner_link(&self) -> PathBuf {
         self.kubelet.join(".skiff-owner")
     }
 }
 
 /// Removes the records of staged volumes and empty directories, down to `depth`.
-fn remove_records(dir: &Path, depth: u8) -> io::Result<()> {
+fn remove_staging_records(dir: &Path, depth: u8) -> io::Result<()> {
     if depth > 0 && dir.is_dir() && !dir.is_symlink() {
         remove_tree(&dir.join("vol_data.json"))?;
-        entries(dir).iter().try_for_each(|inner| remove_records(inner, depth - 1))?;
+        list_dir(dir).iter().try_for_each(|inner| remove_staging_records(inner, depth - 1))?;
     }
     remove_if_empty(dir)
 }
 
 fn is_socket(path: &Path) -> bool {
-    fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket())
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn machine(root: &Path, files: &str) -> Layout {
+    fn fake_machine_with_files(root: &Path, files: &str) -> Layout {
         for (dir, file) in files.split_whitespace().map(|path| path.rsplit_once('/').unwrap()) {
             fs::create_dir_all(root.join(dir)).unwrap();
             if !file.is_empty() {
@@ -186,13 +192,14 @@ mod tests {
             (Some("ours"), "k/pki/a ours/pods/u/a", true),
         ] {
             let root = tempfile::tempdir().unwrap();
-            let (root, ours) = (root.path(), root.path().join("ours"));
+            let root = root.path();
+            let ours = root.join("ours");
             if let Some(owner) = owner {
-                machine(root, "").take(&root.join(owner)).unwrap();
+                fake_machine_with_files(root, "").take_ownership(&root.join(owner)).unwrap();
             }
-            let layout = machine(root, files);
+            let layout = fake_machine_with_files(root, files);
             for _ in 0..2 {
-                let found = [layout.take(&ours).is_ok(), layout.belongs_to(&ours)];
+                let found = [layout.take_ownership(&ours).is_ok(), layout.belongs_to(&ours)];
                 assert_eq!(found, [is_taken; 2], "{owner:?} with {files}");
             }
         }
@@ -201,18 +208,20 @@ mod tests {
     #[test]
     fn removal_keeps_the_data_of_drivers() {
         let root = tempfile::tempdir().unwrap();
-        let layout =
-            machine(root.path(), "k/plugins/a/data k/plugins/kubernetes.io/csi/a/v/vol_data.json");
+        let layout = fake_machine_with_files(
+            root.path(),
+            "k/plugins/a/data k/plugins/kubernetes.io/csi/a/v/vol_data.json",
+        );
         let [data, socket] = ["a/data", "a/csi.sock"].map(|file| layout.plugins().join(file));
-        layout.take(root.path()).unwrap();
-        machine(root.path(), "k/pod-resources/ k/pki/");
+        layout.take_ownership(root.path()).unwrap();
+        fake_machine_with_files(root.path(), "k/pod-resources/ k/pki/");
         std::os::unix::net::UnixListener::bind(&socket).unwrap();
         layout.remove().unwrap();
         assert!(!socket.exists() && layout.belongs_to(root.path()));
         fs::remove_file(data).unwrap();
         for _ in 0..2 {
             layout.remove().unwrap();
-            assert!(!layout.kubelet.exists() && entries(&layout.log).is_empty());
+            assert!(!layout.kubelet.exists() && list_dir(&layout.log).is_empty());
         }
     }
 }

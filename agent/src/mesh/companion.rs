@@ -9,52 +9,62 @@ use skiff_api::pod::{spec, uid};
 use skiff_mesh_capture::Phase;
 use tokio::time::Instant;
 
-use super::condition::{View, set_condition};
+use super::condition::{MembershipView, set_condition};
 use super::membership::Membership;
-use super::{Mesh, RESTART_GRACE, is_process};
-use crate::add_on::{Companion, Sandbox, Wake, Wishes};
+use super::{Mesh, RESTART_GRACE, is_mesh_proxy};
+use crate::add_on::{Companion, CompanionRequests, Sandbox, WakeWorker};
 use crate::runtime::labels;
 
 /// The mesh's part in the worker of one pod.
-pub(super) struct Follower {
+pub(super) struct MeshCompanion {
     mesh: Arc<Mesh>,
-    wake: Wake,
+    wake: WakeWorker,
     membership: Option<Membership>,
-    view: View,
+    view: MembershipView,
 }
 
-impl Companion for Follower {
-    fn follow(&mut self, pod: &Pod, sandbox: &Sandbox<'_>, now: Timestamp) -> Wishes {
-        let restart_grace = is_process(pod).then_some(RESTART_GRACE);
-        if is_process(pod) {
-            self.mesh.need();
+impl Companion for MeshCompanion {
+    fn observe_pod(
+        &mut self,
+        pod: &Pod,
+        sandbox: &Sandbox<'_>,
+        now: Timestamp,
+    ) -> CompanionRequests {
+        let restart_grace = is_mesh_proxy(pod).then_some(RESTART_GRACE);
+        if is_mesh_proxy(pod) {
+            self.mesh.activate();
         }
         if spec(pod).host_network == Some(true) {
-            return Wishes { restart_grace, ..Wishes::default() };
+            return CompanionRequests { restart_grace, ..CompanionRequests::default() };
         }
         let phase = self.ensure_membership(pod, sandbox);
-        self.mesh.deadlines_tx.send_modify(|all| match sandbox.grace.zip(sandbox.pid) {
+        self.mesh.deadlines_tx.send_modify(|deadlines| match sandbox.grace.zip(sandbox.pid) {
             // A forced deletion or a shutdown brings the end forward.
             Some((grace, _)) => {
                 let due = skiff_clock::after(Instant::now(), grace);
-                all.entry(uid(pod).into()).and_modify(|it| *it = due.min(*it)).or_insert(due);
+                deadlines
+                    .entry(uid(pod).into())
+                    .and_modify(|deadline| *deadline = due.min(*deadline))
+                    .or_insert(due);
             }
-            None => _ = all.remove(uid(pod)),
+            None => _ = deadlines.remove(uid(pod)),
         });
-        let is_held = !sandbox.has_begun && self.mesh.wants(pod) && phase != Some(Phase::Member);
-        (self.view.phase, self.view.is_held) = (phase, is_held);
+        let is_held =
+            !sandbox.has_begun && self.mesh.should_be_member(pod) && phase != Some(Phase::Member);
+        self.view.phase = phase;
+        self.view.is_held = is_held;
         let warning = self.view.take_warning(now).map(|obstacle| ("FailedJoinMesh", obstacle));
-        Wishes { holds_starts: is_held, restart_grace, due: self.view.warn_at, warning }
+        CompanionRequests { holds_starts: is_held, restart_grace, due: self.view.warn_at, warning }
     }
 
-    fn report(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp) {
+    fn add_to_status(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp) {
         set_condition(status, pod, &self.view, now);
     }
 }
 
-impl Follower {
-    pub(super) fn new(mesh: Arc<Mesh>, wake: Wake) -> Self {
-        Self { mesh, wake, membership: None, view: View::default() }
+impl MeshCompanion {
+    pub(super) fn new(mesh: Arc<Mesh>, wake: WakeWorker) -> Self {
+        Self { mesh, wake, membership: None, view: MembershipView::default() }
     }
 
     fn ensure_membership(&mut self, pod: &Pod, sandbox: &Sandbox<'_>) -> Option<Phase> {
@@ -68,12 +78,12 @@ impl Follower {
             }
             return None;
         };
-        self.membership.take_if(|known| !known.is_of(pid, addresses));
+        self.membership.take_if(|known| !known.is_for_sandbox(pid, addresses));
         if let Some(membership) = &self.membership {
             membership.update(mesh, pod);
             return membership.phase();
         }
-        if !mesh.wants(pod) && !mesh.hub.has_touched(uid(pod)) {
+        if !mesh.should_be_member(pod) && !mesh.hub.has_touched(uid(pod)) {
             return Some(Phase::Outside);
         }
         if labels::has_own_network_stack(handler) {

@@ -8,15 +8,15 @@ use skiff_api::pod::{condition, is_terminal_phase};
 use skiff_clock::later;
 use skiff_mesh_capture::Phase;
 
-use crate::time::seconds;
+use crate::time::to_api_time;
 
 /// Delays of the Events of a waiting pod. The first member of a node waits for the process.
-const FIRST_WARNING: SignedDuration = SignedDuration::from_secs(60);
-const NEXT_WARNING: SignedDuration = SignedDuration::from_secs(120);
+const FIRST_WARNING_DELAY: SignedDuration = SignedDuration::from_secs(60);
+const WARNING_INTERVAL: SignedDuration = SignedDuration::from_secs(120);
 
 /// A worker's knowledge of its pod's membership.
 #[derive(Default)]
-pub(crate) struct View {
+pub(crate) struct MembershipView {
     /// `None` while the pod has no sandbox, or it has not been looked at.
     pub(crate) phase: Option<Phase>,
     /// Whether the sandbox's first container waits for the mesh.
@@ -25,34 +25,39 @@ pub(crate) struct View {
     pub(crate) warn_at: Option<Timestamp>,
 }
 
-impl View {
+impl MembershipView {
     /// Returns the reason of a pod that has long waited to join, when an Event is due.
     pub(crate) fn take_warning(&mut self, now: Timestamp) -> Option<String> {
         let Some(Phase::Joining(obstacle)) = &self.phase else {
             self.warn_at = None;
             return None;
         };
-        let due = self.warn_at.get_or_insert(later(now, FIRST_WARNING));
+        let due = self.warn_at.get_or_insert(later(now, FIRST_WARNING_DELAY));
         (*due <= now).then(|| {
-            *due = later(now, NEXT_WARNING);
+            *due = later(now, WARNING_INTERVAL);
             obstacle.clone()
         })
     }
 }
 
 /// Completes the next `status` of a pod.
-pub(crate) fn set_condition(status: &mut PodStatus, pod: &Pod, view: &View, now: Timestamp) {
+pub(crate) fn set_condition(
+    status: &mut PodStatus,
+    pod: &Pod,
+    view: &MembershipView,
+    now: Timestamp,
+) {
     if status.phase.as_deref().is_some_and(is_terminal_phase) {
         return;
     }
     let old = condition(pod, CONDITION).cloned();
-    let new = |reason: Option<&str>, message: Option<&String>| {
+    let new_condition = |reason: Option<&str>, message: Option<&String>| {
         let new = PodCondition {
             type_: CONDITION.into(),
             status: conditions::status(reason.is_none()).into(),
             reason: reason.map(str::to_owned),
             message: message.cloned(),
-            last_transition_time: Some(seconds(now)),
+            last_transition_time: Some(to_api_time(now)),
             ..PodCondition::default()
         };
         Some(conditions::keeping_time(old.as_slice(), new))
@@ -62,14 +67,15 @@ pub(crate) fn set_condition(status: &mut PodStatus, pod: &Pod, view: &View, now:
         // A member stays one in a new sandbox, where nothing listens yet.
         Some(_) if view.is_held && is_member(pod) => old.clone(),
         Some(Phase::Outside) => None,
-        Some(Phase::Joining(obstacle)) => new(Some(JOINING), Some(obstacle)),
-        Some(Phase::Member) => new(None, None),
-        Some(Phase::Leaving) => new(Some(LEAVING), None),
+        Some(Phase::Joining(obstacle)) => new_condition(Some(JOINING), Some(obstacle)),
+        Some(Phase::Member) => new_condition(None, None),
+        Some(Phase::Leaving) => new_condition(Some(LEAVING), None),
     });
     // No client may learn a new member's address before its membership.
     let is_published = pod.status.as_ref().is_some_and(|old| old.pod_ip == status.pod_ip);
     if view.is_held && !is_member(pod) && !is_published {
-        (status.pod_ip, status.pod_ips) = (None, None);
+        status.pod_ip = None;
+        status.pod_ips = None;
     }
 }
 
@@ -78,11 +84,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::{at, typed};
+    use crate::pod::testing::{at, from_json};
 
     #[test]
     fn only_a_long_wait_is_warned_of() {
-        let mut view = View { phase: Some(Phase::Joining("why".into())), ..View::default() };
+        let mut view = MembershipView {
+            phase: Some(Phase::Joining("why".into())),
+            ..MembershipView::default()
+        };
         let warned = [0, 59, 60, 61, 180].map(|second| view.take_warning(at(second)).is_some());
         assert_eq!(warned, [false, false, true, false, true]);
         view.phase = Some(Phase::Member);
@@ -104,17 +113,21 @@ mod tests {
             ("leaving", &member, Some(Phase::Leaving), false, Some(LEAVING), true),
             ("left", &member, Some(Phase::Outside), false, None, true),
         ] {
-            let pod = typed(json!({"status": {"conditions": old}}));
-            let mut status = typed(json!({"podIP": "10.244.0.2"}));
+            let pod = from_json(json!({"status": {"conditions": old}}));
+            let mut status = from_json(json!({"podIP": "10.244.0.2"}));
             set_condition(
                 &mut status,
                 &pod,
-                &View { phase, is_held, warn_at: None },
+                &MembershipView { phase, is_held, warn_at: None },
                 Timestamp::UNIX_EPOCH,
             );
-            let said = status.conditions.unwrap().pop().map(|one| one.reason.unwrap_or(one.status));
+            let reported = status
+                .conditions
+                .unwrap()
+                .pop()
+                .map(|condition| condition.reason.unwrap_or(condition.status));
             assert_eq!(
-                (said.as_deref(), status.pod_ip.is_some()),
+                (reported.as_deref(), status.pod_ip.is_some()),
                 (expected, has_address),
                 "{name}"
             );

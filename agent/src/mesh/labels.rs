@@ -9,22 +9,24 @@ use skiff_client::Change;
 use crate::revision::{Revision, revision_of};
 
 #[derive(Default)]
-pub(super) struct Labels {
+pub(super) struct NamespaceLabelCache {
     known: HashMap<String, (Option<Revision>, bool)>,
     is_watched: bool,
 }
 
-impl Labels {
+impl NamespaceLabelCache {
     pub(super) fn is_enabled(&self, namespace: &str) -> Option<bool> {
         self.known.get(namespace).map(|(_, is_enabled)| *is_enabled)
     }
 
-    pub(super) fn put(&mut self, namespace: &Namespace) {
+    pub(super) fn record_namespace(&mut self, namespace: &Namespace) {
         let meta = &namespace.metadata;
         let label = meta.labels.as_ref().and_then(|labels| labels.get(LABEL));
-        let new = (revision_of(meta), label.is_some_and(|label| label == ENABLED));
-        // Only the watch removes entries, and a member starts it.
-        if self.is_watched || new.1 {
+        let is_enabled = label.is_some_and(|label| label == ENABLED);
+        let new = (revision_of(meta), is_enabled);
+        // Only the watch removes entries. Until it runs, cache only enabled namespaces, because a
+        // mesh member in such a namespace will start the watch.
+        if self.is_watched || is_enabled {
             let known = self.known.entry(meta.name.clone().unwrap_or_default()).or_default();
             *known = new.max(*known);
         }
@@ -40,7 +42,7 @@ impl Labels {
             Change::Delete(gone) => _ = self.known.remove(&gone.metadata.name.unwrap_or_default()),
             // Also without a change: one pod's read may have been first, and woke no other.
             Change::Put(namespace) => {
-                self.put(&namespace);
+                self.record_namespace(&namespace);
                 return true;
             }
         }
@@ -53,18 +55,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[test]
     fn only_a_new_list_takes_back_a_newer_read() {
         let shop = |revision: &str, label: &str| -> Namespace {
             let labels = json!({LABEL: label});
-            typed(
+            from_json(
                 json!({"metadata": {"name": "shop", "resourceVersion": revision, "labels": labels}}),
             )
         };
-        let mut labels = Labels::default();
-        labels.put(&shop("9", ENABLED));
+        let mut labels = NamespaceLabelCache::default();
+        labels.record_namespace(&shop("9", ENABLED));
         labels.apply::<()>(Change::Put(shop("8", "")));
         assert_eq!(labels.is_enabled("shop"), Some(true));
         labels.apply::<()>(Change::Listing);

@@ -13,15 +13,15 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Mesh;
-use super::dial::Registration;
-use crate::add_on::Wake;
+use super::dial::MemberRegistration;
+use crate::add_on::WakeWorker;
 
 /// Exists from the time when a sandbox is first wanted. Dropping it leaves the rules in place.
 pub(crate) struct Membership {
     pid: i32,
     desired_tx: watch::Sender<Desired>,
     phase_rx: watch::Receiver<Option<Phase>>,
-    _dialled: Registration,
+    _registration: MemberRegistration,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -32,11 +32,12 @@ impl Membership {
         pod: &Pod,
         pid: i32,
         addresses: &[IpAddr],
-        wake: Wake,
+        wake: WakeWorker,
     ) -> io::Result<Self> {
-        mesh.need();
+        mesh.activate();
         let namespace = Namespace::open(format!("/proc/{pid}/ns/net").as_ref())?;
-        let (desired_tx, desired_rx) = watch::channel(desired(mesh, pod, addresses.to_vec()));
+        let (desired_tx, desired_rx) =
+            watch::channel(desired_membership(mesh, pod, addresses.to_vec()));
         let (phase_tx, phase_rx) = watch::channel(None);
         let on_phase = move |phase| {
             if phase_tx.send_if_modified(|known| known.replace(phase) != *known) {
@@ -45,17 +46,17 @@ impl Membership {
         };
         let member = Member::new(mesh.hub.clone(), namespace.clone());
         let task = tokio::spawn(async move { member.run(desired_rx, &on_phase).await }.boxed());
-        let _dialled = Registration::new(addresses, namespace, phase_rx.clone());
-        Ok(Self { pid, desired_tx, phase_rx, _dialled, _task: AbortOnDropHandle::new(task) })
+        let _registration = MemberRegistration::new(addresses, namespace, phase_rx.clone());
+        Ok(Self { pid, desired_tx, phase_rx, _registration, _task: AbortOnDropHandle::new(task) })
     }
 
-    pub(crate) fn is_of(&self, pid: i32, addresses: &[IpAddr]) -> bool {
+    pub(crate) fn is_for_sandbox(&self, pid: i32, addresses: &[IpAddr]) -> bool {
         self.pid == pid && self.desired_tx.borrow().info.addresses == addresses
     }
 
     pub(crate) fn update(&self, mesh: &Mesh, pod: &Pod) {
         self.desired_tx.send_if_modified(|known| {
-            let new = desired(mesh, pod, known.info.addresses.clone());
+            let new = desired_membership(mesh, pod, known.info.addresses.clone());
             std::mem::replace(known, new) != *known
         });
     }
@@ -66,10 +67,10 @@ impl Membership {
     }
 }
 
-fn desired(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
+fn desired_membership(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
     let meta = &pod.metadata;
     let containers = all_containers(pod);
-    let owner = meta.owner_references.iter().flatten().find(|one| one.controller == Some(true));
+    let owner = meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
     let ports = containers
         .iter()
         .flat_map(|container| container.ports.iter().flatten())
@@ -88,5 +89,5 @@ fn desired(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
         addresses,
         ..PodInfo::default()
     };
-    Desired { info, is_wanted: mesh.wants(pod), is_announced: is_member(pod) }
+    Desired { info, is_wanted: mesh.should_be_member(pod), is_announced: is_member(pod) }
 }

@@ -33,16 +33,16 @@ use tracing::warn;
 
 pub(crate) use dial::{connect, connect_to_host};
 
-use self::companion::Follower;
-use self::labels::Labels;
-use crate::add_on::{AddOn, Companion, Step, Wake};
+use self::companion::MeshCompanion;
+use self::labels::NamespaceLabelCache;
+use crate::add_on::{AddOn, Companion, SandboxStep, WakeWorker};
 use crate::config::Config;
 use crate::error::StepError;
 use crate::runtime::labels::{BACK_OFF, STEADY, STOP_TIMEOUT};
 use crate::runtime::{ContainerSpec, Mount};
 
 /// Time-out for reading a Namespace, and for the link to be bound.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for the half-closed connections of an ended member, whose peers may never close.
 /// Bytes that wait for a slow peer also get the rest of the grace period.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,7 +56,7 @@ pub(crate) struct Mesh {
     hub: Arc<Hub>,
     client: kube::Client,
     directory: PathBuf,
-    labels_tx: watch::Sender<Labels>,
+    labels_tx: watch::Sender<NamespaceLabelCache>,
     /// The ends of the grace periods of ending pods, by UID.
     deadlines_tx: watch::Sender<BTreeMap<String, Instant>>,
     needed: Notify,
@@ -70,7 +70,7 @@ impl Mesh {
         Arc::new(Self {
             hub: Hub::new(config.data_dir.join("pods"), scope),
             client,
-            directory: link_directory(&config.data_dir),
+            directory: socket_directory(&config.data_dir),
             labels_tx: watch::Sender::default(),
             deadlines_tx: watch::Sender::default(),
             needed: Notify::new(),
@@ -81,7 +81,7 @@ impl Mesh {
     /// Serves the link once it is needed, and calls `wake` when a namespace's label changes.
     pub(crate) async fn run(self: Arc<Self>, wake: impl Fn()) {
         self.needed.notified().await;
-        let follow = async {
+        let watch_namespaces = async {
             let events =
                 watch_with(Api::all(self.client.clone()), Default::default(), Delays::ONE_SECOND);
             let mut namespaces = Reflector::over("namespaces", events);
@@ -92,25 +92,25 @@ impl Mesh {
                 }
             }
         };
-        tokio::join!(self.serve(), follow);
+        tokio::join!(self.serve_proxy_socket(), watch_namespaces);
     }
 
     /// Lets [`Self::run`] begin.
-    fn need(&self) {
+    fn activate(&self) {
         self.needed.notify_one();
     }
 
     /// Reads the label of a starting pod's namespace. A watch could be behind the pod, whose
     /// first connections would then be plain.
-    async fn read_label(&self, pod: &Pod) -> Result<(), StepError> {
+    async fn read_namespace_label(&self, pod: &Pod) -> Result<(), StepError> {
         if is_static(pod) || mesh::is_wanted(pod, None) == mesh::is_wanted(pod, Some(ENABLED)) {
             return Ok(());
         }
         let name = namespace(pod);
         let namespaces = Api::<Namespace>::all(self.client.clone());
-        let cause = match timeout(ANSWER_TIMEOUT, namespaces.get(name)).await {
-            Ok(Ok(found)) => {
-                self.labels_tx.send_modify(|labels| labels.put(&found));
+        let cause = match timeout(RESPONSE_TIMEOUT, namespaces.get(name)).await {
+            Ok(Ok(namespace_object)) => {
+                self.labels_tx.send_modify(|labels| labels.record_namespace(&namespace_object));
                 return Ok(());
             }
             // A server that hides namespaces from nodes is older than the mesh.
@@ -120,7 +120,7 @@ impl Mesh {
         };
         // Pods must come back after a restart of Docker while the masters are down.
         let has_run =
-            pod.status.as_ref().is_some_and(|one| one.phase.as_deref() == Some("Running"));
+            pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
         if has_run || self.labels_tx.borrow().is_enabled(name).is_some() {
             return Ok(());
         }
@@ -131,30 +131,31 @@ impl Mesh {
     }
 
     /// Whether the pod should be a member. While its namespace is unknown, it stays what it was.
-    fn wants(&self, pod: &Pod) -> bool {
-        let was =
+    fn should_be_member(&self, pod: &Pod) -> bool {
+        let was_enabled =
             || condition(pod, CONDITION).is_some_and(|c| c.reason.as_deref() != Some(LEAVING));
-        let is_enabled = self.labels_tx.borrow().is_enabled(namespace(pod)).unwrap_or_else(was);
+        let is_enabled =
+            self.labels_tx.borrow().is_enabled(namespace(pod)).unwrap_or_else(was_enabled);
         !is_static(pod) && mesh::is_wanted(pod, is_enabled.then_some(ENABLED))
     }
 
     /// The mount of the link's directory.
-    async fn mount(&self) -> Result<Mount, StepError> {
+    async fn socket_dir_mount(&self) -> Result<Mount, StepError> {
         let source = self.directory.display();
         let mut listening_rx = self.listening_tx.subscribe();
-        if timeout(ANSWER_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
+        if timeout(RESPONSE_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
             return Err(format!("the agent cannot listen in {source}; see its log").into());
         }
-        Ok(Mount::private(&self.directory, DIRECTORY.into(), true))
+        Ok(Mount::without_propagation(&self.directory, DIRECTORY.into(), true))
     }
 
-    async fn serve(&self) {
+    async fn serve_proxy_socket(&self) {
         let serving = loop {
             match self.hub.clone().listen(&self.directory) {
                 Ok(serving) => break serving,
                 Err(error) => warn!(%error, "cannot listen for the mesh, will be tried again"),
             }
-            sleep(ANSWER_TIMEOUT).await;
+            sleep(RESPONSE_TIMEOUT).await;
         };
         self.listening_tx.send_replace(true);
         serving.await;
@@ -163,53 +164,53 @@ impl Mesh {
 
 #[async_trait]
 impl AddOn for Mesh {
-    async fn on_sandbox(&self, pod: &Pod, step: Step<'_>) -> Result<(), StepError> {
+    async fn on_sandbox(&self, pod: &Pod, step: SandboxStep<'_>) -> Result<(), StepError> {
         match step {
-            Step::Attaching => self.read_label(pod).await?,
-            Step::Ending => {
+            SandboxStep::Attaching => self.read_namespace_label(pod).await?,
+            SandboxStep::Ending => {
                 let _ = timeout(FLUSH_TIMEOUT, self.hub.flushed(uid(pod))).await;
                 let has_time = || self.deadlines_tx.borrow().get(uid(pod)) > Some(&Instant::now());
                 self.hub.delivered(uid(pod), has_time).await;
                 let _ = timeout(CLOSE_TIMEOUT, self.hub.end(uid(pod))).await;
             }
-            Step::Attached(_) | Step::Detached => {}
+            SandboxStep::Attached(_) | SandboxStep::Detached => {}
         }
         Ok(())
     }
 
     /// Gives the mesh's own container the link, and quick restarts: all members wait for it.
-    async fn complete(
+    async fn extend_container_spec(
         &self,
         pod: &Pod,
         container: &Container,
         spec: &mut ContainerSpec,
     ) -> Result<(), StepError> {
-        if is_process(pod) && container.image.as_deref() == Some(skiff_api::gateway::IMAGE) {
-            spec.mounts.push(self.mount().await?);
+        if is_mesh_proxy(pod) && container.image.as_deref() == Some(skiff_api::gateway::IMAGE) {
+            spec.mounts.push(self.socket_dir_mount().await?);
             spec.labels.insert(BACK_OFF.into(), STEADY.into());
             spec.labels.insert(STOP_TIMEOUT.into(), RESTART_GRACE.as_secs().to_string());
         }
         Ok(())
     }
 
-    fn companion(self: Arc<Self>, wake: Wake) -> Option<Box<dyn Companion>> {
-        Some(Box::new(Follower::new(self, wake)))
+    fn companion(self: Arc<Self>, wake: WakeWorker) -> Option<Box<dyn Companion>> {
+        Some(Box::new(MeshCompanion::new(self, wake)))
     }
 }
 
 /// Whether the pod runs the mesh's process.
-fn is_process(pod: &Pod) -> bool {
+fn is_mesh_proxy(pod: &Pod) -> bool {
     namespace(pod) == mesh::NAMESPACE
         && spec(pod).service_account_name.as_deref() == Some(mesh::NAME)
 }
 
 /// Removes the link. Everything else ends with the sandboxes.
 pub(crate) fn teardown(data_dir: &Path) -> io::Result<()> {
-    let directory = link_directory(data_dir);
+    let directory = socket_directory(data_dir);
     if directory.exists() { skiff_files::remove_tree(&directory) } else { Ok(()) }
 }
 
-fn link_directory(data_dir: &Path) -> PathBuf {
+fn socket_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("agent/mesh")
 }
 

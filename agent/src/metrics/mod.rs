@@ -96,20 +96,20 @@ impl Metrics {
             pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
         };
         self.kubelet_pods.set(count(pods.iter().map(AsRef::as_ref).filter(is_running).count()));
-        let states = pods.iter().flat_map(|pod| states(pod.as_ref()));
+        let states = pods.iter().flat_map(|pod| container_state_labels(pod.as_ref()));
         let states: Vec<&str> = states.collect();
         for state in ["created", "running", "exited"] {
             let number = states.iter().filter(|known| **known == state).count();
             self.kubelet_containers.with_label_values(&[state]).set(count(number));
         }
-        let computed = operations::families().into_iter().chain(skiff_metrics::process());
+        let computed = operations::metric_families().into_iter().chain(skiff_metrics::process());
         let computed = skiff_metrics::page(computed.chain([skiff_panics::metric()]));
         [skiff_metrics::registered(&self.registry), computed].concat()
     }
 }
 
 /// The states of a pod's containers, as the kubelet names them.
-fn states(pod: &Pod) -> impl Iterator<Item = &'static str> {
+fn container_state_labels(pod: &Pod) -> impl Iterator<Item = &'static str> {
     let status = pod.status.as_ref();
     let main = status.and_then(|status| status.container_statuses.as_ref());
     let init = status.and_then(|status| status.init_container_statuses.as_ref());
@@ -140,8 +140,9 @@ mod tests {
                  "state": {"terminated": {"exitCode": 0}}}],
         }}));
         let pods = [Arc::new(pod.unwrap()), Arc::new(Pod::default())];
-        operations::runtime("x", std::time::Instant::now(), Err::<(), _>(())).unwrap_err();
-        probes::count("", "counted", "Liveness", "failed");
+        operations::record_runtime_call("x", std::time::Instant::now(), Err::<(), _>(()))
+            .unwrap_err();
+        probes::count_result("", "counted", "Liveness", "failed");
         let text = metrics.render("n1", &pods) + &probes::render(&pods[..1]);
         for line in [
             r#"kubelet_runtime_operations_errors_total{operation_type="x"} 1"#,

@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use skiff_metrics::{Family, Labels};
 
 /// Upper bounds of buckets, in seconds.
-const BOUNDS: [f64; 12] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0];
+const BUCKET_BOUNDS: [f64; 12] =
+    [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0];
 
 /// A metric's name and description.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,46 +47,57 @@ const STORAGE_ERRORS: Metric = Metric(
     "Failed mounts and unmounts of a CSI, NFS or claimed volume.",
 );
 
-type Series<T> = BTreeMap<Metric, BTreeMap<Vec<(String, String)>, T>>;
+type SeriesByMetric<T> = BTreeMap<Metric, BTreeMap<Vec<(String, String)>, T>>;
 
-struct Counts {
-    numbers: Series<u64>,
+struct MetricValues {
+    counters: SeriesByMetric<u64>,
     /// Observations by bucket, and their sum.
-    times: Series<([u64; BOUNDS.len() + 1], f64)>,
-    ends: BTreeMap<Metric, Timestamp>,
+    histograms: SeriesByMetric<([u64; BUCKET_BOUNDS.len() + 1], f64)>,
+    deadlines: BTreeMap<Metric, Timestamp>,
 }
 
-static COUNTS: Mutex<Counts> =
-    Mutex::new(Counts { numbers: BTreeMap::new(), times: BTreeMap::new(), ends: BTreeMap::new() });
+static COUNTS: Mutex<MetricValues> = Mutex::new(MetricValues {
+    counters: BTreeMap::new(),
+    histograms: BTreeMap::new(),
+    deadlines: BTreeMap::new(),
+});
 
 impl Metric {
     /// Adds to a counter. Zero creates it, so that `rate()` sees its first step.
     pub(crate) fn add(self, labels: Labels<'_>, amount: u64) {
-        *self.entry(&mut COUNTS.lock().numbers, labels) += amount;
+        *self.series_entry(&mut COUNTS.lock().counters, labels) += amount;
     }
 
     /// Adds the time since `began` to a histogram.
     pub(crate) fn observe(self, labels: Labels<'_>, began: Instant) {
         let seconds = began.elapsed().as_secs_f64();
         let mut counts = COUNTS.lock();
-        let (buckets, sum) = self.entry(&mut counts.times, labels);
-        buckets[BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
+        let (buckets, sum) = self.series_entry(&mut counts.histograms, labels);
+        buckets[BUCKET_BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
         *sum += seconds;
     }
 
     /// Makes a gauge show the seconds until `end`.
     pub(crate) fn count_down(self, end: Timestamp) {
-        COUNTS.lock().ends.insert(self, end);
+        COUNTS.lock().deadlines.insert(self, end);
     }
 
-    fn entry<'a, T: Default>(self, all: &'a mut Series<T>, labels: Labels<'_>) -> &'a mut T {
+    fn series_entry<'a, T: Default>(
+        self,
+        all: &'a mut SeriesByMetric<T>,
+        labels: Labels<'_>,
+    ) -> &'a mut T {
         let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
         all.entry(self).or_default().entry(labels.collect()).or_default()
     }
 }
 
 /// Counts a call to the runtime, and passes its result on.
-pub(crate) fn runtime<T, E>(operation: &str, began: Instant, result: Result<T, E>) -> Result<T, E> {
+pub(crate) fn record_runtime_call<T, E>(
+    operation: &str,
+    began: Instant,
+    result: Result<T, E>,
+) -> Result<T, E> {
     let labels = [("operation_type", operation)];
     RUNTIME.observe(&labels, began);
     RUNTIME_CALLS.add(&labels, 1);
@@ -94,7 +106,7 @@ pub(crate) fn runtime<T, E>(operation: &str, began: Instant, result: Result<T, E
 }
 
 /// Counts a call to the volume driver with the directory name `plugin`.
-pub(crate) async fn storage<T, E>(
+pub(crate) async fn record_storage_call<T, E>(
     operation: &str,
     plugin: &str,
     call: impl Future<Output = Result<T, E>>,
@@ -110,27 +122,27 @@ pub(crate) async fn storage<T, E>(
     result
 }
 
-pub(super) fn families() -> Vec<Family> {
+pub(super) fn metric_families() -> Vec<Family> {
     fn borrowed(labels: &[(String, String)]) -> Vec<(&str, &str)> {
         labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
     }
     let counts = COUNTS.lock();
     let mut families = Vec::new();
-    for (Metric(name, help), series) in &counts.numbers {
+    for (Metric(name, help), series) in &counts.counters {
         // promtool refuses a counter without this suffix, which some of the kubelet's lack.
         let start = if name.ends_with("_total") { Family::counter } else { Family::gauge };
         let mut family = start(name, help);
         series.iter().for_each(|(labels, number)| family.add(&borrowed(labels), number));
         families.push(family);
     }
-    for (Metric(name, help), series) in &counts.times {
+    for (Metric(name, help), series) in &counts.histograms {
         let mut family = Family::histogram(name, help);
         for (labels, (buckets, sum)) in series {
-            family.add_buckets(&borrowed(labels), &BOUNDS, buckets, *sum);
+            family.add_buckets(&borrowed(labels), &BUCKET_BOUNDS, buckets, *sum);
         }
         families.push(family);
     }
-    for (Metric(name, help), end) in &counts.ends {
+    for (Metric(name, help), end) in &counts.deadlines {
         let left = end.duration_since(skiff_clock::now()).as_secs();
         families.push(Family::gauge(name, help).with(&[], left));
     }

@@ -9,18 +9,18 @@ use skiff_api::pod::uid;
 use skiff_metrics::Family;
 
 /// By pod UID, then by container, type of probe and result.
-type Counts = HashMap<String, BTreeMap<(String, &'static str, &'static str), u64>>;
+type ProbeCounts = HashMap<String, BTreeMap<(String, &'static str, &'static str), u64>>;
 
-static COUNTS: LazyLock<Mutex<Counts>> = LazyLock::new(Mutex::default);
+static COUNTS: LazyLock<Mutex<ProbeCounts>> = LazyLock::new(Mutex::default);
 
 /// Counts one result.
-pub(crate) fn count(uid: &str, container: &str, probe: &'static str, result: &'static str) {
+pub(crate) fn count_result(uid: &str, container: &str, probe: &'static str, result: &'static str) {
     let series = (container.to_owned(), probe, result);
     *COUNTS.lock().entry(uid.to_owned()).or_default().entry(series).or_default() += 1;
 }
 
 /// Drops the counts of a pod that has left the node.
-pub(crate) fn forget(uid: &str) {
+pub(crate) fn forget_pod(uid: &str) {
     COUNTS.lock().remove(uid);
 }
 

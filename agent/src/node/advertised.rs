@@ -11,17 +11,18 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 /// Adds the advertised resources to our allocatable ones. `capacity` and `known` are
 /// the node's capacity and allocatable resources in the API. Returns the names that
 /// are allocatable there but no longer advertised.
-pub(super) fn merge(
-    own: &mut BTreeMap<String, Quantity>,
+pub(super) fn merge_into_allocatable(
+    allocatable: &mut BTreeMap<String, Quantity>,
     capacity: &BTreeMap<String, Quantity>,
     known: &BTreeMap<String, Quantity>,
 ) -> Vec<String> {
     // Resources without a domain are the agent's.
     for (name, amount) in capacity.iter().filter(|(name, _)| name.contains('/')) {
-        own.entry(name.clone()).or_insert_with(|| amount.clone());
+        allocatable.entry(name.clone()).or_insert_with(|| amount.clone());
     }
-    let left = known.keys().filter(|name| name.contains('/') && !own.contains_key(*name));
-    left.cloned().collect()
+    let withdrawn =
+        known.keys().filter(|name| name.contains('/') && !allocatable.contains_key(*name));
+    withdrawn.cloned().collect()
 }
 
 #[cfg(test)]
@@ -47,9 +48,13 @@ mod tests {
             ("our own", &[("cpu", "9"), ("nvidia.com/gpu", "9")], &[gpu], &[cpu, gpu], &[]),
         ];
         for (name, capacity, known, expected, withdrawn) in cases {
-            let mut own = list(&[cpu, gpu]);
-            assert_eq!(merge(&mut own, &list(capacity), &list(known)), withdrawn, "{name}");
-            assert_eq!(own, list(expected), "{name}");
+            let mut allocatable = list(&[cpu, gpu]);
+            assert_eq!(
+                merge_into_allocatable(&mut allocatable, &list(capacity), &list(known)),
+                withdrawn,
+                "{name}"
+            );
+            assert_eq!(allocatable, list(expected), "{name}");
         }
     }
 }

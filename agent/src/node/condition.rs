@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{NodeCondition, NodeStatus};
 use skiff_api::conditions;
 
 use super::pressure::Pressures;
-use crate::time::seconds;
+use crate::time::to_api_time;
 
 /// The node's conditions. Unchanged ones keep their transition times.
 pub(crate) fn compute(
@@ -15,15 +15,15 @@ pub(crate) fn compute(
     now: Timestamp,
 ) -> Vec<NodeCondition> {
     // `yes` and `no` are the reason and the message for each state.
-    let condition = |kind: &str, holds: bool, yes: (&str, &str), no: (&str, &str)| {
-        let (reason, message) = if holds { yes } else { no };
+    let condition = |kind: &str, is_true: bool, if_true: (&str, &str), if_false: (&str, &str)| {
+        let (reason, message) = if is_true { if_true } else { if_false };
         let new = NodeCondition {
             type_: kind.to_owned(),
-            status: conditions::status(holds).to_owned(),
+            status: conditions::status(is_true).to_owned(),
             reason: Some(reason.to_owned()),
             message: Some(message.to_owned()),
-            last_heartbeat_time: Some(seconds(now)),
-            last_transition_time: Some(seconds(now)),
+            last_heartbeat_time: Some(to_api_time(now)),
+            last_transition_time: Some(to_api_time(now)),
         };
         conditions::keeping_time(old, new)
     };
@@ -57,31 +57,35 @@ pub(crate) fn compute(
 
 /// Appends warnings to the message of `Ready`, where they outlast their events.
 pub(super) fn with_warnings(
-    mut all: Vec<NodeCondition>,
+    mut conditions: Vec<NodeCondition>,
     warnings: &[String],
 ) -> Vec<NodeCondition> {
-    if let Some(ready) = all.iter_mut().find(|one| one.type_ == "Ready") {
+    if let Some(ready) = conditions.iter_mut().find(|condition| condition.type_ == "Ready") {
         let notes = warnings.iter().map(|warning| format!(". WARNING: {warning}"));
         ready.message.get_or_insert_default().extend(notes);
     }
-    all
+    conditions
 }
 
 /// Whether two statuses are equal except for heartbeat times.
-pub(super) fn same(known: &NodeStatus, computed: &NodeStatus) -> bool {
-    let timeless = |status: &NodeStatus| {
+pub(super) fn is_same_except_heartbeats(known: &NodeStatus, computed: &NodeStatus) -> bool {
+    let without_heartbeats = |status: &NodeStatus| {
         let mut status = status.clone();
         for condition in status.conditions.iter_mut().flatten() {
             condition.last_heartbeat_time = None;
         }
         status
     };
-    timeless(known) == timeless(computed)
+    without_heartbeats(known) == without_heartbeats(computed)
 }
 
-/// Whether `theirs` contains all our conditions with the same status.
-pub(super) fn agree(ours: &NodeStatus, theirs: &[NodeCondition]) -> bool {
-    ours.conditions.iter().flatten().all(|own| conditions::has(theirs, &own.type_, &own.status))
+/// Whether `observed` contains all our conditions with the same status.
+pub(super) fn conditions_match(computed: &NodeStatus, observed: &[NodeCondition]) -> bool {
+    computed
+        .conditions
+        .iter()
+        .flatten()
+        .all(|condition| conditions::has(observed, &condition.type_, &condition.status))
 }
 
 /// Whether the conditions say that the node is ready.
@@ -90,7 +94,7 @@ pub(super) fn is_ready(conditions: &[NodeCondition]) -> bool {
 }
 
 /// Event reasons of the kubelet for conditions that became true or false.
-const REASONS: [(&str, &str, &str); 4] = [
+const TRANSITION_REASONS: [(&str, &str, &str); 4] = [
     ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
     ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
     ("PIDPressure", "NodeHasInsufficientPID", "NodeHasSufficientPID"),
@@ -98,11 +102,11 @@ const REASONS: [(&str, &str, &str); 4] = [
 ];
 
 /// Event reasons for the changes between two lists of conditions.
-pub(super) fn changes(
+pub(super) fn transition_reasons(
     known: &[NodeCondition],
     computed: &[NodeCondition],
 ) -> impl Iterator<Item = &'static str> {
-    REASONS.iter().filter_map(move |(kind, began, ceased)| {
+    TRANSITION_REASONS.iter().filter_map(move |(kind, began, ceased)| {
         match (conditions::is_true(known, kind), conditions::is_true(computed, kind)) {
             (false, true) => Some(*began),
             (true, false) => Some(*ceased),
@@ -112,7 +116,7 @@ pub(super) fn changes(
 }
 
 /// Event reason for a change of `spec.unschedulable`; `was` is `None` at the start.
-pub(super) fn cordon_change(was: Option<bool>, is: bool) -> Option<&'static str> {
+pub(super) fn cordon_event_reason(was: Option<bool>, is: bool) -> Option<&'static str> {
     match (was?, is) {
         (false, true) => Some("NodeNotSchedulable"),
         (true, false) => Some("NodeSchedulable"),
@@ -135,10 +139,10 @@ mod tests {
         let conditions = compute(Pressures::default(), &[], &[], at);
         let ours = NodeStatus { conditions: Some(conditions.clone()), ..NodeStatus::default() };
         let mut later = conditions.clone();
-        later.iter_mut().for_each(|one| one.last_heartbeat_time = None);
+        later.iter_mut().for_each(|condition| condition.last_heartbeat_time = None);
         later.push(NodeCondition { type_: "NetworkUnavailable".into(), ..conditions[0].clone() });
         let mut unknown = conditions.clone();
-        unknown.iter_mut().for_each(|one| one.status = "Unknown".into());
+        unknown.iter_mut().for_each(|condition| condition.status = "Unknown".into());
         let cases = [
             ("the same", conditions, true),
             ("other times and conditions of others", later, true),
@@ -146,7 +150,7 @@ mod tests {
             ("none", vec![], false),
         ];
         for (name, theirs, expected) in cases {
-            assert_eq!(agree(&ours, &theirs), expected, "{name}");
+            assert_eq!(conditions_match(&ours, &theirs), expected, "{name}");
         }
     }
 
@@ -164,7 +168,7 @@ mod tests {
             (&fine, &down, vec!["NodeNotReady"]),
         ];
         for (known, computed, expected) in cases {
-            assert_eq!(changes(known, computed).collect::<Vec<_>>(), expected);
+            assert_eq!(transition_reasons(known, computed).collect::<Vec<_>>(), expected);
         }
     }
 
@@ -184,7 +188,7 @@ mod tests {
                 )
             })
             .collect();
-        let time = |second| Some(seconds(at(second)));
+        let time = |second| Some(to_api_time(at(second)));
         assert_eq!(
             moved,
             [
@@ -202,7 +206,7 @@ mod tests {
         );
         let status =
             |conditions| NodeStatus { conditions: Some(conditions), ..NodeStatus::default() };
-        assert!(same(&status(second), &status(third)));
+        assert!(is_same_except_heartbeats(&status(second), &status(third)));
     }
 
     #[test]
@@ -214,7 +218,7 @@ mod tests {
             (Some(true), false, Some("NodeSchedulable")),
         ];
         for (was, is, expected) in cases {
-            assert_eq!(cordon_change(was, is), expected, "{was:?} {is}");
+            assert_eq!(cordon_event_reason(was, is), expected, "{was:?} {is}");
         }
         for (known, expected) in
             [(None, false), (Some(""), false), (Some("b"), false), (Some("a"), true)]

@@ -47,12 +47,12 @@ const CPU_FLAGS: [(&str, &str); 22] = [
 ];
 
 /// Labels of the machine whose `/proc` and `/sys` are below `root`.
-pub(super) fn labels(root: &Path) -> BTreeMap<String, String> {
+pub(super) fn detect_feature_labels(root: &Path) -> BTreeMap<String, String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let mut labels = cpu(&read("proc/cpuinfo"));
-    labels.extend(kernel(read("proc/sys/kernel/osrelease").trim()));
-    labels.extend(pci_devices(&root.join("sys/bus/pci/devices")));
-    if count(&root.join("sys/devices/system/node"), "node") > 1 {
+    let mut labels = cpu_labels(&read("proc/cpuinfo"));
+    labels.extend(kernel_labels(read("proc/sys/kernel/osrelease").trim()));
+    labels.extend(pci_device_labels(&root.join("sys/bus/pci/devices")));
+    if count_numbered_entries(&root.join("sys/devices/system/node"), "node") > 1 {
         labels.insert("memory-numa".into(), "true".into());
     }
     let labels = labels.into_iter().map(|(name, value)| (format!("{PREFIX}{name}"), value));
@@ -60,12 +60,12 @@ pub(super) fn labels(root: &Path) -> BTreeMap<String, String> {
 }
 
 /// Whether a label has the prefix of these labels.
-pub(super) fn is_own(label: &str) -> bool {
+pub(super) fn is_feature_label(label: &str) -> bool {
     [PREFIX, "nvidia.com/", "amd.com/"].iter().any(|prefix| label.starts_with(prefix))
 }
 
 /// Flags and model of the first processor; the others are equal.
-fn cpu(info: &str) -> BTreeMap<String, String> {
+fn cpu_labels(info: &str) -> BTreeMap<String, String> {
     let field = |name: &str| {
         let fields = info.lines().filter_map(|line| line.split_once(':'));
         fields.into_iter().find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim())
@@ -89,7 +89,7 @@ fn cpu(info: &str) -> BTreeMap<String, String> {
     labels
 }
 
-fn kernel(release: &str) -> BTreeMap<String, String> {
+fn kernel_labels(release: &str) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::new();
     labels.extend(label_value(release).map(|full| ("kernel-version.full".to_owned(), full)));
     let mut numbers = release.split(['.', '-']);
@@ -101,7 +101,7 @@ fn kernel(release: &str) -> BTreeMap<String, String> {
     labels
 }
 
-fn pci_devices(dir: &Path) -> BTreeMap<String, String> {
+fn pci_device_labels(dir: &Path) -> BTreeMap<String, String> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     let devices = fs::read_dir(dir).into_iter().flatten().flatten();
     devices
@@ -121,7 +121,7 @@ fn pci_label(class: &str, vendor: &str) -> Option<String> {
     shown.then(|| format!("pci-{class}_{vendor}.present"))
 }
 
-fn count(dir: &Path, prefix: &str) -> usize {
+fn count_numbered_entries(dir: &Path, prefix: &str) -> usize {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let numbered = |name: &str| {
         let number = name.strip_prefix(prefix);
@@ -134,7 +134,7 @@ fn count(dir: &Path, prefix: &str) -> usize {
 mod tests {
     use super::*;
 
-    fn table(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
@@ -143,7 +143,7 @@ mod tests {
         let intel = "processor\t: 0\nvendor_id\t: GenuineIntel\ncpu family\t: 6\nmodel\t\t: 143\n\
                      siblings\t: 4\ncpu cores\t: 2\nflags\t\t: fpu avx2 vmx\n\n\
                      processor\t: 1\nflags\t\t: fpu avx2 vmx amx_tile\n";
-        let expected = table(&[
+        let expected = string_map(&[
             ("cpu-cpuid.AVX2", "true"),
             ("cpu-cpuid.VMX", "true"),
             ("cpu-hardware_multithreading", "true"),
@@ -151,30 +151,33 @@ mod tests {
             ("cpu-model.id", "143"),
             ("cpu-model.vendor_id", "GenuineIntel"),
         ]);
-        assert_eq!(cpu(intel), expected);
+        assert_eq!(cpu_labels(intel), expected);
         let arm = "processor\t: 0\nFeatures\t: fp asimd sve\n";
-        assert_eq!(cpu(arm), table(&[("cpu-cpuid.ASIMD", "true"), ("cpu-cpuid.SVE", "true")]));
-        assert_eq!(cpu(""), table(&[]));
+        assert_eq!(
+            cpu_labels(arm),
+            string_map(&[("cpu-cpuid.ASIMD", "true"), ("cpu-cpuid.SVE", "true")])
+        );
+        assert_eq!(cpu_labels(""), string_map(&[]));
     }
 
     #[test]
     fn kernel_versions_become_labels() {
-        let expected = table(&[
+        let expected = string_map(&[
             ("kernel-version.full", "6.1.0-13-amd64"),
             ("kernel-version.major", "6"),
             ("kernel-version.minor", "1"),
         ]);
-        assert_eq!(kernel("6.1.0-13-amd64"), expected);
+        assert_eq!(kernel_labels("6.1.0-13-amd64"), expected);
         assert_eq!(
-            kernel("6.6.0+"),
-            table(&[
+            kernel_labels("6.6.0+"),
+            string_map(&[
                 ("kernel-version.full", "6.6.0"),
                 ("kernel-version.major", "6"),
                 ("kernel-version.minor", "6"),
             ]),
             "a value ends with a letter or digit"
         );
-        assert_eq!(kernel("custom"), table(&[("kernel-version.full", "custom")]));
+        assert_eq!(kernel_labels("custom"), string_map(&[("kernel-version.full", "custom")]));
     }
 
     #[test]
@@ -196,8 +199,8 @@ mod tests {
         for (text, expected) in cases {
             assert_eq!(label_value(text).as_deref(), expected, "{text:?}");
         }
-        let here = labels(Path::new("/"));
+        let here = detect_feature_labels(Path::new("/"));
         assert!(here.keys().any(|name| name.starts_with(PREFIX)), "{here:?}");
-        assert!(here.keys().all(|name| is_own(name)), "{here:?}");
+        assert!(here.keys().all(|name| is_feature_label(name)), "{here:?}");
     }
 }

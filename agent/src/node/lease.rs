@@ -28,14 +28,14 @@ pub(crate) fn new_lease(node: &str, uid: Option<String>, duration: Duration) -> 
         },
         spec: Some(LeaseSpec {
             holder_identity: Some(node.to_owned()),
-            lease_duration_seconds: Some(seconds(duration)),
+            lease_duration_seconds: Some(whole_seconds(duration)),
             renew_time: Some(MicroTime(Timestamp::now())),
             ..LeaseSpec::default()
         }),
     }
 }
 
-fn seconds(duration: Duration) -> i32 {
+fn whole_seconds(duration: Duration) -> i32 {
     i32::try_from(duration.as_secs()).unwrap_or(i32::MAX)
 }
 
@@ -58,7 +58,7 @@ impl NodeAgent {
     async fn renew_lease(&self) -> kube::Result<()> {
         let leases: Api<Lease> = Api::namespaced(self.client.clone(), "kube-node-lease");
         let name = &self.config.node_name;
-        let seconds = seconds(self.config.lease_duration);
+        let seconds = whole_seconds(self.config.lease_duration);
         let renewed = json!({"spec": {"renewTime": MicroTime(Timestamp::now()), "leaseDurationSeconds": seconds}});
         match leases.patch(name, &PatchParams::default(), &Patch::Merge(renewed)).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {}

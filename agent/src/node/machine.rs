@@ -38,7 +38,8 @@ impl Machine {
             .unwrap_or_default();
         Ok(Self {
             cpus: std::thread::available_parallelism()?.get(),
-            memory_bytes: meminfo(&super::memory::read()?, "MemTotal").unwrap_or_default(),
+            memory_bytes: parse_meminfo_bytes(&super::memory::read_meminfo()?, "MemTotal")
+                .unwrap_or_default(),
             disk_bytes: statvfs(data_dir)
                 .map(|disk| disk.blocks() * disk.fragment_size())
                 .unwrap_or_default(),
@@ -53,7 +54,7 @@ impl Machine {
     }
 
     /// The node's capacity.
-    pub(super) fn resources(
+    pub(super) fn capacity(
         &self,
         max_pods: u32,
         extended: &BTreeMap<String, String>,
@@ -78,48 +79,50 @@ impl Machine {
 
 /// Allocatable resources: `capacity` without reserved resources, hard eviction
 /// thresholds, and the memory of huge pages.
-pub(super) fn for_pods(
+pub(super) fn compute_allocatable(
     capacity: &BTreeMap<String, Quantity>,
     reserved: &BTreeMap<String, Amount>,
     hard: &Bounds,
 ) -> BTreeMap<String, Quantity> {
     let bytes = |amount: &Quantity| parse_quantity(amount).map_or(0, Amount::bytes);
-    let huge: i64 = capacity
+    let huge_page_bytes: i64 = capacity
         .iter()
         .filter(|(name, _)| name.starts_with("hugepages-"))
         .map(|(_, amount)| bytes(amount))
         .sum();
-    let mut left = capacity.clone();
+    let mut allocatable = capacity.clone();
     for (name, signal) in [
         ("cpu", None),
         ("memory", Some(Signal::Memory)),
         ("ephemeral-storage", Some(Signal::Nodefs)),
     ] {
-        let Some(all) = capacity.get(name).and_then(parse_quantity) else { continue };
-        let kept = signal
-            .and_then(|signal| hard.get(&signal))
-            .filter(|bound| bound.is_real())
-            .map_or(0, |bound| {
-                bound.of(u64::try_from(all.bytes()).unwrap_or(0)).try_into().unwrap_or(i64::MAX)
-            });
-        let huge = if name == "memory" { huge } else { 0 };
-        let own = reserved.get(name).map_or(0, |own| own.millis());
-        let taken = own.saturating_add(kept.saturating_add(huge).saturating_mul(1000));
-        if taken > 0 {
-            let millis = all.millis().saturating_sub(taken).max(0);
+        let Some(total) = capacity.get(name).and_then(parse_quantity) else { continue };
+        let threshold =
+            signal.and_then(|signal| hard.get(&signal)).filter(|bound| bound.is_enabled());
+        let threshold_bytes: i64 = threshold.map_or(0, |bound| {
+            let total_bytes = u64::try_from(total.bytes()).unwrap_or(0);
+            bound.of(total_bytes).try_into().unwrap_or(i64::MAX)
+        });
+        let huge_bytes = if name == "memory" { huge_page_bytes } else { 0 };
+        let reserved_millis = reserved.get(name).map_or(0, |amount| amount.millis());
+        let unavailable_bytes = threshold_bytes.saturating_add(huge_bytes);
+        let unavailable_millis =
+            reserved_millis.saturating_add(unavailable_bytes.saturating_mul(1000));
+        if unavailable_millis > 0 {
+            let millis = total.millis().saturating_sub(unavailable_millis).max(0);
             let text = if name == "cpu" {
                 Amount::from_millis(millis).to_string()
             } else {
                 format!("{}Ki", (millis / 1000) >> 10)
             };
-            left.insert(name.to_owned(), Quantity(text));
+            allocatable.insert(name.to_owned(), Quantity(text));
         }
     }
-    left
+    allocatable
 }
 
 /// A value of `/proc/meminfo` in bytes.
-pub(crate) fn meminfo(text: &str, key: &str) -> Option<u64> {
+pub(crate) fn parse_meminfo_bytes(text: &str, key: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
@@ -127,8 +130,8 @@ pub(crate) fn meminfo(text: &str, key: &str) -> Option<u64> {
 
 /// Preallocated huge pages in bytes, by resource name.
 fn huge_pages() -> BTreeMap<String, u64> {
-    let mut found = BTreeMap::new();
-    let Ok(sizes) = fs::read_dir("/sys/kernel/mm/hugepages") else { return found };
+    let mut bytes_by_resource = BTreeMap::new();
+    let Ok(sizes) = fs::read_dir("/sys/kernel/mm/hugepages") else { return bytes_by_resource };
     for size in sizes.flatten() {
         let name = size.file_name().to_string_lossy().into_owned();
         let kib = name
@@ -139,10 +142,10 @@ fn huge_pages() -> BTreeMap<String, u64> {
             .and_then(|text| text.trim().parse::<u64>().ok());
         if let (Some(kib), Some(count)) = (kib, count) {
             let unit = Amount::from_bytes(i64::try_from(kib << 10).unwrap_or(i64::MAX));
-            found.insert(format!("hugepages-{unit}"), count * (kib << 10));
+            bytes_by_resource.insert(format!("hugepages-{unit}"), count * (kib << 10));
         }
     }
-    found
+    bytes_by_resource
 }
 
 #[cfg(test)]
@@ -152,9 +155,9 @@ mod tests {
     #[test]
     fn meminfo_is_in_bytes() {
         let text = "MemTotal:       24687772 kB\nMemFree:  1 kB\nMemAvailable: 100 kB\n";
-        assert_eq!(meminfo(text, "MemTotal"), Some(24_687_772 << 10));
-        assert_eq!(meminfo(text, "MemAvailable"), Some(100 << 10));
-        assert_eq!(meminfo(text, "Mem"), None);
+        assert_eq!(parse_meminfo_bytes(text, "MemTotal"), Some(24_687_772 << 10));
+        assert_eq!(parse_meminfo_bytes(text, "MemAvailable"), Some(100 << 10));
+        assert_eq!(parse_meminfo_bytes(text, "Mem"), None);
     }
 
     #[test]
@@ -194,11 +197,11 @@ mod tests {
             ),
         ];
         for (reserved, hard, expected) in cases {
-            assert_eq!(for_pods(&capacity, &reserved, &hard), quantities(&expected));
+            assert_eq!(compute_allocatable(&capacity, &reserved, &hard), quantities(&expected));
         }
         let mut paged = capacity.clone();
         paged.extend(quantities(&[("hugepages-2Mi", "512Mi")]));
-        let left = for_pods(&paged, &BTreeMap::new(), &Bounds::new());
+        let left = compute_allocatable(&paged, &BTreeMap::new(), &Bounds::new());
         assert_eq!(left["memory"].0, "524288Ki");
     }
 
@@ -206,7 +209,7 @@ mod tests {
     fn this_machine_has_resources() {
         let machine = Machine::read(Path::new("/")).unwrap();
         let resources =
-            machine.resources(110, &[("example.com/gpu".to_owned(), "2".to_owned())].into());
+            machine.capacity(110, &[("example.com/gpu".to_owned(), "2".to_owned())].into());
         assert_eq!(resources["pods"].0, "110");
         assert_eq!(resources["example.com/gpu"].0, "2");
         assert!(machine.memory_bytes > 0);

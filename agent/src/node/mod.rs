@@ -52,14 +52,14 @@ pub(crate) use condition::compute as conditions;
 pub use facts::NodeFacts;
 pub(crate) use lease::new_lease;
 pub use machine::Machine;
-pub(crate) use machine::meminfo;
+pub(crate) use machine::parse_meminfo_bytes;
 pub use memory::memory_bytes;
-pub(crate) use pressure::pids;
+pub(crate) use pressure::measure_pids;
 pub use pressure::{Kind, Pressures, Shortage};
-use pressure_watch::Watch;
+use pressure_watch::PressureTracker;
 use reconcile::Reconciler;
 pub(crate) use register::parse_taint;
-use runtime_facts::Facts;
+use runtime_facts::RuntimeFacts;
 
 /// The Kubernetes version that the node reports.
 pub(crate) const KUBELET_VERSION: &str = concat!("v1.35.0+skiff.", env!("CARGO_PKG_VERSION"));
@@ -87,7 +87,7 @@ pub struct NodeAgent {
     /// The message while NetworkPolicies are not enforced.
     policy_warning_tx: watch::Sender<Option<String>>,
     /// Evaluates the eviction thresholds.
-    watch: Mutex<Watch>,
+    pressure_tracker: Mutex<PressureTracker>,
     /// Resource pressure at the last measurement.
     pressures_tx: watch::Sender<Pressures>,
     /// Labels and taints in the API.
@@ -115,16 +115,16 @@ impl NodeAgent {
             Machine::read(&config.data_dir).context("cannot read the machine's resources")?;
         let missing = controllers::missing(&config.docker_socket).unwrap_or_default();
         let pressures_tx = watch::Sender::default();
-        let watch = Mutex::new(Watch::new(config.thresholds.clone()));
+        let pressure_tracker = Mutex::new(PressureTracker::new(config.thresholds.clone()));
         Ok(Self {
             config,
             client,
             runtime,
             recorder,
             machine,
-            warnings: missing.into_iter().map(Controller::warning).collect(),
+            warnings: missing.into_iter().map(Controller::missing_warning).collect(),
             policy_warning_tx: watch::Sender::default(),
-            watch,
+            pressure_tracker,
             pressures_tx,
             facts_tx: watch::Sender::default(),
             runtime_hangs_tx: watch::Sender::default(),
@@ -145,7 +145,7 @@ impl NodeAgent {
     /// Resources that pods can use.
     pub fn allocatable(&self) -> BTreeMap<String, Quantity> {
         let Config { reserved, thresholds, .. } = &self.config;
-        machine::for_pods(&self.capacity(), reserved, &thresholds.hard)
+        machine::compute_allocatable(&self.capacity(), reserved, &thresholds.hard)
     }
 
     /// The release of the kernel, such as `6.1.0-28-amd64`.
@@ -155,7 +155,7 @@ impl NodeAgent {
 
     fn capacity(&self) -> BTreeMap<String, Quantity> {
         let mut resources =
-            self.machine.resources(self.config.max_pods, &self.config.extended_resources);
+            self.machine.capacity(self.config.max_pods, &self.config.extended_resources);
         resources.extend(self.devices.get().into_iter().flat_map(|devices| devices.capacity()));
         resources
     }
@@ -183,18 +183,18 @@ impl NodeAgent {
 
     /// Measures resource pressure. Works without the API, so that evictions continue
     /// while it is unavailable.
-    fn measure_pressures(&self, facts: &Facts) -> Pressures {
+    fn measure_pressures(&self, facts: &RuntimeFacts) -> Pressures {
         let root = facts.version.as_ref().map(|version| Path::new(&version.root_dir));
-        let readings = pressure::read(&self.config.data_dir, root);
-        let mut watch = self.watch.lock();
-        let now = watch.look(&readings, Instant::now());
-        drop(watch);
+        let readings = pressure::measure_signals(&self.config.data_dir, root);
+        let mut tracker = self.pressure_tracker.lock();
+        let pressures = tracker.update(&readings, Instant::now());
+        drop(tracker);
         self.pressures_tx.send_if_modified(|known| {
-            let should_notify = *known != now || now.urgent.is_some();
-            *known = now;
+            let should_notify = *known != pressures || pressures.urgent.is_some();
+            *known = pressures;
             should_notify
         });
-        now
+        pressures
     }
 
     /// Keeps lease and status current until cancelled. `registered` is the Node from
@@ -211,7 +211,7 @@ impl NodeAgent {
 
     /// Reports in the status and in an event that NetworkPolicies are not enforced. Ends with the
     /// sender.
-    pub(crate) async fn report_policies(
+    pub(crate) async fn report_policy_failures(
         self: Arc<Self>,
         mut failures_rx: watch::Receiver<Option<String>>,
     ) {
@@ -224,7 +224,11 @@ impl NodeAgent {
             });
             if let Some(warning) = &warning {
                 warn!("{warning}");
-                self.record(Severity::Warning, "NetworkPoliciesNotEnforced", warning.clone());
+                self.record_node_event(
+                    Severity::Warning,
+                    "NetworkPoliciesNotEnforced",
+                    warning.clone(),
+                );
             }
             self.policy_warning_tx.send_replace(warning);
         }
@@ -242,33 +246,34 @@ impl NodeAgent {
     }
 
     /// Watches this node's object.
-    fn watch_self(&self) -> Reflector<Node> {
-        let own = format!("metadata.name={}", self.config.node_name);
-        let config = watcher::Config::default().any_semantic().fields(&own);
+    fn watch_node_object(&self) -> Reflector<Node> {
+        let selector = format!("metadata.name={}", self.config.node_name);
+        let config = watcher::Config::default().any_semantic().fields(&selector);
         Reflector::new(Api::all(self.client.clone()), config)
     }
 
     /// Records events for changed conditions.
-    fn record_changes(&self, known: &[NodeCondition], status: &NodeStatus) {
+    fn record_condition_changes(&self, known: &[NodeCondition], status: &NodeStatus) {
         let computed = status.conditions.as_deref().unwrap_or_default();
-        condition::changes(known, computed).for_each(|reason| self.record_state(reason));
+        condition::transition_reasons(known, computed)
+            .for_each(|reason| self.record_status_event(reason));
     }
 
-    fn record_state(&self, reason: &str) {
+    fn record_status_event(&self, reason: &str) {
         let message = format!("Node {} status is now: {reason}", self.config.node_name);
-        self.record(Severity::Normal, reason, message);
+        self.record_node_event(Severity::Normal, reason, message);
     }
 
-    fn record(&self, severity: Severity, reason: &str, message: String) {
+    fn record_node_event(&self, severity: Severity, reason: &str, message: String) {
         let node = About::node(&self.config.node_name);
         self.recorder.about(node, severity, reason, message);
     }
 
     /// `gpus` are the GPU resources that the API had at the start. Those that are
     /// missing now are reported as 0.
-    fn status(
+    fn compute_status(
         &self,
-        facts: &Facts,
+        facts: &RuntimeFacts,
         problems: &[String],
         old: &[NodeCondition],
         gpus: &[String],
@@ -277,7 +282,7 @@ impl NodeAgent {
         let mut capacity = self.capacity();
         let mut allocatable = self.allocatable();
         if let Some(devices) = self.devices.get() {
-            devices.plugins.report(&mut capacity, &mut allocatable);
+            devices.plugins.add_to_node_status(&mut capacity, &mut allocatable);
         }
         for name in gpus.iter().filter(|_| self.devices.get().is_some()) {
             for resources in [&mut capacity, &mut allocatable] {
@@ -313,15 +318,15 @@ impl NodeAgent {
                 }),
             }]),
             images: Some(facts.images.clone()),
-            node_info: Some(self.info(facts.version.as_ref())),
+            node_info: Some(self.system_info(facts.version.as_ref())),
             ..NodeStatus::default()
         }
     }
 
-    fn info(&self, version: Option<&Version>) -> NodeSystemInfo {
+    fn system_info(&self, version: Option<&Version>) -> NodeSystemInfo {
         let runtime = version.map_or_else(
             || "docker://".into(),
-            |found| format!("{}://{}", found.name, found.version),
+            |version| format!("{}://{}", version.name, version.version),
         );
         NodeSystemInfo {
             architecture: sandbox_image::architecture().into(),
@@ -330,7 +335,7 @@ impl NodeAgent {
             kernel_version: self.machine.kernel.clone(),
             kube_proxy_version: String::new(),
             // A change replaces the gateway's pods.
-            kubelet_version: format!("{KUBELET_VERSION}.{}", *program_image::BUILD),
+            kubelet_version: format!("{KUBELET_VERSION}.{}", *program_image::BUILD_ID),
             machine_id: self.machine.machine_id.clone(),
             operating_system: "linux".into(),
             os_image: version.map(|version| version.os_image.clone()).unwrap_or_default(),

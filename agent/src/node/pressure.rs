@@ -7,7 +7,7 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
-use super::machine::meminfo;
+use super::machine::parse_meminfo_bytes;
 use super::pressure_watch::Reading;
 use crate::config::thresholds::Signal;
 
@@ -85,24 +85,32 @@ impl Pressures {
     /// The node conditions that are true.
     pub fn conditions(&self) -> Vec<&'static str> {
         let named = [(Kind::Memory, self.memory), (Kind::Disk, self.disk), (Kind::Pids, self.pids)];
-        named.into_iter().filter(|(_, holds)| *holds).map(|(kind, _)| kind.condition()).collect()
+        named
+            .into_iter()
+            .filter(|(_, is_true)| *is_true)
+            .map(|(kind, _)| kind.condition())
+            .collect()
     }
 }
 
 /// Current readings. Unreadable values are left out.
-pub(super) fn read(data_dir: &Path, runtime_dir: Option<&Path>) -> BTreeMap<Signal, Reading> {
-    let lines = super::memory::read().unwrap_or_default();
-    let memory = meminfo(&lines, "MemAvailable").zip(meminfo(&lines, "MemTotal"));
+pub(super) fn measure_signals(
+    data_dir: &Path,
+    runtime_dir: Option<&Path>,
+) -> BTreeMap<Signal, Reading> {
+    let lines = super::memory::read_meminfo().unwrap_or_default();
+    let memory =
+        parse_meminfo_bytes(&lines, "MemAvailable").zip(parse_meminfo_bytes(&lines, "MemTotal"));
     let memory = memory.map(|(left, all)| Reading { left, all });
-    let nodefs = disk(data_dir);
-    let imagefs = runtime_dir.and_then(disk);
+    let nodefs = measure_disk(data_dir);
+    let imagefs = runtime_dir.and_then(measure_disk);
     [
         (Signal::Memory, memory),
         (Signal::Nodefs, nodefs.map(|disk| disk.bytes)),
         (Signal::NodefsInodes, nodefs.map(|disk| disk.inodes)),
         (Signal::Imagefs, imagefs.map(|disk| disk.bytes)),
         (Signal::ImagefsInodes, imagefs.map(|disk| disk.inodes)),
-        (Signal::Pids, pids()),
+        (Signal::Pids, measure_pids()),
     ]
     .into_iter()
     .filter_map(|(signal, reading)| Some((signal, reading?)))
@@ -110,27 +118,27 @@ pub(super) fn read(data_dir: &Path, runtime_dir: Option<&Path>) -> BTreeMap<Sign
 }
 
 #[derive(Clone, Copy)]
-struct Disk {
+struct DiskReadings {
     bytes: Reading,
     inodes: Reading,
 }
 
-fn disk(path: &Path) -> Option<Disk> {
+fn measure_disk(path: &Path) -> Option<DiskReadings> {
     let disk = statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-    Some(Disk {
+    Some(DiskReadings {
         bytes: Reading { left: bytes(disk.blocks_available()), all: bytes(disk.blocks()) },
         inodes: Reading { left: disk.files_available(), all: disk.files() },
     })
 }
 
 /// Free and total process ids, limited by the number of threads.
-pub(crate) fn pids() -> Option<Reading> {
-    let most = u64::try_from(crate::config::most_pids()?).ok()?;
+pub(crate) fn measure_pids() -> Option<Reading> {
+    let limit = u64::try_from(crate::config::machine_pid_limit()?).ok()?;
     let load = fs::read_to_string("/proc/loadavg").ok()?;
     // The fourth field is running/all.
-    let all: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
-    Some(Reading { left: most.saturating_sub(all), all: most })
+    let threads: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
+    Some(Reading { left: limit.saturating_sub(threads), all: limit })
 }
 
 #[cfg(test)]
@@ -140,11 +148,11 @@ mod tests {
     #[test]
     fn readings_of_this_machine_are_plausible() {
         let here = Path::new("/");
-        for (signal, reading) in read(here, Some(here)) {
+        for (signal, reading) in measure_signals(here, Some(here)) {
             // A file system without an inode count reports 0 of 0.
             assert!(reading.left <= reading.all, "{signal:?} {reading:?}");
         }
-        let unknown = read(here, None);
+        let unknown = measure_signals(here, None);
         assert!(unknown.contains_key(&Signal::Memory) && unknown.contains_key(&Signal::Nodefs));
         assert!(!unknown.contains_key(&Signal::Imagefs));
     }

@@ -23,35 +23,43 @@ pub(crate) struct Reading {
 
 /// Threshold state of one node.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct PressureTracker {
     thresholds: Thresholds,
     /// Time at which a threshold was crossed; `true` marks hard ones.
     crossed: HashMap<(Signal, bool), Instant>,
     /// Time of the last shortage, by node condition.
-    short_at: HashMap<&'static str, Instant>,
+    last_shortage_at: HashMap<&'static str, Instant>,
 }
 
-impl Watch {
+impl PressureTracker {
     /// A watch without readings.
     pub(crate) fn new(thresholds: Thresholds) -> Self {
-        Self { thresholds, crossed: HashMap::new(), short_at: HashMap::new() }
+        Self { thresholds, crossed: HashMap::new(), last_shortage_at: HashMap::new() }
     }
 
     /// The pressure after these readings. Signals without a reading are ignored.
-    pub(crate) fn look(&mut self, readings: &BTreeMap<Signal, Reading>, now: Instant) -> Pressures {
+    pub(crate) fn update(
+        &mut self,
+        readings: &BTreeMap<Signal, Reading>,
+        now: Instant,
+    ) -> Pressures {
         let Thresholds { hard, soft, soft_grace, reclaim, transition, .. } = &self.thresholds;
-        let all = hard.iter().map(|one| (one, true)).chain(soft.iter().map(|one| (one, false)));
+        let hard_thresholds = hard.iter().map(|threshold| (threshold, true));
+        let soft_thresholds = soft.iter().map(|threshold| (threshold, false));
+        let thresholds = hard_thresholds.chain(soft_thresholds);
         let mut urgent: Option<Shortage> = None;
-        for ((signal, bound), is_hard) in all.filter(|((_, bound), _)| bound.is_real()) {
+        for ((signal, bound), is_hard) in thresholds.filter(|((_, bound), _)| bound.is_enabled()) {
             let key = (*signal, is_hard);
             let grace = soft_grace.get(signal).copied().filter(|_| !is_hard).unwrap_or_default();
             let short = readings.get(signal).and_then(|reading| {
                 let least = bound.of(reading.all);
                 // The minimum reclaim is added once the threshold has taken effect.
-                let more = reclaim.get(signal).filter(|_| {
+                let min_reclaim = reclaim.get(signal).filter(|_| {
                     self.crossed.get(&key).is_some_and(|since| now.duration_since(*since) >= grace)
                 });
-                let wanted = least.saturating_add(more.map_or(0, |more| more.of(reading.all)));
+                let wanted = least.saturating_add(
+                    min_reclaim.map_or(0, |min_reclaim| min_reclaim.of(reading.all)),
+                );
                 let short = Shortage { signal: *signal, least, left: reading.left, is_hard };
                 (reading.left < wanted).then_some(short)
             });
@@ -59,7 +67,7 @@ impl Watch {
                 self.crossed.remove(&key);
                 continue;
             };
-            self.short_at.insert(Kind::of(*signal).condition(), now);
+            self.last_shortage_at.insert(Kind::of(*signal).condition(), now);
             let since = *self.crossed.entry(key).or_insert(now);
             let order = |short: &Shortage| (short.signal, !short.is_hard);
             if now.duration_since(since) >= grace
@@ -69,14 +77,15 @@ impl Watch {
             }
         }
         // A current shortage counts even with a transition period of zero.
-        let holds = |kind: Kind| {
-            let at = self.short_at.get(kind.condition());
-            at.is_some_and(|at| *at == now || now.duration_since(*at) < *transition)
+        let is_under_pressure = |kind: Kind| {
+            let last_shortage = self.last_shortage_at.get(kind.condition());
+            last_shortage
+                .is_some_and(|time| *time == now || now.duration_since(*time) < *transition)
         };
         Pressures {
-            memory: holds(Kind::Memory),
-            disk: holds(Kind::Disk),
-            pids: holds(Kind::Pids),
+            memory: is_under_pressure(Kind::Memory),
+            disk: is_under_pressure(Kind::Disk),
+            pids: is_under_pressure(Kind::Pids),
             urgent,
         }
     }
@@ -90,30 +99,30 @@ mod tests {
     use crate::config::thresholds::{Bounds, read_graces, read_reclaims, read_thresholds};
 
     /// A watch driven by seconds since its start.
-    struct Driven {
-        watch: Watch,
+    struct TestTracker {
+        watch: PressureTracker,
         begun: Instant,
     }
 
-    impl Driven {
+    impl TestTracker {
         fn new(change: impl FnOnce(&mut Thresholds)) -> Self {
             let mut thresholds = Thresholds { hard: Bounds::new(), ..Thresholds::default() };
             change(&mut thresholds);
-            Self { watch: Watch::new(thresholds), begun: Instant::now() }
+            Self { watch: PressureTracker::new(thresholds), begun: Instant::now() }
         }
 
         /// Whether there is memory pressure at `second` with `left` of 100 available,
         /// and whether an eviction is due for a hard threshold.
         fn memory(&mut self, second: u64, left: u64) -> (bool, Option<bool>) {
             let readings = BTreeMap::from([(Signal::Memory, Reading { left, all: 100 })]);
-            let found = self.watch.look(&readings, self.begun + Duration::from_secs(second));
+            let found = self.watch.update(&readings, self.begun + Duration::from_secs(second));
             (found.memory, found.urgent.map(|short| short.is_hard))
         }
     }
 
     #[test]
     fn a_condition_outlasts_its_shortage_by_the_transition_period() {
-        let mut node = Driven::new(|thresholds| {
+        let mut node = TestTracker::new(|thresholds| {
             thresholds.hard = read_thresholds("memory.available<10").unwrap();
             thresholds.transition = Duration::from_secs(60);
         });
@@ -122,7 +131,7 @@ mod tests {
         assert_eq!(node.memory(20, 50), (true, None), "it is over but may come back");
         assert_eq!(node.memory(69, 50), (true, None));
         assert_eq!(node.memory(70, 50), (false, None));
-        let mut quick = Driven::new(|thresholds| {
+        let mut quick = TestTracker::new(|thresholds| {
             thresholds.hard = read_thresholds("memory.available<10%").unwrap();
             thresholds.transition = Duration::ZERO;
         });
@@ -132,7 +141,7 @@ mod tests {
 
     #[test]
     fn soft_thresholds_take_effect_after_their_grace_period() {
-        let mut node = Driven::new(|thresholds| {
+        let mut node = TestTracker::new(|thresholds| {
             thresholds.hard = read_thresholds("memory.available<10").unwrap();
             thresholds.soft = read_thresholds("memory.available<20").unwrap();
             thresholds.soft_grace = read_graces("memory.available=30s").unwrap();
@@ -148,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_shortage_lasts_until_the_minimum_reclaim() {
-        let mut node = Driven::new(|thresholds| {
+        let mut node = TestTracker::new(|thresholds| {
             thresholds.hard = read_thresholds("memory.available<10").unwrap();
             thresholds.reclaim = read_reclaims("memory.available=20").unwrap();
             thresholds.transition = Duration::ZERO;
@@ -164,23 +173,23 @@ mod tests {
     fn disabled_thresholds_are_never_crossed() {
         for text in ["", "memory.available<0", "memory.available<0%", "memory.available<100%"] {
             let mut node =
-                Driven::new(|thresholds| thresholds.hard = read_thresholds(text).unwrap());
+                TestTracker::new(|thresholds| thresholds.hard = read_thresholds(text).unwrap());
             assert_eq!(node.memory(0, 0), (false, None), "{text}");
         }
-        let mut unread = Watch::new(Thresholds::default());
-        assert_eq!(unread.look(&BTreeMap::new(), Instant::now()), Pressures::default());
+        let mut unread = PressureTracker::new(Thresholds::default());
+        assert_eq!(unread.update(&BTreeMap::new(), Instant::now()), Pressures::default());
     }
 
     #[test]
     fn the_most_urgent_shortage_is_reported() {
-        let mut watch = Watch::new(Thresholds::default());
+        let mut watch = PressureTracker::new(Thresholds::default());
         let none = Reading { left: 0, all: 100 };
         let readings = Signal::ALL.map(|signal| (signal, none)).into();
-        let found = watch.look(&readings, Instant::now());
+        let found = watch.update(&readings, Instant::now());
         assert_eq!(found.urgent.unwrap().signal, Signal::Memory);
         assert_eq!(found.conditions(), ["MemoryPressure", "DiskPressure", "PIDPressure"]);
         let disks = [Signal::Imagefs, Signal::Pids].map(|signal| (signal, none)).into();
-        let found = Watch::new(Thresholds::default()).look(&disks, Instant::now());
+        let found = PressureTracker::new(Thresholds::default()).update(&disks, Instant::now());
         assert_eq!(found.urgent.unwrap().signal, Signal::Imagefs);
         assert_eq!(found.conditions(), ["DiskPressure", "PIDPressure"]);
     }

@@ -11,21 +11,23 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::runtime_outage::{Outage, containers_survive};
-use super::{Facts, Health, NodeAgent, NodeFacts, advertised, condition};
+use super::runtime_outage::{RuntimeOutage, containers_still_running};
+use super::{Health, NodeAgent, NodeFacts, RuntimeFacts, advertised, condition};
 use crate::revision::{Revision, revision_of};
-use crate::{config::Config, devices, error::StepError, events::Severity, publish::publish};
+use crate::{
+    config::Config, devices, error::StepError, events::Severity, publish::publish_if_changed,
+};
 
 /// Lease renewals per lease duration, so that one or two lost renewals do not expire
 /// the lease.
 const RENEWALS_PER_LEASE: u32 = 4;
 /// Time after a restart of the agent during which a ready node stays ready while it
 /// connects to the runtime and finds its pods.
-const WARM_UP: Duration = Duration::from_secs(8);
+const WARM_UP_PERIOD: Duration = Duration::from_secs(8);
 /// Least time-out for heartbeat requests.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry delay while the API is unavailable.
-const SILENCE_RETRY: Duration = Duration::from_secs(1);
+const API_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of the loop.
 pub(super) struct Reconciler<'a> {
@@ -41,8 +43,8 @@ pub(super) struct Reconciler<'a> {
     /// The status as last written; `None` if it must be written again.
     written: Option<NodeStatus>,
     gpus: Vec<String>,
-    facts: Facts,
-    outage: Outage,
+    facts: RuntimeFacts,
+    outage: RuntimeOutage,
 }
 
 impl<'a> Reconciler<'a> {
@@ -59,7 +61,7 @@ impl<'a> Reconciler<'a> {
             agent.recorder.node(&registered, Severity::Warning, "MissingCgroupController", warning);
         }
         let begun = Instant::now();
-        let gpus = known_gpus(&registered);
+        let gpus = gpu_resources_in_capacity(&registered);
         let mut observed = ObservedNode { facts_tx: agent.facts_tx.clone(), ..Default::default() };
         observed.update(registered);
         Self {
@@ -69,12 +71,12 @@ impl<'a> Reconciler<'a> {
             begun,
             next_heartbeat: begun,
             is_api_down: false,
-            watch: agent.watch_self(),
+            watch: agent.watch_node_object(),
             observed,
             written: None,
             gpus,
-            facts: Facts::default(),
-            outage: Outage::default(),
+            facts: RuntimeFacts::default(),
+            outage: RuntimeOutage::default(),
         }
     }
 
@@ -86,19 +88,19 @@ impl<'a> Reconciler<'a> {
                 () = tokio::time::sleep_until(self.next_heartbeat) => if !self.heartbeat().await {
                     continue;
                 },
-                change = self.watch.next() => if !self.observe(change) {
+                change = self.watch.next() => if !self.apply_watch_event(change) {
                     continue;
                 },
-                () = self.facts.answered() => {}
+                () = self.facts.wait_for_response() => {}
                 _ = policy_warning_rx.changed() => {}
                 () = self.agent.devices_changed.notified() => {}
-                () = changed(&mut self.health.runtime_rx) => self.facts.outdate(),
-                () = changed(&mut self.health.network_rx) => {}
-                () = changed(&mut self.health.shutdown_rx) => {}
+                () = wait_for_change(&mut self.health.runtime_rx) => self.facts.invalidate(),
+                () = wait_for_change(&mut self.health.network_rx) => {}
+                () = wait_for_change(&mut self.health.shutdown_rx) => {}
             }
-            publish(&self.agent.runtime_hangs_tx, self.facts.hangs);
+            publish_if_changed(&self.agent.runtime_hangs_tx, self.facts.hangs);
             self.agent.check_pod_cidr(self.observed.pod_cidr);
-            if let Some(problems) = self.problems() {
+            if let Some(problems) = self.not_ready_reasons() {
                 self.ensure_status(&problems).await;
             }
         }
@@ -108,10 +110,11 @@ impl<'a> Reconciler<'a> {
     async fn heartbeat(&mut self) -> bool {
         let agent = self.agent;
         let registered =
-            match in_time(&agent.config, agent.heartbeat(self.observed.is_missing)).await {
+            match call_with_timeout(&agent.config, agent.heartbeat(self.observed.is_missing)).await
+            {
                 Ok(registered) => registered,
                 Err(error) => {
-                    self.next_heartbeat = after(Instant::now(), SILENCE_RETRY);
+                    self.next_heartbeat = after(Instant::now(), API_RETRY_DELAY);
                     if !mem::replace(&mut self.is_api_down, true) {
                         warn!(
                             error = error.to_string(),
@@ -134,27 +137,32 @@ impl<'a> Reconciler<'a> {
             // Controllers may have changed the status meanwhile, and the watch's connection may
             // be dead.
             self.written = None;
-            self.watch = agent.watch_self();
+            self.watch = agent.watch_node_object();
             self.api_back.notify_one();
         }
         true
     }
 
     /// Applies an event of the watch. Returns whether it has brought a current Node.
-    fn observe(&mut self, change: Change<Node>) -> bool {
+    fn apply_watch_event(&mut self, change: Change<Node>) -> bool {
         match change {
             Change::Put(node) => {
-                let was = self.observed.cordoned;
+                let was_cordoned = self.observed.cordoned;
                 if !self.observed.update(node) {
                     return false;
                 }
-                if let Some(reason) =
-                    condition::cordon_change(was, self.observed.cordoned == Some(true))
-                {
-                    self.agent.record_state(reason);
+                if let Some(reason) = condition::cordon_event_reason(
+                    was_cordoned,
+                    self.observed.cordoned == Some(true),
+                ) {
+                    self.agent.record_status_event(reason);
                 }
-                let theirs = &self.observed.conditions;
-                if self.written.take_if(|ours| !condition::agree(ours, theirs)).is_some() {
+                let observed_conditions = &self.observed.conditions;
+                if self
+                    .written
+                    .take_if(|written| !condition::conditions_match(written, observed_conditions))
+                    .is_some()
+                {
                     info!("the API has another status of this node, writing ours again");
                 }
                 return true;
@@ -171,73 +179,86 @@ impl<'a> Reconciler<'a> {
     }
 
     /// The reasons why the node is not ready; `None` while its status must stay as it is.
-    fn problems(&mut self) -> Option<Vec<String>> {
-        let mut problems = self.health.problems(self.facts.silence.as_deref());
-        if self.observed.lost_pod_cidr.is_some_and(|since| since.elapsed() > WARM_UP) {
+    fn not_ready_reasons(&mut self) -> Option<Vec<String>> {
+        let mut problems = self.health.not_ready_reasons(self.facts.last_error.as_deref());
+        if self.observed.lost_pod_cidr.is_some_and(|since| since.elapsed() > WARM_UP_PERIOD) {
             problems.push("pod network is not ready: the node has no podCIDR".to_owned());
         }
         let is_ready = condition::is_ready(&self.observed.conditions);
-        if self.outage.is_recent(self.health.is_without_runtime())
+        // A short outage of the runtime is ignored if it is the only problem and the pods still run.
+        if self.outage.is_recent(self.health.is_runtime_down())
             && problems.len() == 1
             && is_ready
-            && containers_survive(&*self.agent.runtime, &self.agent.config.container_labels())
+            && containers_still_running(&*self.agent.runtime, &self.agent.config.container_labels())
         {
             problems.clear();
         }
-        // After a restart the node stays ready while the agent finds its pods.
-        let warms_up = is_ready && self.begun.elapsed() < WARM_UP;
-        (problems.is_empty() || !warms_up || self.health.is_shutting_down()).then_some(problems)
+        // After a restart of the agent, a ready node stays ready while the agent finds its pods.
+        let is_warming_up = is_ready && self.begun.elapsed() < WARM_UP_PERIOD;
+        if is_warming_up && !problems.is_empty() && !self.health.is_shutting_down() {
+            return None;
+        }
+        Some(problems)
     }
 
     /// Writes the status if it has changed, once the runtime has described itself.
     async fn ensure_status(&mut self, problems: &[String]) {
         let Self { agent, facts, observed, .. } = self;
-        facts.ask(&agent.runtime, !self.health.is_without_runtime());
-        if !facts.has_answered() {
+        facts.start_request_if_due(&agent.runtime, !self.health.is_runtime_down());
+        if !facts.has_finished_request() {
             return;
         }
-        let mut status = agent.status(facts, problems, &observed.conditions, &self.gpus);
+        let mut status = agent.compute_status(facts, problems, &observed.conditions, &self.gpus);
         status.addresses.get_or_insert_default().extend_from_slice(&observed.other_addresses);
-        let own = status.allocatable.get_or_insert_default();
-        let withdrawn = advertised::merge(own, &observed.capacity, &observed.allocatable);
-        if self.written.as_ref().is_some_and(|known| condition::same(known, &status)) {
+        let allocatable = status.allocatable.get_or_insert_default();
+        let withdrawn = advertised::merge_into_allocatable(
+            allocatable,
+            &observed.capacity,
+            &observed.allocatable,
+        );
+        if self
+            .written
+            .as_ref()
+            .is_some_and(|known| condition::is_same_except_heartbeats(known, &status))
+        {
             return;
         }
-        match in_time(&agent.config, agent.write_status(&status, &withdrawn)).await {
+        match call_with_timeout(&agent.config, agent.write_status(&status, &withdrawn)).await {
             Ok(node) => {
-                agent.record_changes(&observed.conditions, &status);
+                agent.record_condition_changes(&observed.conditions, &status);
                 observed.update(node);
                 self.written = Some(status);
             }
             Err(error) => {
                 warn!(error = error.to_string(), "node status not written, will be tried again");
-                self.next_heartbeat = self.next_heartbeat.min(after(Instant::now(), SILENCE_RETRY));
+                self.next_heartbeat =
+                    self.next_heartbeat.min(after(Instant::now(), API_RETRY_DELAY));
             }
         }
     }
 }
 
 impl Health {
-    /// All reasons. `silence` is the error of the last request to the runtime; it is
+    /// All reasons. `runtime_error` is the error of the last request to the runtime; it is
     /// left out while the runtime is known to be unavailable.
-    fn problems(&self, silence: Option<&str>) -> Vec<String> {
-        let known = |receiver: &Option<watch::Receiver<Option<String>>>, what: &str| {
+    fn not_ready_reasons(&self, runtime_error: Option<&str>) -> Vec<String> {
+        let reason_from = |receiver: &Option<watch::Receiver<Option<String>>>, prefix: &str| {
             let reason = receiver.as_ref()?.borrow().clone()?;
-            Some(format!("{what}: {reason}"))
+            Some(format!("{prefix}: {reason}"))
         };
-        let runtime = known(&self.runtime_rx, "container runtime is down")
-            .or_else(|| Some(format!("container runtime is down: {}", silence?)));
-        let network = known(&self.network_rx, "pod network is not ready");
+        let runtime = reason_from(&self.runtime_rx, "container runtime is down")
+            .or_else(|| Some(format!("container runtime is down: {}", runtime_error?)));
+        let network = reason_from(&self.network_rx, "pod network is not ready");
         let shutdown = self.is_shutting_down().then(|| "node is shutting down".to_owned());
         runtime.into_iter().chain(network).chain(shutdown).collect()
     }
 
-    fn is_without_runtime(&self) -> bool {
-        self.runtime_rx.as_ref().is_some_and(|away| away.borrow().is_some())
+    fn is_runtime_down(&self) -> bool {
+        self.runtime_rx.as_ref().is_some_and(|error_rx| error_rx.borrow().is_some())
     }
 
     fn is_shutting_down(&self) -> bool {
-        self.shutdown_rx.as_ref().is_some_and(|begun| *begun.borrow())
+        self.shutdown_rx.as_ref().is_some_and(|shutdown_rx| *shutdown_rx.borrow())
     }
 }
 
@@ -278,11 +299,12 @@ impl ObservedNode {
         }
         let spec = node.spec.as_ref();
         self.cordoned = Some(spec.and_then(|spec| spec.unschedulable).unwrap_or_default());
-        publish(&self.facts_tx, NodeFacts::from(&node));
+        publish_if_changed(&self.facts_tx, NodeFacts::from(&node));
         let status = node.status.unwrap_or_default();
         self.conditions = status.conditions.unwrap_or_default();
         self.other_addresses = status.addresses.unwrap_or_default();
-        self.other_addresses.retain(|one| !matches!(&*one.type_, "InternalIP" | "Hostname"));
+        self.other_addresses
+            .retain(|address| !matches!(&*address.type_, "InternalIP" | "Hostname"));
         self.capacity = status.capacity.unwrap_or_default();
         self.allocatable = status.allocatable.unwrap_or_default();
         true
@@ -290,24 +312,24 @@ impl ObservedNode {
 }
 
 /// GPU resources that the API has for this node from an earlier agent.
-fn known_gpus(registered: &Node) -> Vec<String> {
+fn gpu_resources_in_capacity(registered: &Node) -> Vec<String> {
     let offered = registered.status.as_ref().and_then(|status| status.capacity.as_ref());
     let names = offered.into_iter().flatten().map(|(name, _)| name);
     names.filter(|name| devices::is_gpu(name)).cloned().collect()
 }
 
 /// Runs an API call with a time-out, so that a hanging one does not expire the lease.
-async fn in_time<T>(
+async fn call_with_timeout<T>(
     config: &Config,
     call: impl Future<Output = kube::Result<T>>,
 ) -> Result<T, StepError> {
     let period = config.lease_duration.checked_div(RENEWALS_PER_LEASE).unwrap_or_default();
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT.max(period), call).await;
-    Ok(answer.map_err(|_| "the API does not answer")??)
+    let response = tokio::time::timeout(MIN_REQUEST_TIMEOUT.max(period), call).await;
+    Ok(response.map_err(|_| "the API does not answer")??)
 }
 
 /// Waits for a change; forever after the sender is dropped.
-async fn changed<T>(receiver: &mut Option<watch::Receiver<T>>) {
+async fn wait_for_change<T>(receiver: &mut Option<watch::Receiver<T>>) {
     let changed = match receiver {
         Some(receiver) => receiver.changed().await.is_ok(),
         None => false,

@@ -46,10 +46,14 @@ impl NodeAgent {
         loop {
             match self.try_register().await {
                 Ok(node) => {
-                    self.record(Severity::Normal, "Starting", "Starting skiff agent.".into());
+                    self.record_node_event(
+                        Severity::Normal,
+                        "Starting",
+                        "Starting skiff agent.".into(),
+                    );
                     return Ok(Some(node));
                 }
-                Err(kube::Error::Api(status)) if is_invalid(&status) => {
+                Err(kube::Error::Api(status)) if is_validation_error(&status) => {
                     return Err(anyhow::anyhow!(status.message.clone())).with_context(|| {
                         format!("the API refuses to register node {}", self.config.node_name)
                     });
@@ -67,7 +71,9 @@ impl NodeAgent {
                     );
                 }
                 // This process may also be the master through which a policy can be removed.
-                Err(kube::Error::Api(status)) if is_refused(&status) && wait == RETRY_MAX => {
+                Err(kube::Error::Api(status))
+                    if is_admission_error(&status) && wait == RETRY_MAX =>
+                {
                     warn!(error = status.message, "node not registered, will try again");
                 }
                 Err(error) => debug!(error = chain(&error), "node not registered yet"),
@@ -83,20 +89,23 @@ impl NodeAgent {
     pub(super) async fn try_register(&self) -> kube::Result<Node> {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let name = &self.config.node_name;
-        let known = self.read_with_managers().await?;
-        let mut hardware = features::labels(&self.config.hardware_root);
-        hardware.retain(|label, _| !known.as_ref().is_some_and(|it| is_set_by_others(it, label)));
-        let mut labels = json!(self.labels(&hardware));
-        let mut annotations = self.annotations(&hardware);
+        let known = self.read_node_with_managed_fields().await?;
+        let mut hardware = features::detect_feature_labels(&self.config.hardware_root);
+        hardware
+            .retain(|label, _| !known.as_ref().is_some_and(|node| is_set_by_others(node, label)));
+        let mut labels = json!(self.desired_labels(&hardware));
+        let mut annotations = self.desired_annotations(&hardware);
         if let Some(known) = known {
-            for gone in outdated(&known, &hardware) {
+            for outdated_label in outdated_hardware_labels(&known, &hardware) {
                 // Labels from the configuration take precedence.
-                labels.as_object_mut().map(|labels| labels.entry(gone).or_insert(Value::Null));
+                labels
+                    .as_object_mut()
+                    .map(|labels| labels.entry(outdated_label).or_insert(Value::Null));
             }
             let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
             return match nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
                 // The pod of a webhook that is down may be waiting for this agent.
-                Err(kube::Error::Api(status)) if is_refused(&status) => {
+                Err(kube::Error::Api(status)) if is_admission_error(&status) => {
                     warn!(error = status.message, "the node keeps its labels until the next start");
                     Ok(known)
                 }
@@ -109,11 +118,11 @@ impl NodeAgent {
         let node = Node {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
-                labels: Some(self.labels(&hardware)),
+                labels: Some(self.desired_labels(&hardware)),
                 annotations: Some(annotations),
                 ..ObjectMeta::default()
             },
-            spec: Some(NodeSpec { taints: self.taints(), ..NodeSpec::default() }),
+            spec: Some(NodeSpec { taints: self.configured_taints(), ..NodeSpec::default() }),
             status: None,
         };
         let created = nodes.create(&PostParams::default(), &node).await?;
@@ -122,13 +131,13 @@ impl NodeAgent {
     }
 
     /// Reads the Node with its managed fields, which [`Api`] leaves out.
-    async fn read_with_managers(&self) -> kube::Result<Option<Node>> {
+    async fn read_node_with_managed_fields(&self) -> kube::Result<Option<Node>> {
         let nodes = kube::core::Request::new("/api/v1/nodes");
         let request = nodes.get(&self.config.node_name, &GetParams::default());
         let node: Value =
             match self.client.request(request.map_err(kube::Error::BuildRequest)?).await {
                 Err(kube::Error::Api(status)) if status.code == 404 => return Ok(None),
-                answer => answer?,
+                response => response?,
             };
         skiff_codec::decode(&node).map(Some).map_err(|error| kube::Error::Service(error.into()))
     }
@@ -140,14 +149,18 @@ impl NodeAgent {
 
     /// Compares the podCIDR in the API with the one in use. An added family is no change.
     pub(super) fn check_pod_cidr(&self, given: Option<Cidrs>) {
-        let (Some(own), Some(given)) = (self.pod_cidr.get(), given) else { return };
-        if own.iter().any(|own| given.get(Family::of(own)).is_some_and(|given| given != own)) {
+        let Some(in_use) = self.pod_cidr.get() else { return };
+        let Some(given) = given else { return };
+        let has_changed = in_use.iter().any(|range| {
+            given.get(Family::of(range)).is_some_and(|given_range| given_range != range)
+        });
+        if has_changed {
             self.pod_cidr_changed.notify_one();
         }
     }
 
     /// Notes the podCIDR, to prefer it if the Node has to be created again.
-    fn keep_pod_cidr(&self, cidr: Cidrs) {
+    fn save_pod_cidr(&self, cidr: Cidrs) {
         // The agent keeps the first one.
         let text = self.pod_cidr.get_or_init(|| cidr).to_string();
         let file = self.config.data_dir.join(POD_CIDR_FILE);
@@ -158,7 +171,7 @@ impl NodeAgent {
         }
     }
 
-    fn labels(&self, hardware: &Labels) -> Labels {
+    fn desired_labels(&self, hardware: &Labels) -> Labels {
         let arch = sandbox_image::architecture();
         let mut labels: BTreeMap<String, String> = [
             ("kubernetes.io/hostname", self.config.node_name.as_str()),
@@ -178,14 +191,15 @@ impl NodeAgent {
 
     /// Annotations with the directory for local volumes, for the controller that
     /// creates them, and with the names of hardware labels, for the next agent.
-    fn annotations(&self, hardware: &Labels) -> Labels {
+    fn desired_annotations(&self, hardware: &Labels) -> Labels {
         let dir = &self.config.data_dir;
         let dir = volumes_dir(&std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
-        let own = hardware.keys().filter(|name| !self.config.node_labels.contains_key(*name));
-        let own: Vec<&str> = own.map(String::as_str).collect();
+        let hardware_labels =
+            hardware.keys().filter(|name| !self.config.node_labels.contains_key(*name));
+        let hardware_labels: Vec<&str> = hardware_labels.map(String::as_str).collect();
         let mut annotations = BTreeMap::from([
             (LOCAL_VOLUMES_DIR.to_owned(), dir.to_string_lossy().into_owned()),
-            (HARDWARE_LABELS.to_owned(), own.join(",")),
+            (HARDWARE_LABELS.to_owned(), hardware_labels.join(",")),
             (skiff_api::csi::CONTROLLER_ATTACHES.to_owned(), "true".to_owned()),
         ]);
         let in_data_dir = |_| self.config.data_dir.canonicalize().map(|real| volumes_dir(&real));
@@ -196,7 +210,7 @@ impl NodeAgent {
         annotations
     }
 
-    fn taints(&self) -> Option<Vec<Taint>> {
+    fn configured_taints(&self) -> Option<Vec<Taint>> {
         let taints: Vec<_> =
             self.config.register_taints.iter().filter_map(|text| parse_taint(text)).collect();
         (!taints.is_empty()).then_some(taints)
@@ -204,14 +218,16 @@ impl NodeAgent {
 
     /// Waits for the node's podCIDR in every family of the cluster. `None` when cancelled.
     pub async fn pod_cidr(&self, cancel: &CancellationToken) -> Option<Cidrs> {
-        let mut own = self.watch_self();
+        let mut node_watch = self.watch_node_object();
         loop {
-            let Change::Put(node) = cancel.run_until_cancelled(own.next()).await? else { continue };
+            let Change::Put(node) = cancel.run_until_cancelled(node_watch.next()).await? else {
+                continue;
+            };
             let families = self.config.cluster_cidr.families();
-            let all: Option<Vec<_>> =
+            let ranges: Option<Vec<_>> =
                 families.map(|family| pod_cidrs(&node)?.get(family)).collect();
-            if let Some(cidr) = all.and_then(Cidrs::first_of) {
-                self.keep_pod_cidr(cidr);
+            if let Some(cidr) = ranges.and_then(Cidrs::first_of) {
+                self.save_pod_cidr(cidr);
                 return Some(cidr);
             }
         }
@@ -220,10 +236,11 @@ impl NodeAgent {
 
 /// Hardware labels of an earlier agent that no longer apply. The annotation lists them,
 /// so users' labels stay.
-fn outdated(known: &Node, hardware: &Labels) -> Vec<String> {
+fn outdated_hardware_labels(known: &Node, hardware: &Labels) -> Vec<String> {
     let annotations = known.metadata.annotations.as_ref();
     let written = annotations.and_then(|all| all.get(HARDWARE_LABELS)).map(String::as_str);
-    let labels = written.unwrap_or_default().split(',').filter(|name| features::is_own(name));
+    let labels =
+        written.unwrap_or_default().split(',').filter(|name| features::is_feature_label(name));
     let gone =
         labels.filter(|name| !hardware.contains_key(*name) && !is_set_by_others(known, name));
     gone.map(str::to_owned).collect()
@@ -234,7 +251,8 @@ fn is_set_by_others(node: &Node, label: &str) -> bool {
     node.metadata.managed_fields.iter().flatten().any(|entry| {
         let manages = |map: &str, key: &str| {
             let fields = entry.fields_v1.as_ref();
-            fields.is_some_and(|it| it.0["f:metadata"][map].get(format!("f:{key}")).is_some())
+            fields
+                .is_some_and(|fields| fields.0["f:metadata"][map].get(format!("f:{key}")).is_some())
         };
         // Agents of earlier releases have other names, but only an agent writes this annotation.
         let is_agent = entry.manager.as_deref() == Some("kubelet")
@@ -245,14 +263,14 @@ fn is_set_by_others(node: &Node, label: &str) -> bool {
 
 /// Whether the configuration makes an invalid Node, so that no attempt can succeed. Only
 /// validation names fields.
-fn is_invalid(status: &Status) -> bool {
+fn is_validation_error(status: &Status) -> bool {
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
     status.code == 422 && causes.any(|cause| !cause.field.is_empty())
 }
 
 /// Whether admission stopped a valid Node: a policy, or a webhook that denies or fails.
-fn is_refused(status: &Status) -> bool {
-    matches!(status.code, 400 | 403 | 422 | 500) && !is_invalid(status)
+fn is_admission_error(status: &Status) -> bool {
+    matches!(status.code, 400 | 403 | 422 | 500) && !is_validation_error(status)
 }
 
 /// Parses `key=value:Effect` or `key:Effect`.
@@ -284,7 +302,11 @@ mod tests {
         for (code, field, ends) in cases {
             let status = json!({"code": code, "details": {"causes": [{"field": field}]}});
             let status = serde_json::from_value(status).unwrap();
-            assert_eq!((is_invalid(&status), is_refused(&status)), (ends, !ends), "{code} {field}");
+            assert_eq!(
+                (is_validation_error(&status), is_admission_error(&status)),
+                (ends, !ends),
+                "{code} {field}"
+            );
         }
     }
 
@@ -363,8 +385,9 @@ mod tests {
         let mut node = api.get("/api/v1/nodes/n1").unwrap();
         node["metadata"]["labels"][name("SGX")] = json!("true");
         node["metadata"]["labels"]["example.com/own"] = json!("true");
-        let told = node["metadata"]["annotations"][HARDWARE_LABELS].as_str().unwrap().to_owned();
-        node["metadata"]["annotations"][HARDWARE_LABELS] = json!(format!("{told},example.com/own"));
+        let listed = node["metadata"]["annotations"][HARDWARE_LABELS].as_str().unwrap().to_owned();
+        node["metadata"]["annotations"][HARDWARE_LABELS] =
+            json!(format!("{listed},example.com/own"));
         api.put("/api/v1/nodes/n1", node);
         let labels = register("avx", &[(&name("AESNI"), "said")]).await;
         assert_eq!(labels[name("AVX")], "true");

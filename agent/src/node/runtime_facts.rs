@@ -15,44 +15,44 @@ use tokio::time::{Instant, timeout};
 use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
 
 /// Interval between requests to the runtime.
-const PERIOD: Duration = Duration::from_secs(300);
+const REFRESH_PERIOD: Duration = Duration::from_secs(300);
 /// Retry delay after a failure.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Longest wait for the images while the node's readiness waits for the answer.
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of images in the status.
 const MAX_IMAGES: usize = 50;
 
 /// A pending request.
-type Question = BoxFuture<'static, Result<(Version, Option<Vec<Image>>)>>;
+type PendingRequest = BoxFuture<'static, Result<(Version, Option<Vec<Image>>)>>;
 
 /// The runtime's last answers.
 #[derive(Default)]
-pub(super) struct Facts {
+pub(super) struct RuntimeFacts {
     /// The runtime's version, once known.
     pub(super) version: Option<Version>,
     pub(super) images: Vec<ContainerImage>,
     /// The error of the last request.
-    pub(super) silence: Option<String>,
+    pub(super) last_error: Option<String>,
     /// Whether that request got no answer at all.
     pub(super) hangs: bool,
-    asked_at: Option<Instant>,
-    has_answered: bool,
-    question: Option<Question>,
+    requested_at: Option<Instant>,
+    has_finished_request: bool,
+    pending_request: Option<PendingRequest>,
 }
 
-impl Facts {
+impl RuntimeFacts {
     /// Starts a request if one is due. `is_up` is false while the runtime is known to
     /// be down.
-    pub(super) fn ask(&mut self, runtime: &Arc<dyn Runtime>, is_up: bool) {
-        let is_missing = self.version.is_none() || self.silence.is_some();
-        let period = if is_missing && is_up { RETRY } else { PERIOD };
-        let is_due = self.asked_at.is_none_or(|at| at.elapsed() >= period);
-        if self.question.is_none() && is_due {
-            self.asked_at = Some(Instant::now());
+    pub(super) fn start_request_if_due(&mut self, runtime: &Arc<dyn Runtime>, is_up: bool) {
+        let is_missing = self.version.is_none() || self.last_error.is_some();
+        let period = if is_missing && is_up { RETRY_DELAY } else { REFRESH_PERIOD };
+        let is_due = self.requested_at.is_none_or(|time| time.elapsed() >= period);
+        if self.pending_request.is_none() && is_due {
+            self.requested_at = Some(Instant::now());
             let runtime = runtime.clone();
-            let limit = if is_missing { IMAGES_TIMEOUT } else { PERIOD };
-            let question = async move {
+            let limit = if is_missing { IMAGES_TIMEOUT } else { REFRESH_PERIOD };
+            let request = async move {
                 let version = runtime.version().await?;
                 let images = timeout(limit, runtime.images()).await.unwrap_or_else(|_| {
                     Err(RuntimeError::Unavailable(format!("no answer within {limit:?}")))
@@ -62,44 +62,46 @@ impl Facts {
                 }
                 Ok((version, images.ok()))
             };
-            self.question = Some(question.boxed());
+            self.pending_request = Some(request.boxed());
         }
     }
 
     /// Waits for the answer; forever without a pending request. Cancel-safe.
-    pub(super) async fn answered(&mut self) {
-        let Some(question) = &mut self.question else { return std::future::pending().await };
-        let answer = question.await;
-        self.question = None;
-        self.has_answered = true;
-        self.hangs = matches!(answer, Err(RuntimeError::Unavailable(_)));
-        match answer {
+    pub(super) async fn wait_for_response(&mut self) {
+        let Some(request) = &mut self.pending_request else { return std::future::pending().await };
+        let response = request.await;
+        self.pending_request = None;
+        self.has_finished_request = true;
+        self.hangs = matches!(response, Err(RuntimeError::Unavailable(_)));
+        match response {
             Ok((version, images)) => {
                 self.version = Some(version);
                 if let Some(images) = images {
-                    self.images = named_images(images);
+                    self.images = largest_named_images(images);
                 }
-                self.silence = None;
+                self.last_error = None;
             }
             // Earlier answers stay valid.
-            Err(error) => self.silence = Some(error.reason().to_owned()),
+            Err(error) => self.last_error = Some(error.reason().to_owned()),
         }
     }
 
     /// Whether a request has completed or timed out.
-    pub(super) fn has_answered(&self) -> bool {
-        self.has_answered
+    pub(super) fn has_finished_request(&self) -> bool {
+        self.has_finished_request
     }
 
     /// Schedules a request, after the runtime went down or came back.
-    pub(super) fn outdate(&mut self) {
-        (self.silence, self.asked_at, self.question) = (None, None, None);
+    pub(super) fn invalidate(&mut self) {
+        self.last_error = None;
+        self.requested_at = None;
+        self.pending_request = None;
         self.hangs = false;
     }
 }
 
 /// The largest images with a name.
-fn named_images(mut images: Vec<Image>) -> Vec<ContainerImage> {
+fn largest_named_images(mut images: Vec<Image>) -> Vec<ContainerImage> {
     images.retain(|image| !image.tags.is_empty() || !image.digests.is_empty());
     images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     images.truncate(MAX_IMAGES);
@@ -122,31 +124,33 @@ mod tests {
     async fn the_runtime_is_asked_rarely_and_retried_after_failures() {
         let fake = Arc::new(FakeRuntime::new());
         let runtime: Arc<dyn Runtime> = fake.clone();
-        let mut facts = Facts::default();
-        facts.ask(&runtime, true);
-        facts.answered().await;
-        assert!(facts.has_answered() && facts.version.is_some() && facts.silence.is_none());
+        let mut facts = RuntimeFacts::default();
+        facts.start_request_if_due(&runtime, true);
+        facts.wait_for_response().await;
+        assert!(
+            facts.has_finished_request() && facts.version.is_some() && facts.last_error.is_none()
+        );
         // Seconds since the last request, whether the runtime is known to be down, and
         // whether a request starts.
-        let asked = |facts: &Facts| facts.question.is_some();
-        tokio::time::advance(PERIOD - RETRY).await;
-        facts.ask(&runtime, true);
+        let asked = |facts: &RuntimeFacts| facts.pending_request.is_some();
+        tokio::time::advance(REFRESH_PERIOD - RETRY_DELAY).await;
+        facts.start_request_if_due(&runtime, true);
         assert!(!asked(&facts), "too early");
-        tokio::time::advance(RETRY).await;
+        tokio::time::advance(RETRY_DELAY).await;
         fake.set_down(true);
-        facts.ask(&runtime, true);
-        facts.answered().await;
-        assert_eq!(facts.silence.as_deref(), Some("stopped"));
+        facts.start_request_if_due(&runtime, true);
+        facts.wait_for_response().await;
+        assert_eq!(facts.last_error.as_deref(), Some("stopped"));
         assert!(facts.version.is_some(), "what was known holds");
-        tokio::time::advance(RETRY).await;
-        facts.ask(&runtime, false);
+        tokio::time::advance(RETRY_DELAY).await;
+        facts.start_request_if_due(&runtime, false);
         assert!(!asked(&facts), "somebody else waits for it already");
         fake.set_down(false);
-        facts.ask(&runtime, true);
-        facts.answered().await;
-        assert_eq!(facts.silence, None);
-        facts.outdate();
-        facts.ask(&runtime, true);
+        facts.start_request_if_due(&runtime, true);
+        facts.wait_for_response().await;
+        assert_eq!(facts.last_error, None);
+        facts.invalidate();
+        facts.start_request_if_due(&runtime, true);
         assert!(asked(&facts), "it came back");
     }
 
@@ -157,17 +161,17 @@ mod tests {
         // Accepts connections and never answers.
         let _hanging = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         let runtime: Arc<dyn Runtime> = Arc::new(Docker::new(&socket));
-        let mut facts = Facts::default();
-        facts.ask(&runtime, true);
+        let mut facts = RuntimeFacts::default();
+        facts.start_request_if_due(&runtime, true);
         tokio::select! {
-            () = facts.answered() => panic!("an answer"),
+            () = facts.wait_for_response() => panic!("an answer"),
             () = tokio::time::sleep(Duration::from_secs(10)) => {}
         }
-        assert!(!facts.has_answered());
-        facts.answered().await;
-        assert_eq!(facts.silence.as_deref(), Some("no answer in time"));
+        assert!(!facts.has_finished_request());
+        facts.wait_for_response().await;
+        assert_eq!(facts.last_error.as_deref(), Some("Docker did not respond in time"));
         assert!(facts.hangs);
-        facts.outdate();
+        facts.invalidate();
         assert!(!facts.hangs);
     }
 
@@ -176,12 +180,12 @@ mod tests {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_image("a:1");
         let runtime: Arc<dyn Runtime> = fake.clone();
-        let mut facts = Facts::default();
+        let mut facts = RuntimeFacts::default();
         for _ in 0..2 {
-            facts.outdate();
-            facts.ask(&runtime, true);
-            facts.answered().await;
-            assert_eq!((&facts.silence, facts.hangs, facts.images.len()), (&None, false, 1));
+            facts.invalidate();
+            facts.start_request_if_due(&runtime, true);
+            facts.wait_for_response().await;
+            assert_eq!((&facts.last_error, facts.hangs, facts.images.len()), (&None, false, 1));
             fake.fail_call("images");
         }
     }

@@ -13,30 +13,33 @@ use tokio::time::Instant;
 use crate::runtime::{Container, Runtime, State};
 
 /// The next heartbeat ends it, so an outage shows within the kubelet's 30 seconds.
-const GRACE: Duration = Duration::from_secs(20);
+const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-pub(super) struct Outage {
+pub(super) struct RuntimeOutage {
     since: Option<Instant>,
 }
 
-impl Outage {
+impl RuntimeOutage {
     /// Notes whether the runtime is down, and tests whether it went down a short time ago.
     pub(super) fn is_recent(&mut self, is_down: bool) -> bool {
         self.since = is_down.then(|| self.since.unwrap_or_else(Instant::now));
-        self.since.is_some_and(|since| since.elapsed() < GRACE)
+        self.since.is_some_and(|since| since.elapsed() < OUTAGE_GRACE_PERIOD)
     }
 }
 
 /// Whether the node had running containers, and their processes still exist.
-pub(super) fn containers_survive(runtime: &dyn Runtime, node: &BTreeMap<String, String>) -> bool {
-    let lives = |one: &Container| match one.state {
+pub(super) fn containers_still_running(
+    runtime: &dyn Runtime,
+    node: &BTreeMap<String, String>,
+) -> bool {
+    let process_exists = |container: &Container| match container.state {
         State::Running { pid, .. } => Path::new(&format!("/proc/{pid}")).exists(),
         _ => false,
     };
     // Only remembered containers are there at once.
     let known = runtime.running(node).now_or_never().and_then(Result::ok).unwrap_or_default();
-    !known.is_empty() && known.iter().all(lives)
+    !known.is_empty() && known.iter().all(process_exists)
 }
 
 #[cfg(test)]
@@ -45,9 +48,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_outage_has_its_own_grace_period() {
-        let mut outage = Outage::default();
+        let mut outage = RuntimeOutage::default();
         assert!(outage.is_recent(true));
-        tokio::time::advance(GRACE).await;
+        tokio::time::advance(OUTAGE_GRACE_PERIOD).await;
         assert_eq!(
             [true, false, true].map(|is_down| outage.is_recent(is_down)),
             [false, false, true]

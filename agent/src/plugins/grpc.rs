@@ -35,7 +35,7 @@ use tracing::{debug, warn};
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// gRPC's default limit for a message.
-const MAX_ANSWER_BYTES: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Calls a method with one answer. A plug-in that cannot be reached gives `Unavailable`, and one
 /// that is silent `DeadlineExceeded`.
@@ -49,16 +49,16 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
     request.set_timeout(timeout);
     let exchange = async {
         let (client, _connection) = connect(socket).await?;
-        let answers = client.call(method, request).await.map_err(to_status)?;
-        let answer = answers.single().await.map_err(to_status)?;
-        answer.ok_or_else(|| Status::unavailable("the call ended without an answer"))
+        let responses = client.call(method, request).await.map_err(to_status)?;
+        let response = responses.single().await.map_err(to_status)?;
+        response.ok_or_else(|| Status::unavailable("the call ended without an answer"))
     };
-    let late = |_| Err(Status::deadline_exceeded(format!("no answer in {timeout:?}")));
-    tokio::time::timeout(timeout, exchange).await.unwrap_or_else(late)
+    let timed_out = |_| Err(Status::deadline_exceeded(format!("no answer in {timeout:?}")));
+    tokio::time::timeout(timeout, exchange).await.unwrap_or_else(timed_out)
 }
 
 /// Calls a method with a stream of answers. Dropping the stream ends the call.
-pub(crate) async fn stream<Q: Message, A: Message + Default + 'static>(
+pub(crate) async fn call_streaming<Q: Message, A: Message + Default + 'static>(
     socket: &Path,
     method: &'static str,
     request: Q,
@@ -74,7 +74,7 @@ pub(crate) async fn stream<Q: Message, A: Message + Default + 'static>(
 }
 
 /// An error in the words of Go's gRPC, which users search for.
-pub(crate) fn describe(status: &Status) -> String {
+pub(crate) fn format_status(status: &Status) -> String {
     format!("{RPC_ERROR}: code = {:?} desc = {}", status.code(), status.message())
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn listen(socket: &Path) -> io::Result<UnixListener> {
 }
 
 /// Serves a service that has a single method, until dropped.
-pub(crate) async fn serve_one<Q, A, F>(
+pub(crate) async fn serve_single_method<Q, A, F>(
     listener: UnixListener,
     method: impl Fn(Q) -> F + Clone + Send + Sync + 'static,
 ) where
@@ -100,14 +100,14 @@ pub(crate) async fn serve_one<Q, A, F>(
         let (from_client, to_client) = stream.into_split();
         let (to_server, requests) = tokio::io::duplex(4096);
         let method = method.clone();
-        let route = move |request| answer(request, method.clone());
+        let route = move |request| handle_unary_request(request, method.clone());
         let serving = serve_connection(tokio::io::join(requests, to_client), route);
         let copying = replace_headers(from_client, to_server);
         async move {
             tokio::select! { () = serving => {} _ = copying => {} }
         }
     };
-    accept(listener, connection).await;
+    accept_connections(listener, connection).await;
 }
 
 /// Serves a fake plug-in until dropped. `route` picks a method by the request's path.
@@ -118,11 +118,11 @@ pub(crate) async fn serve<F>(
 ) where
     F: Future<Output = http::Response<Body>> + Send + 'static,
 {
-    accept(listener, move |stream| serve_connection(stream, route.clone())).await;
+    accept_connections(listener, move |stream| serve_connection(stream, route.clone())).await;
 }
 
 /// Answers a request with a method that has one answer.
-pub(crate) async fn answer<Q, A, F>(
+pub(crate) async fn handle_unary_request<Q, A, F>(
     request: http::Request<Incoming>,
     method: impl Fn(Q) -> F + Send + 'static,
 ) -> http::Response<Body>
@@ -149,7 +149,7 @@ async fn connect(socket: &Path) -> Result<(Client, AbortOnDropHandle<hyper::Resu
     })?;
     let origin = Uri::from_static("http://localhost");
     Ok((
-        Client { sender, origin, max_answer_bytes: MAX_ANSWER_BYTES },
+        Client { sender, origin, max_answer_bytes: MAX_RESPONSE_BYTES },
         AbortOnDropHandle::new(connection),
     ))
 }
@@ -172,7 +172,7 @@ fn short_path(socket: &Path) -> io::Result<(File, PathBuf)> {
     Ok((dir, short))
 }
 
-async fn accept<F>(listener: UnixListener, serve: impl Fn(UnixStream) -> F)
+async fn accept_connections<F>(listener: UnixListener, serve: impl Fn(UnixStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -198,7 +198,8 @@ async fn serve_connection<F>(
 ) where
     F: Future<Output = http::Response<Body>> + Send + 'static,
 {
-    let service = hyper::service::service_fn(move |one| route(one).map(Ok::<_, Infallible>));
+    let service =
+        hyper::service::service_fn(move |request| route(request).map(Ok::<_, Infallible>));
     let server = http2::Builder::new(Executor(Work::Request));
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
         debug!(%error, "connection of a plug-in ended");
@@ -247,7 +248,7 @@ mod tests {
 
     use super::*;
 
-    async fn ask(socket: &Path, text: &str, millis: u64) -> Result<String, Code> {
+    async fn call_test_server(socket: &Path, text: &str, millis: u64) -> Result<String, Code> {
         let answer = call(socket, "/a.B/C", text.to_owned(), Duration::from_millis(millis)).await;
         answer.map_err(|status| status.code())
     }
@@ -256,10 +257,10 @@ mod tests {
     async fn a_call_tells_a_refusal_from_a_server_that_is_silent_or_gone() {
         let dir = tempfile::Builder::new().prefix(&"long".repeat(30)).tempdir().unwrap();
         let socket = dir.path().join("a.sock");
-        assert_eq!(ask(&socket, "", 60_000).await, Err(Code::Unavailable));
+        assert_eq!(call_test_server(&socket, "", 60_000).await, Err(Code::Unavailable));
         let die = tokio_util::sync::CancellationToken::new();
         let died = die.clone();
-        let server = serve_one(listen(&socket).unwrap(), move |text: String| {
+        let server = serve_single_method(listen(&socket).unwrap(), move |text: String| {
             if text == "die" {
                 die.cancel();
             }
@@ -272,17 +273,17 @@ mod tests {
             }
         });
         tokio::spawn(died.run_until_cancelled_owned(server));
-        assert_eq!(ask(&socket, "echo", 60_000).await, Ok("echo".to_owned()));
-        assert_eq!(ask(&socket, "refuse", 60_000).await, Err(Code::Internal));
-        assert_eq!(ask(&socket, "hang", 20).await, Err(Code::DeadlineExceeded));
-        assert_eq!(ask(&socket, "die", 60_000).await, Err(Code::Unavailable));
+        assert_eq!(call_test_server(&socket, "echo", 60_000).await, Ok("echo".to_owned()));
+        assert_eq!(call_test_server(&socket, "refuse", 60_000).await, Err(Code::Internal));
+        assert_eq!(call_test_server(&socket, "hang", 20).await, Err(Code::DeadlineExceeded));
+        assert_eq!(call_test_server(&socket, "die", 60_000).await, Err(Code::Unavailable));
     }
 
     #[tokio::test]
     async fn a_path_is_accepted_as_authority() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("a.sock");
-        tokio::spawn(serve_one(listen(&socket).unwrap(), |(): ()| async { Ok(()) }));
+        tokio::spawn(serve_single_method(listen(&socket).unwrap(), |(): ()| async { Ok(()) }));
         let mut client = UnixStream::connect(&socket).await.unwrap();
         let request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\
             \0\0\x0c\x01\x04\0\0\0\x01\x83\x86\x84\x41\x07/a.sock\

@@ -45,7 +45,7 @@ pub(crate) struct Plugin {
 
 /// Takes the plug-ins of one type into service.
 #[async_trait]
-pub(crate) trait Handler: Send + Sync {
+pub(crate) trait PluginHandler: Send + Sync {
     /// Accepts a plug-in, or returns the reason for its log. A refusal is retried.
     async fn register(&self, plugin: &Plugin) -> Result<(), StepError>;
     /// Follows each `register`, also one that failed or was cut short, and the agent's stop.
@@ -53,40 +53,49 @@ pub(crate) trait Handler: Send + Sync {
 }
 
 /// Handlers by type: `CSIPlugin` or `DevicePlugin`.
-pub(crate) type Handlers = HashMap<&'static str, Arc<dyn Handler>>;
+pub(crate) type Handlers = HashMap<&'static str, Arc<dyn PluginHandler>>;
 
 /// Registers the plug-ins below `registry` until cancelled.
-pub(crate) async fn watch(registry: PathBuf, handlers: Handlers, cancel: CancellationToken) {
-    let keep = async {
+pub(crate) async fn watch_registry(
+    registry: PathBuf,
+    handlers: Handlers,
+    cancel: CancellationToken,
+) {
+    let watch_forever = async {
         loop {
-            let Err(error) =
-                skiff_panics::keep_running("plug-ins", || follow(&registry, &handlers)).await;
+            let Err(error) = skiff_panics::keep_running("plug-ins", || {
+                register_sockets_as_they_appear(&registry, &handlers)
+            })
+            .await;
             warn!(%error, dir = %registry.display(), "plug-ins cannot register; check the directory and the sysctls fs.inotify.*");
             tokio::time::sleep(RETRY_MAX).await;
         }
     };
-    let _: Option<()> = cancel.run_until_cancelled(keep).await;
+    let _: Option<()> = cancel.run_until_cancelled(watch_forever).await;
 }
 
 /// A socket's path, inode and age: a plug-in that restarts reuses the first, and often the second.
-type Socket = (PathBuf, u64, Option<SystemTime>);
+type SocketIdentity = (PathBuf, u64, Option<SystemTime>);
 
-async fn follow(registry: &Path, handlers: &Handlers) -> io::Result<Infallible> {
+async fn register_sockets_as_they_appear(
+    registry: &Path,
+    handlers: &Handlers,
+) -> io::Result<Infallible> {
     let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
     let inotify = Receiver::from_owned_fd_unchecked(inotify)?;
-    let mut registrations = StreamMap::<Socket, _>::new();
+    let mut registrations = StreamMap::<SocketIdentity, _>::new();
     let mut known = BTreeSet::new();
     loop {
         std::fs::create_dir_all(registry)?;
-        let found = scan(registry, &inotify)?;
-        for gone in known.difference(&found) {
+        let sockets = scan_for_sockets(registry, &inotify)?;
+        for gone in known.difference(&sockets) {
             registrations.remove(gone);
         }
-        for new in found.difference(&known) {
+        for new in sockets.difference(&known) {
             let registration = keep_registered(new.0.clone(), handlers).boxed();
             registrations.insert(new.clone(), registration.into_stream());
         }
-        known = found;
+        known = sockets;
         tokio::select! {
             ready = inotify.readable() => ready?,
             Some(_) = registrations.next() => {}
@@ -96,9 +105,9 @@ async fn follow(registry: &Path, handlers: &Handlers) -> io::Result<Infallible> 
 }
 
 /// Finds the sockets below `dir` that are not hidden, and watches all directories on the way.
-fn scan(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<Socket>> {
+fn scan_for_sockets(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<SocketIdentity>> {
     inotify::add_watch(inotify, dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
-    let mut found = BTreeSet::new();
+    let mut sockets = BTreeSet::new();
     for entry in std::fs::read_dir(dir)?.flatten() {
         let path = entry.path();
         if entry.file_name().as_encoded_bytes().starts_with(b".") {
@@ -106,14 +115,14 @@ fn scan(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<Socket>> {
         }
         // Entries may vanish meanwhile.
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            found.extend(scan(&path, inotify).unwrap_or_default());
+            sockets.extend(scan_for_sockets(&path, inotify).unwrap_or_default());
         } else if let Ok(file) = path.metadata()
             && file.file_type().is_socket()
         {
-            found.insert((path, file.ino(), file.modified().ok()));
+            sockets.insert((path, file.ino(), file.modified().ok()));
         }
     }
-    Ok(found)
+    Ok(sockets)
 }
 
 /// Registers the plug-in at `socket`, and deregisters it when dropped.
@@ -134,10 +143,10 @@ async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
     }
 }
 
-async fn register(socket: &Path, handlers: &Handlers) -> Result<Registration, StepError> {
+async fn register(socket: &Path, handlers: &Handlers) -> Result<RegistrationGuard, StepError> {
     let info = grpc::call(socket, GET_INFO, (), TIMEOUT).await;
     let PluginInfo { kind, name, endpoint, versions } =
-        info.map_err(|status| grpc::describe(&status))?;
+        info.map_err(|status| grpc::format_status(&status))?;
     let endpoint = match endpoint.trim_start_matches("unix://") {
         "" => socket.to_owned(),
         path => PathBuf::from(path),
@@ -145,7 +154,8 @@ async fn register(socket: &Path, handlers: &Handlers) -> Result<Registration, St
     let plugin = Plugin { name, endpoint, versions, socket: socket.to_owned() };
     let outcome = match handlers.get(kind.as_str()) {
         Some(handler) => {
-            let registration = Registration { handler: handler.clone(), plugin: plugin.clone() };
+            let registration =
+                RegistrationGuard { handler: handler.clone(), plugin: plugin.clone() };
             handler.register(&plugin).await.map(|()| registration)
         }
         None => Err(format!("Skiff does not support plug-ins of the type {kind:?}").into()),
@@ -154,17 +164,17 @@ async fn register(socket: &Path, handlers: &Handlers) -> Result<Registration, St
     let status = RegistrationStatus { is_registered: outcome.is_ok(), error };
     let notified: Result<(), _> = grpc::call(socket, NOTIFY, status, TIMEOUT).await;
     let registration = outcome?;
-    notified.map_err(|status| grpc::describe(&status))?;
+    notified.map_err(|status| grpc::format_status(&status))?;
     info!(kind, name = plugin.name, "plug-in registered");
     Ok(registration)
 }
 
-struct Registration {
-    handler: Arc<dyn Handler>,
+struct RegistrationGuard {
+    handler: Arc<dyn PluginHandler>,
     plugin: Plugin,
 }
 
-impl Drop for Registration {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         self.handler.deregister(&self.plugin);
     }
@@ -202,38 +212,38 @@ mod tests {
     struct Log(UnboundedSender<String>);
 
     impl Log {
-        fn say(&self, line: String) {
+        fn record(&self, line: String) {
             let _ = self.0.send(line);
         }
 
-        fn plug_in(&self, socket: &Path, kind: &'static str, name: &'static str) {
+        fn start_fake_plugin(&self, socket: &Path, kind: &'static str, name: &'static str) {
             std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
             let log = self.clone();
             let info = move |(): ()| {
                 ready(Ok(PluginInfo { kind: kind.into(), name: name.into(), ..Default::default() }))
             };
             let notify = move |status: RegistrationStatus| {
-                log.say(format!("{name} {}", status.is_registered));
+                log.record(format!("{name} {}", status.is_registered));
                 ready(Ok(()))
             };
             tokio::spawn(grpc::serve(grpc::listen(socket).unwrap(), move |request| {
                 match request.uri().path() == GET_INFO {
-                    true => grpc::answer(request, info).boxed(),
-                    false => grpc::answer(request, notify.clone()).boxed(),
+                    true => grpc::handle_unary_request(request, info).boxed(),
+                    false => grpc::handle_unary_request(request, notify.clone()).boxed(),
                 }
             }));
         }
     }
 
     #[async_trait]
-    impl Handler for Log {
+    impl PluginHandler for Log {
         async fn register(&self, plugin: &Plugin) -> Result<(), StepError> {
-            self.say(format!("+{}", plugin.name));
+            self.record(format!("+{}", plugin.name));
             Ok(())
         }
 
         fn deregister(&self, plugin: &Plugin) {
-            self.say(format!("-{}", plugin.name));
+            self.record(format!("-{}", plugin.name));
         }
     }
 
@@ -248,16 +258,16 @@ mod tests {
                 assert_eq!(log_rx.recv().await.unwrap(), *line);
             }
         };
-        log.plug_in(&dir.path().join(".hidden"), "Known", "hidden");
-        log.plug_in(&socket, "Known", "early");
-        let handlers = Handlers::from([("Known", Arc::new(log.clone()) as Arc<dyn Handler>)]);
-        tokio::spawn(watch(dir.path().to_owned(), handlers, CancellationToken::new()));
+        log.start_fake_plugin(&dir.path().join(".hidden"), "Known", "hidden");
+        log.start_fake_plugin(&socket, "Known", "early");
+        let handlers = Handlers::from([("Known", Arc::new(log.clone()) as Arc<dyn PluginHandler>)]);
+        tokio::spawn(watch_registry(dir.path().to_owned(), handlers, CancellationToken::new()));
         expect(&["+early", "early true"]).await;
-        log.plug_in(&socket, "Known", "restarted");
+        log.start_fake_plugin(&socket, "Known", "restarted");
         expect(&["-early", "+restarted", "restarted true"]).await;
         std::fs::remove_file(&socket).unwrap();
         expect(&["-restarted"]).await;
-        log.plug_in(&dir.path().join("new/b.sock"), "Other", "unknown");
+        log.start_fake_plugin(&dir.path().join("new/b.sock"), "Other", "unknown");
         expect(&["unknown false", "unknown false"]).await;
     }
 }

@@ -23,7 +23,7 @@ use skiff_api::{messages, reasons};
 use super::apply::find_image;
 use super::context::Context;
 use super::read_write_once_pod::is_read_write_once_pod;
-use super::report::is_ours;
+use super::report::is_agent_condition;
 use crate::error::StepError;
 use crate::events::Severity;
 use crate::images::Policy;
@@ -39,7 +39,7 @@ use skiff_clock::later;
 pub type Tokens = Arc<Mutex<BTreeMap<String, Token>>>;
 
 /// Default lifetime of tokens.
-const TOKEN_SECONDS: i64 = 3600;
+const DEFAULT_TOKEN_LIFETIME_SECONDS: i64 = 3600;
 
 /// Deletes the pod's object without grace period. Succeeds if it is missing or a new
 /// pod has its name.
@@ -51,7 +51,7 @@ pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
         }),
         ..DeleteParams::default().grace_period(0)
     };
-    match pods(client, pod).delete(fields::name(pod), &params).await {
+    match pods_api(client, pod).delete(fields::name(pod), &params).await {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         Err(error) => Err(chain(&error)),
         Ok(()) => Ok(()),
@@ -59,18 +59,18 @@ pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
 }
 
 /// Creates the mirror of a static pod. `None` if a mirror exists.
-pub(super) async fn create_mirror(
+pub(super) async fn create_mirror_pod(
     ctx: &Context,
     mirror: &Pod,
 ) -> Result<Option<Arc<Pod>>, StepError> {
-    match pods(&ctx.client, mirror).create(&PostParams::default(), mirror).await {
-        Ok(made) => Ok(Some(Arc::new(made))),
+    match pods_api(&ctx.client, mirror).create(&PostParams::default(), mirror).await {
+        Ok(created) => Ok(Some(Arc::new(created))),
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-fn pods(client: &Client, pod: &Pod) -> Api<Pod> {
+fn pods_api(client: &Client, pod: &Pod) -> Api<Pod> {
     Api::namespaced(client.clone(), fields::namespace(pod))
 }
 
@@ -83,8 +83,9 @@ pub(crate) async fn write_status(
     let patch = status_patch(pod, status).map_err(StepError::other)?;
     let params = PatchParams::default();
     let patch = Patch::Strategic(patch);
-    match pods(client, pod).patch_status_for_metadata(fields::name(pod), &params, &patch).await {
-        Err(kube::Error::Api(refused)) if matches!(refused.code, 404 | 409) => Ok(None),
+    match pods_api(client, pod).patch_status_for_metadata(fields::name(pod), &params, &patch).await
+    {
+        Err(kube::Error::Api(rejection)) if matches!(rejection.code, 404 | 409) => Ok(None),
         Err(error) => Err(error.into()),
         Ok(written) => Ok(revision_of(&written)),
     }
@@ -94,25 +95,34 @@ pub(crate) async fn write_status(
 /// rejects it for a new pod with the same name.
 fn status_patch(pod: &Pod, status: &PodStatus) -> serde_json::Result<Value> {
     let mut body = serde_json::to_value(status)?;
-    let old = pod.status.as_ref();
-    // Removed fields must be null in a patch.
+    let old_status = pod.status.as_ref();
+
+    // A patch removes a field only if it sets the field to null.
     for key in ["reason", "message", "podIP", "podIPs"] {
         if body.get(key).is_none() {
             body.put(&[key], Value::Null);
         }
     }
-    // Addresses are merged by value, so the old list must be replaced.
-    let pod_ips = old.is_some_and(|old| old.pod_ips.is_some() && old.pod_ips != status.pod_ips);
-    let host_ips = old.is_some_and(|old| old.host_ips.is_some() && old.host_ips != status.host_ips);
-    for (key, has_changed) in [("podIPs", pod_ips), ("hostIPs", host_ips)] {
+
+    // The API server merges lists of addresses by value, which would keep the old addresses.
+    // So a changed list gets a directive that replaces the whole list.
+    let pod_ips_changed =
+        old_status.is_some_and(|old| old.pod_ips.is_some() && old.pod_ips != status.pod_ips);
+    let host_ips_changed =
+        old_status.is_some_and(|old| old.host_ips.is_some() && old.host_ips != status.host_ips);
+    for (key, has_changed) in [("podIPs", pod_ips_changed), ("hostIPs", host_ips_changed)] {
         if has_changed && let Some(Value::Array(ips)) = body.get_mut(key) {
             ips.push(json!({"$patch": "replace"}));
         }
     }
-    // Our conditions that no longer apply must be deleted explicitly.
+
+    // The API server merges conditions too. So the patch must explicitly delete each of the
+    // agent's conditions that the new status no longer has.
     let is_kept = |kind: &str| conditions::find(status.conditions.iter().flatten(), kind).is_some();
-    let gone = old.and_then(|old| old.conditions.as_ref()).into_iter().flatten();
-    let gone = gone.filter(|known| is_ours(known) && !is_kept(&known.type_));
+    let old_conditions = old_status.and_then(|old| old.conditions.as_ref()).into_iter().flatten();
+    let deletions = old_conditions
+        .filter(|condition| is_agent_condition(condition) && !is_kept(&condition.type_))
+        .map(|condition| json!({"type": condition.type_, "$patch": "delete"}));
     if let Some(Value::Array(conditions)) = body.get_mut("conditions") {
         for condition in conditions.iter_mut() {
             for key in ["reason", "message"] {
@@ -121,20 +131,20 @@ fn status_patch(pod: &Pod, status: &PodStatus) -> serde_json::Result<Value> {
                 }
             }
         }
-        conditions.extend(gone.map(|known| json!({"type": known.type_, "$patch": "delete"})));
+        conditions.extend(deletions);
     }
     Ok(json!({"metadata": {"uid": uid(pod)}, "status": body}))
 }
 
 /// Reads objects for the volumes of one pod.
-pub(super) struct ApiLookup<'a> {
+pub(super) struct VolumeSourceLookup<'a> {
     pub(super) ctx: &'a Context,
     pub(super) pod: &'a Pod,
     pub(super) tokens: Tokens,
 }
 
 #[async_trait]
-impl Lookup for ApiLookup<'_> {
+impl Lookup for VolumeSourceLookup<'_> {
     async fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, String> {
         self.ctx.objects.config_maps.get(fields::namespace(self.pod), name, uid(self.pod)).await
     }
@@ -144,14 +154,19 @@ impl Lookup for ApiLookup<'_> {
     }
 
     async fn token(&self, projection: &ServiceAccountTokenProjection) -> Result<Token, String> {
+        // Use the cached token until it is due for renewal.
         let audience = projection.audience.as_deref().unwrap_or_default();
         let key = format!("{audience}\0{}\0{:?}", projection.path, projection.expiration_seconds);
         let now = skiff_clock::now();
-        let known = self.tokens.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
-        if let Some(token) = known.filter(|token| token.renew_at > now) {
+        let cached = self.tokens.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
+        if let Some(token) = cached.filter(|token| token.renew_at > now) {
             return Ok(token);
         }
+
+        // Request a new token that is bound to this pod.
         let account = spec(self.pod).service_account_name.as_deref().unwrap_or("default");
+        let requested_seconds =
+            projection.expiration_seconds.unwrap_or(DEFAULT_TOKEN_LIFETIME_SECONDS);
         let request = TokenRequest {
             spec: TokenRequestSpec {
                 audiences: projection.audience.clone().into_iter().collect(),
@@ -161,47 +176,57 @@ impl Lookup for ApiLookup<'_> {
                     name: self.pod.metadata.name.clone(),
                     uid: self.pod.metadata.uid.clone(),
                 }),
-                expiration_seconds: Some(projection.expiration_seconds.unwrap_or(TOKEN_SECONDS)),
+                expiration_seconds: Some(requested_seconds),
             },
             ..TokenRequest::default()
         };
         let accounts: Api<ServiceAccount> =
             Api::namespaced(self.ctx.client.clone(), fields::namespace(self.pod));
-        let answer: TokenRequest = accounts
+        let response: TokenRequest = accounts
             .create_subresource("token", account, &PostParams::default(), &request)
             .await
             .map_err(|error| format!("failed to fetch token: {}", chain(&error)))?;
-        let status = answer.status.ok_or("failed to fetch token: the answer has none")?;
-        // Renewed after four fifths of the lifetime or a day, as in the kubelet. By a clock that
-        // is behind the master's, the token seems to last longer than it does.
-        let asked = projection.expiration_seconds.unwrap_or(TOKEN_SECONDS);
-        let life = status.expiration_timestamp.0.duration_since(now).as_secs().min(asked).max(10);
-        let renew_at = later(now, SignedDuration::from_secs((life / 5 * 4).min(24 * 3600)));
+        let status = response.status.ok_or("failed to fetch token: the answer has none")?;
+
+        // If this node's clock is behind the master's clock, the token seems to last longer than
+        // it really does. So the requested lifetime is the upper limit.
+        let seconds_until_expiry = status.expiration_timestamp.0.duration_since(now).as_secs();
+        let lifetime_seconds = seconds_until_expiry.min(requested_seconds).max(10);
+        // Like the kubelet, renew the token after 80% of its lifetime, and at least once a day.
+        let renew_after_seconds = (lifetime_seconds / 5 * 4).min(24 * 3600);
+        let renew_at = later(now, SignedDuration::from_secs(renew_after_seconds));
         let token = Token { token: status.token, renew_at };
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner).insert(key, token.clone());
         Ok(token)
     }
 
     async fn claimed_volume(&self, claim: &str, owned: bool) -> Result<PersistentVolume, String> {
+        // Read the claim, and check that the pod may use it.
         let claims: Api<PersistentVolumeClaim> =
             Api::namespaced(self.ctx.client.clone(), fields::namespace(self.pod));
-        let found = claims.get_opt(claim).await.map_err(|error| chain(&error))?;
-        let found = found.ok_or_else(|| messages::not_found("persistentvolumeclaim", claim))?;
-        if let Some(why) = persistent::refused_claim(&found, self.pod, owned) {
-            return Err(why);
+        let claim_object = claims.get_opt(claim).await.map_err(|error| chain(&error))?;
+        let claim_object =
+            claim_object.ok_or_else(|| messages::not_found("persistentvolumeclaim", claim))?;
+        if let Some(reason) = persistent::refused_claim(&claim_object, self.pod, owned) {
+            return Err(reason);
         }
-        let volume = found.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
-        let volume =
-            volume.ok_or_else(|| format!("persistentvolumeclaim \"{claim}\" is not bound"))?;
+
+        // Read the PersistentVolume to which the claim is bound.
+        let volume_name = claim_object.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+        let volume_name =
+            volume_name.ok_or_else(|| format!("persistentvolumeclaim \"{claim}\" is not bound"))?;
         let volumes: Api<PersistentVolume> = Api::all(self.ctx.client.clone());
-        let volume = volumes.get(volume).await.map_err(|error| chain(&error))?;
+        let volume = volumes.get(volume_name).await.map_err(|error| chain(&error))?;
+
+        // Check that the volume can be used now, and on this node.
         let labels = self.ctx.node.borrow().labels.clone();
         let node = NodeView { name: &self.ctx.config.node_name, labels: &labels };
-        let refused = persistent::refused_volume(&volume, &found);
-        let refused = refused.or_else(|| skiff_api::volume_transfer::blocked(&volume));
-        let refused = refused.or_else(|| skiff_api::restore::obstacle(&found, &volume));
-        if let Some(why) = refused.or_else(|| persistent::refused_node(&volume, node)) {
-            return Err(why);
+        let refusal = persistent::refused_volume(&volume, &claim_object)
+            .or_else(|| skiff_api::volume_transfer::blocked(&volume))
+            .or_else(|| skiff_api::restore::obstacle(&claim_object, &volume))
+            .or_else(|| persistent::node_affinity_error(&volume, node));
+        if let Some(reason) = refusal {
+            return Err(reason);
         }
         if is_read_write_once_pod(&volume) {
             self.ctx.single_pod_claims.take(self.pod, claim, &self.ctx.pods.pods())?;
@@ -210,7 +235,9 @@ impl Lookup for ApiLookup<'_> {
     }
 
     async fn needs_labels(&self) -> Result<bool, String> {
-        crate::selinux::confines(self.ctx.runtime.as_ref()).await.map_err(|error| error.to_string())
+        crate::selinux::confines_containers(self.ctx.runtime.as_ref())
+            .await
+            .map_err(|error| error.to_string())
     }
 
     fn warn(&self, reason: &str, message: String) {
@@ -218,16 +245,16 @@ impl Lookup for ApiLookup<'_> {
     }
 
     fn active_pod_dirs(&self) -> Vec<PathBuf> {
-        let active = self.ctx.pods.pods().into_iter().filter(|pod| !is_terminal(pod));
-        active.map(|pod| self.ctx.config.pod_dir(uid(&pod))).collect()
+        let active_pods = self.ctx.pods.pods().into_iter().filter(|pod| !is_terminal(pod));
+        active_pods.map(|pod| self.ctx.config.pod_dir(uid(&pod))).collect()
     }
 
     async fn image(&self, source: &ImageVolumeSource) -> Result<Tar, NoImage> {
-        let asked = source.reference.as_deref().unwrap_or_default();
-        let policy = Policy::new(source.pull_policy.as_deref(), asked);
-        let image = find_image(self.ctx, self.pod, None, asked, policy).await;
-        let image =
-            image.map_err(|failed| NoImage { reason: failed.reason, message: failed.message })?;
+        let image_reference = source.reference.as_deref().unwrap_or_default();
+        let policy = Policy::new(source.pull_policy.as_deref(), image_reference);
+        let image = find_image(self.ctx, self.pod, None, image_reference, policy).await;
+        let image = image
+            .map_err(|failure| NoImage { reason: failure.reason, message: failure.message })?;
         let saved = self.ctx.runtime.save(&image.id).await;
         saved.map_err(|error| NoImage {
             reason: reasons::ERR_IMAGE_PULL,

@@ -16,13 +16,13 @@ use tracing::debug;
 
 use super::admit::fit::{Place, misfit, rests_on_node};
 use super::admit::preempt::victims;
-use super::admit::{Host, Refusal, refusal_with, was_taken, without_devices};
+use super::admit::{Host, Refusal, refusal_with_unsafe_sysctls, was_taken, without_devices};
 use super::container::Owner;
 use super::image_users::ImageUsersCache;
 use super::objects::Objects;
 use super::read_write_once_pod::ReadWriteOncePodClaims;
 use super::workers::PodWorkers;
-use crate::add_on::{AddOn, Step};
+use crate::add_on::{AddOn, SandboxStep};
 use crate::cgroup::PodCgroups;
 use crate::config::Config;
 use crate::devices::Devices;
@@ -38,7 +38,7 @@ use skiff_api::pod::uid;
 use skiff_client::{Api, chain};
 
 /// Time-out for reading the Node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects pods to the network.
 #[async_trait]
@@ -128,11 +128,15 @@ impl Context {
     /// Disconnects the pod, and then releases the rules of its NetworkPolicies.
     pub async fn detach(&self, pod: &Pod) -> Result<(), String> {
         self.network.detach(uid(pod)).await?;
-        Ok(self.notify_add_ons(pod, Step::Detached).await?)
+        Ok(self.notify_add_ons(pod, SandboxStep::Detached).await?)
     }
 
     /// Lets each add-on do its part in a step of the pod's sandbox.
-    pub(super) async fn notify_add_ons(&self, pod: &Pod, step: Step<'_>) -> Result<(), StepError> {
+    pub(super) async fn notify_add_ons(
+        &self,
+        pod: &Pod,
+        step: SandboxStep<'_>,
+    ) -> Result<(), StepError> {
         for add_on in self.add_ons() {
             add_on.on_sandbox(pod, step).await?;
         }
@@ -140,8 +144,8 @@ impl Context {
     }
 
     pub(super) fn add_ons(&self) -> Vec<&dyn AddOn> {
-        let others = self.pods.add_ons.get().into_iter().flatten().map(Arc::as_ref);
-        self.policies.iter().map(|gate| gate as &dyn AddOn).chain(others).collect()
+        let other_add_ons = self.pods.add_ons.get().into_iter().flatten().map(Arc::as_ref);
+        self.policies.iter().map(|gate| gate as &dyn AddOn).chain(other_add_ons).collect()
     }
 
     /// Admits a new pod and allocates its devices, or returns the reason for a refusal.
@@ -151,43 +155,51 @@ impl Context {
             pressures: *self.pressures.borrow(),
             shutting_down: *self.shutting_down.borrow(),
         };
-        let sysctls = self.pods.unsafe_sysctls.get().copied().unwrap_or_default();
-        let refused =
-            refusal_with(pod, &host, sysctls).or_else(|| without_devices(&self.devices, pod));
-        // Pods that an earlier agent admitted stay admitted.
-        if refused.is_some() || was_taken(pod) {
-            return refused;
+        let unsafe_sysctls = self.pods.unsafe_sysctls.get().copied().unwrap_or_default();
+        if let Some(refusal) = refusal_with_unsafe_sysctls(pod, &host, unsafe_sysctls) {
+            return Some(refusal);
         }
-        let known = self.node.borrow().clone();
-        let mut refused = self.ensure_room(pod, &known);
-        if refused.as_ref().is_some_and(rests_on_node)
-            && let Some(node) = self.ask_for_node().await
+        // This call allocates the devices. It returns a refusal if the node has too few of them.
+        if let Some(refusal) = without_devices(&self.devices, pod) {
+            return Some(refusal);
+        }
+        // If the agent admitted the pod before a restart, it does not check the fit again.
+        if was_taken(pod) {
+            return None;
+        }
+
+        let cached_node = self.node.borrow().clone();
+        let mut refusal = self.check_fit_or_preempt(pod, &cached_node);
+        // The cached labels and taints may be stale. If they cause the rejection, read the Node
+        // from the API server and check again.
+        if refusal.as_ref().is_some_and(rests_on_node)
+            && let Some(current_node) = self.fetch_node_facts().await
         {
-            refused = self.ensure_room(pod, &node);
+            refusal = self.check_fit_or_preempt(pod, &current_node);
         }
-        if refused.is_some() {
+        if refusal.is_some() {
             self.devices.release(uid(pod));
         }
-        refused
+        refusal
     }
 
     /// Evicts other pods if a critical pod needs their resources. Returns the reason if
     /// the pod still does not fit.
-    fn ensure_room(&self, pod: &Pod, node: &NodeFacts) -> Option<Refusal> {
-        let others = self.pods.with_room(uid(pod));
-        if let Some(short) = self.devices.plugins.shortage(pod, &others) {
-            return Some(Refusal::new("UnexpectedAdmissionError", short.to_string()));
+    fn check_fit_or_preempt(&self, pod: &Pod, node: &NodeFacts) -> Option<Refusal> {
+        let others = self.pods.pods_reserving_resources(uid(pod));
+        if let Some(shortage) = self.devices.plugins.find_shortage(pod, &others) {
+            return Some(Refusal::new("UnexpectedAdmissionError", shortage.to_string()));
         }
         let mut allocatable = self.allocatable.clone();
-        allocatable.retain(|resource, _| !self.devices.plugins.serves(resource));
+        allocatable.retain(|resource, _| !self.devices.plugins.manages_resource(resource));
         let place = Place {
             name: &self.config.node_name,
             node,
             allocatable: &allocatable,
             others: &others,
         };
-        let refused = misfit(pod, &place)?;
-        let Some(victims) = victims(pod, &place) else { return Some(refused) };
+        let refusal = misfit(pod, &place)?;
+        let Some(victims) = victims(pod, &place) else { return Some(refusal) };
         for victim in victims {
             self.pods.preempt(uid(&victim));
         }
@@ -196,10 +208,10 @@ impl Context {
 
     /// Reads the Node from the API: a pod may be scheduled by a new label before the
     /// watch reports it.
-    async fn ask_for_node(&self) -> Option<NodeFacts> {
+    async fn fetch_node_facts(&self) -> Option<NodeFacts> {
         let nodes: Api<Node> = Api::all(self.client.clone());
-        let answer = nodes.get(&self.config.node_name);
-        match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
+        let request = nodes.get(&self.config.node_name);
+        match tokio::time::timeout(NODE_REQUEST_TIMEOUT, request).await {
             Ok(Ok(node)) => Some(NodeFacts::from(&node)),
             Ok(Err(error)) => {
                 debug!(

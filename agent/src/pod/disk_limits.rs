@@ -5,25 +5,29 @@ use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::pod::{is_evictable, is_sidecar, parse_quantity, spec};
 
-const STORAGE: &str = "ephemeral-storage";
+const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 
 /// Whether a volume is an emptyDir on the node's disk.
 pub fn is_on_disk(volume: &Volume) -> bool {
-    volume.empty_dir.as_ref().is_some_and(|empty| empty.medium.as_deref().is_none_or(str::is_empty))
+    let Some(empty_dir) = &volume.empty_dir else { return false };
+    // A missing or empty `medium` means the node's disk.
+    empty_dir.medium.as_deref().is_none_or(str::is_empty)
 }
 
 /// Whether the pod may be evicted for its use of the disk.
 pub fn has_disk_limits(pod: &Pod) -> bool {
-    is_evictable(pod)
-        && (limited_volumes(pod).next().is_some()
-            || containers(pod).any(|one| container_limit(one).is_some()))
+    if !is_evictable(pod) {
+        return false;
+    }
+    let has_limited_volume = limited_volumes(pod).next().is_some();
+    has_limited_volume || containers(pod).any(|container| container_limit(container).is_some())
 }
 
 /// A limit in bytes; `None` for zero, which is no limit.
 pub fn limit_bytes(limit: &Quantity) -> Option<u64> {
-    parse_quantity(limit)
-        .and_then(|limit| u64::try_from(limit.bytes()).ok())
-        .filter(|bytes| *bytes > 0)
+    let quantity = parse_quantity(limit)?;
+    let bytes = u64::try_from(quantity.bytes()).ok()?;
+    (bytes > 0).then_some(bytes)
 }
 
 /// Volumes on the disk that have a limit.
@@ -43,23 +47,31 @@ pub fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 /// The container's own limit of `ephemeral-storage`.
 pub fn container_limit(container: &Container) -> Option<&Quantity> {
     let limits = container.resources.as_ref()?.limits.as_ref()?;
-    limits.get(STORAGE).filter(|limit| limit_bytes(limit).is_some())
+    limits.get(EPHEMERAL_STORAGE).filter(|limit| limit_bytes(limit).is_some())
 }
 
 /// Limit of the pod as a whole in bytes: the sum of the limits of containers that run
 /// together, at its largest. As in the kubelet, containers
 /// without a limit add nothing to the sum, but their use counts.
 pub fn pod_limit(pod: &Pod) -> Option<u64> {
-    let limit = |one: &Container| container_limit(one).and_then(limit_bytes).unwrap_or(0);
-    let mut sidecars = 0_u64;
-    let mut largest = 0;
-    for init in spec(pod).init_containers.iter().flatten() {
-        let together = sidecars.saturating_add(limit(init));
-        largest = together.max(largest);
-        if is_sidecar(init) {
-            sidecars = together;
+    let limit_of =
+        |container: &Container| container_limit(container).and_then(limit_bytes).unwrap_or(0);
+
+    // Each init container runs together with the sidecars that were started before it.
+    let mut sidecars_total = 0_u64;
+    let mut peak_during_init = 0;
+    for init_container in spec(pod).init_containers.iter().flatten() {
+        let running_total = sidecars_total.saturating_add(limit_of(init_container));
+        peak_during_init = running_total.max(peak_during_init);
+        if is_sidecar(init_container) {
+            sidecars_total = running_total;
         }
     }
-    let main = spec(pod).containers.iter().map(limit).fold(sidecars, u64::saturating_add);
-    Some(main.max(largest)).filter(|limit| *limit > 0)
+
+    // The main containers run together with all sidecars.
+    let main_limits = spec(pod).containers.iter().map(limit_of);
+    let total_after_init = main_limits.fold(sidecars_total, u64::saturating_add);
+
+    let peak = total_after_init.max(peak_during_init);
+    (peak > 0).then_some(peak)
 }

@@ -12,12 +12,12 @@ pub(crate) fn namespace(pod: &Pod) -> &str {
 }
 
 /// The pod as the kubelet's messages name it: `NAME_NAMESPACE(UID)`.
-pub(crate) fn reference(pod: &Pod) -> String {
+pub(crate) fn kubelet_pod_reference(pod: &Pod) -> String {
     format!("{}_{}({})", name(pod), namespace(pod), skiff_api::pod::uid(pod))
 }
 
 /// The statuses of regular, init and ephemeral containers.
 pub(crate) fn container_statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
-    let usual = status.container_statuses.iter().chain(&status.init_container_statuses);
-    usual.chain(&status.ephemeral_container_statuses).flatten()
+    let main_and_init = status.container_statuses.iter().chain(&status.init_container_statuses);
+    main_and_init.chain(&status.ephemeral_container_statuses).flatten()
 }

@@ -11,38 +11,38 @@ use skiff_api::pod::spec;
 /// Maximum number of nameservers that glibc uses.
 const MAX_NAMESERVERS: usize = 3;
 /// Maximum number of search domains in Kubernetes.
-const MAX_SEARCHES: usize = 32;
+const MAX_SEARCH_DOMAINS: usize = 32;
 
 /// The pod's host name: `spec.hostname` or the pod's name, truncated to a valid length.
 pub fn hostname(pod: &Pod) -> String {
     if let Some(name) = &spec(pod).hostname_override {
         return name.clone();
     }
-    let name = spec(pod)
-        .hostname
-        .clone()
-        .filter(|name| !name.is_empty())
-        .or_else(|| pod.metadata.name.clone())
-        .unwrap_or_default();
-    name.chars().take(63).collect::<String>().trim_end_matches(['-', '.']).to_owned()
+    let spec_hostname = spec(pod).hostname.clone().filter(|name| !name.is_empty());
+    let name = spec_hostname.or_else(|| pod.metadata.name.clone()).unwrap_or_default();
+    // A DNS label has at most 63 characters, and must not end with a hyphen or a dot.
+    let truncated: String = name.chars().take(63).collect();
+    truncated.trim_end_matches(['-', '.']).to_owned()
 }
 
 /// The kernel's maximum length of a host name.
-const MAX_HOSTNAME: usize = 64;
+const MAX_HOSTNAME_LENGTH: usize = 64;
 
 /// The host name in the pod: the short one, or with `setHostnameAsFQDN` the full one,
 /// which may be too long for the kernel.
 pub fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, String> {
-    let full = fqdn(pod, cluster_domain);
-    match full.filter(|_| spec(pod).set_hostname_as_fqdn == Some(true)) {
-        None => Ok(hostname(pod)),
-        Some(full) if full.len() <= MAX_HOSTNAME => Ok(full),
-        Some(full) => Err(format!(
-            "Failed to construct FQDN from pod hostname and cluster domain, FQDN {full} is too long \
-             ({MAX_HOSTNAME} characters is the max, {} characters requested)",
-            full.len()
-        )),
+    let wants_fqdn = spec(pod).set_hostname_as_fqdn == Some(true);
+    let Some(full_name) = fqdn(pod, cluster_domain).filter(|_| wants_fqdn) else {
+        return Ok(hostname(pod));
+    };
+    if full_name.len() > MAX_HOSTNAME_LENGTH {
+        return Err(format!(
+            "Failed to construct FQDN from pod hostname and cluster domain, FQDN {full_name} is \
+             too long ({MAX_HOSTNAME_LENGTH} characters is the max, {} characters requested)",
+            full_name.len()
+        ));
     }
+    Ok(full_name)
 }
 
 /// The pod's domain name under its headless service, if it has one.
@@ -75,8 +75,11 @@ pub fn hosts(pod: &Pod, ips: &[IpAddr], cluster_domain: &str) -> String {
 
 /// The `/etc/hosts` of a pod with the host's network: the node's file and
 /// `hostAliases`.
-pub fn node_hosts(pod: &Pod, own: &str) -> String {
-    format!("# Kubernetes-managed hosts file (host network).\n{own}{}", host_aliases(pod))
+pub fn node_hosts(pod: &Pod, node_hosts_file: &str) -> String {
+    format!(
+        "# Kubernetes-managed hosts file (host network).\n{node_hosts_file}{}",
+        host_aliases(pod)
+    )
 }
 
 /// The lines for `hostAliases`.
@@ -84,10 +87,14 @@ pub fn host_aliases(pod: &Pod) -> String {
     let aliases = spec(pod).host_aliases.iter().flatten();
     let lines: String = aliases
         .map(|alias| {
-            format!("{}\t{}\n", alias.ip, alias.hostnames.clone().unwrap_or_default().join("\t"))
+            let hostnames = alias.hostnames.clone().unwrap_or_default().join("\t");
+            format!("{}\t{hostnames}\n", alias.ip)
         })
         .collect();
-    if lines.is_empty() { lines } else { format!("\n# Entries added by HostAliases.\n{lines}") }
+    if lines.is_empty() {
+        return lines;
+    }
+    format!("\n# Entries added by HostAliases.\n{lines}")
 }
 
 /// The pod's `/etc/resolv.conf` for its `dnsPolicy` and `dnsConfig`. `host` is the
@@ -102,23 +109,24 @@ pub fn resolv_conf(
     let spec = spec(pod);
     let host_network = spec.host_network == Some(true);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let host = Resolver::parse(host);
+    let node_config = ResolvConf::parse(host);
     let mut resolver = match spec.dns_policy.as_deref().unwrap_or("ClusterFirst") {
-        "None" => Resolver::default(),
-        "Default" | "ClusterFirst" if host_network => host,
-        "Default" => host.seen_from_pod(&Resolver::parse(uplink), cluster_dns),
-        _ => Resolver {
-            nameservers: vec![cluster_dns.to_string()],
-            searches: [
+        "None" => ResolvConf::default(),
+        "Default" | "ClusterFirst" if host_network => node_config,
+        "Default" => node_config.without_loopback_servers(&ResolvConf::parse(uplink), cluster_dns),
+        // The remaining policies, `ClusterFirst` and `ClusterFirstWithHostNet`, use cluster DNS.
+        _ => {
+            let cluster_searches = [
                 format!("{namespace}.svc.{cluster_domain}"),
                 format!("svc.{cluster_domain}"),
-                cluster_domain.into(),
-            ]
-            .into_iter()
-            .chain(host.searches)
-            .collect(),
-            options: vec!["ndots:5".into()],
-        },
+                cluster_domain.to_owned(),
+            ];
+            ResolvConf {
+                nameservers: vec![cluster_dns.to_string()],
+                searches: cluster_searches.into_iter().chain(node_config.searches).collect(),
+                options: vec!["ndots:5".into()],
+            }
+        }
     };
     if let Some(config) = &spec.dns_config {
         resolver.nameservers.extend(config.nameservers.iter().flatten().cloned());
@@ -126,24 +134,25 @@ pub fn resolv_conf(
         for option in config.options.iter().flatten() {
             let Some(name) = &option.name else { continue };
             // The pod's option replaces one of the same name.
-            resolver.options.retain(|known| known.split(':').next() != Some(name));
-            resolver.options.push(match option.value.as_ref().filter(|value| !value.is_empty()) {
+            resolver.options.retain(|existing| existing.split(':').next() != Some(name));
+            let option_text = match option.value.as_ref().filter(|value| !value.is_empty()) {
                 Some(value) => format!("{name}:{value}"),
                 None => name.clone(),
-            });
+            };
+            resolver.options.push(option_text);
         }
     }
-    resolver.render()
+    resolver.into_file_text()
 }
 
 #[derive(Default)]
-struct Resolver {
+struct ResolvConf {
     nameservers: Vec<String>,
     searches: Vec<String>,
     options: Vec<String>,
 }
 
-impl Resolver {
+impl ResolvConf {
     fn parse(text: &str) -> Self {
         let mut resolver = Self::default();
         for line in text.lines() {
@@ -165,13 +174,15 @@ impl Resolver {
     /// Adapts the node's resolver for pods with their own network, where loopback
     /// addresses are the pod's. Without any other server the cluster DNS is used, which
     /// forwards to the node's.
-    fn seen_from_pod(mut self, uplink: &Self, cluster_dns: IpAddr) -> Self {
-        let reachable =
-            |server: &String| !server.parse::<IpAddr>().is_ok_and(|server| server.is_loopback());
-        self.nameservers.retain(reachable);
+    fn without_loopback_servers(mut self, uplink: &Self, cluster_dns: IpAddr) -> Self {
+        let is_reachable = |server: &String| {
+            let is_loopback = server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+            !is_loopback
+        };
+        self.nameservers.retain(is_reachable);
         if self.nameservers.is_empty() {
-            self.nameservers
-                .extend(uplink.nameservers.iter().filter(|one| reachable(one)).cloned());
+            let uplink_servers = uplink.nameservers.iter().filter(|server| is_reachable(server));
+            self.nameservers.extend(uplink_servers.cloned());
         }
         if self.nameservers.is_empty() {
             self.nameservers.push(cluster_dns.to_string());
@@ -179,11 +190,11 @@ impl Resolver {
         self
     }
 
-    fn render(mut self) -> String {
+    fn into_file_text(mut self) -> String {
         let mut text = String::new();
-        dedup(&mut self.nameservers);
-        dedup(&mut self.searches);
-        self.searches.truncate(MAX_SEARCHES);
+        remove_duplicates(&mut self.nameservers);
+        remove_duplicates(&mut self.searches);
+        self.searches.truncate(MAX_SEARCH_DOMAINS);
         for server in self.nameservers.iter().take(MAX_NAMESERVERS) {
             let _ = writeln!(text, "nameserver {server}");
         }
@@ -198,7 +209,7 @@ impl Resolver {
 }
 
 /// Removes duplicates, keeping the first.
-fn dedup(list: &mut Vec<String>) {
+fn remove_duplicates(list: &mut Vec<String>) {
     let mut seen = std::collections::BTreeSet::new();
     list.retain(|item| seen.insert(item.clone()));
 }
@@ -208,10 +219,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
-    fn pod(spec: serde_json::Value) -> Pod {
-        typed(json!({"metadata": {"name": "web-0", "namespace": "shop"}, "spec": spec}))
+    fn pod_with_spec(spec: serde_json::Value) -> Pod {
+        from_json(json!({"metadata": {"name": "web-0", "namespace": "shop"}, "spec": spec}))
     }
 
     #[test]
@@ -239,52 +250,65 @@ mod tests {
             ),
         ];
         for (spec, expected) in cases {
-            let found = resolv_conf(
-                &pod(spec.clone()),
+            let actual = resolv_conf(
+                &pod_with_spec(spec.clone()),
                 IpAddr::from([10, 96, 0, 10]),
                 "cluster.local",
                 host,
                 "nameserver 192.0.2.99\n",
             );
-            assert_eq!(found, expected, "{spec}");
+            assert_eq!(actual, expected, "{spec}");
         }
     }
 
     #[test]
     fn loopback_nameservers_are_replaced() {
         let stub = "nameserver 127.0.0.53\noptions edns0\nsearch example.net\n";
-        let of = |spec: serde_json::Value, host: &str, uplink: &str| {
+        let first_line = |spec: serde_json::Value, host: &str, uplink: &str| {
             let dns = IpAddr::from([10, 96, 0, 10]);
-            let text = resolv_conf(&pod(spec), dns, "cluster.local", host, uplink);
+            let text = resolv_conf(&pod_with_spec(spec), dns, "cluster.local", host, uplink);
             text.lines().next().unwrap_or_default().to_owned()
         };
-        let own = || json!({"containers": [], "dnsPolicy": "Default"});
-        let nodes = json!({"containers": [], "dnsPolicy": "Default", "hostNetwork": true});
+        let with_pod_network = || json!({"containers": [], "dnsPolicy": "Default"});
+        let with_host_network =
+            json!({"containers": [], "dnsPolicy": "Default", "hostNetwork": true});
         let uplink = "nameserver 192.0.2.53\n";
-        assert_eq!(of(own(), stub, uplink), "nameserver 192.0.2.53");
-        assert_eq!(of(own(), stub, ""), "nameserver 10.96.0.10", "which asks the node's");
+        assert_eq!(first_line(with_pod_network(), stub, uplink), "nameserver 192.0.2.53");
         assert_eq!(
-            of(own(), "nameserver ::1\nnameserver 192.0.2.7\n", uplink),
+            first_line(with_pod_network(), stub, ""),
+            "nameserver 10.96.0.10",
+            "which asks the node's"
+        );
+        assert_eq!(
+            first_line(with_pod_network(), "nameserver ::1\nnameserver 192.0.2.7\n", uplink),
             "nameserver 192.0.2.7"
         );
-        assert_eq!(of(nodes, stub, uplink), "nameserver 127.0.0.53", "there it answers");
+        assert_eq!(
+            first_line(with_host_network, stub, uplink),
+            "nameserver 127.0.0.53",
+            "there it answers"
+        );
     }
 
     #[test]
     fn hosts_contains_the_pod_and_its_aliases() {
         let ip = [IpAddr::from([10, 244, 0, 5])];
-        let plain = hosts(&pod(json!({"containers": []})), &ip, "cluster.local");
+        let plain = hosts(&pod_with_spec(json!({"containers": []})), &ip, "cluster.local");
         assert!(plain.contains("10.244.0.5\tweb-0\n"), "{plain}");
         let spec = json!({"containers": [], "hostname": "h", "subdomain": "db",
             "hostAliases": [{"ip": "192.0.2.7", "hostnames": ["a", "b"]}]});
-        let full = hosts(&pod(spec), &ip, "cluster.local");
+        let full = hosts(&pod_with_spec(spec), &ip, "cluster.local");
         assert!(full.contains("10.244.0.5\th.db.shop.svc.cluster.local\th\n"), "{full}");
         assert!(full.contains("192.0.2.7\ta\tb\n"), "{full}");
         // Some programs look for this first line.
         assert!(full.starts_with("# Kubernetes-managed hosts file.\n"), "{full}");
-        let of_node = node_hosts(&pod(json!({"containers": []})), "127.0.0.1\tlocalhost\n");
-        assert!(!of_node.contains("# Kubernetes-managed hosts file.\n"), "{of_node}");
-        assert!(of_node.ends_with("127.0.0.1\tlocalhost\n"), "{of_node}");
+        let host_network_file =
+            node_hosts(&pod_with_spec(json!({"containers": []})), "127.0.0.1\tlocalhost\n");
+        assert!(
+            !host_network_file.contains("# Kubernetes-managed hosts file.\n"),
+            "{host_network_file}"
+        );
+        assert!(host_network_file.ends_with("127.0.0.1\tlocalhost\n"), "{host_network_file}");
     }
 
     #[test]
@@ -307,10 +331,10 @@ mod tests {
         ];
         for (mut spec, expected) in cases {
             spec["containers"] = json!([]);
-            let found = sandbox_hostname(&pod(spec.clone()), "cluster.local");
+            let actual = sandbox_hostname(&pod_with_spec(spec.clone()), "cluster.local");
             match expected {
-                Ok(name) => assert_eq!(found.as_deref(), Ok(name), "{spec}"),
-                Err(end) => assert!(found.unwrap_err().ends_with(end), "{spec}"),
+                Ok(name) => assert_eq!(actual.as_deref(), Ok(name), "{spec}"),
+                Err(message_end) => assert!(actual.unwrap_err().ends_with(message_end), "{spec}"),
             }
         }
     }

@@ -35,24 +35,25 @@ pub async fn run(
             }
         };
     }
-    if let Some(get) = &hook.http_get {
-        let request = http::Request::of(get, host, container, http::Purpose::Hook)?;
-        return match http::fetch(&request, Duration::MAX).await {
+    if let Some(http_get) = &hook.http_get {
+        let request = http::Request::of(http_get, host, container, http::Purpose::Hook)?;
+        return match http::get_following_redirects(&request, Duration::MAX).await {
             Ok(_) => Ok(None),
-            Err(error) if matches!(error.cause, http::Cause::PlainAnswer) => {
-                let to = request.authority();
-                http::fetch(&request.in_plain(), Duration::MAX)
+            Err(error) if matches!(error.cause, http::GetErrorCause::PlainHttpResponse) => {
+                let authority = request.authority();
+                http::get_following_redirects(&request.in_plain(), Duration::MAX)
                     .await
                     .map_err(|_| error.to_string())?;
                 Ok(Some(format!(
-                    "request to HTTPS lifecycle hook {to} got HTTP response, retry with HTTP succeeded"
+                    "request to HTTPS lifecycle hook {authority} got HTTP response, retry with HTTP succeeded"
                 )))
             }
             Err(error) => Err(error.to_string()),
         };
     }
     let sleep = hook.sleep.as_ref().ok_or("invalid handler: use exec, httpGet or sleep")?;
-    tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or_default())).await;
+    let seconds = u64::try_from(sleep.seconds).unwrap_or_default();
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
     Ok(None)
 }
 
@@ -67,23 +68,23 @@ mod tests {
 
     /// Answers every connection with `500` in plain HTTP. Returns the port and the last
     /// request.
-    async fn server() -> (u16, tokio::sync::watch::Receiver<String>) {
+    async fn start_plain_http_server() -> (u16, tokio::sync::watch::Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (asked_tx, asked_rx) = tokio::sync::watch::channel(String::new());
+        let (request_tx, request_rx) = tokio::sync::watch::channel(String::new());
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = vec![0; 2048];
                 let read = stream.read(&mut request).await.unwrap();
-                asked_tx.send_replace(String::from_utf8_lossy(&request[..read]).to_lowercase());
-                let answer = b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n";
-                stream.write_all(answer).await.unwrap();
+                request_tx.send_replace(String::from_utf8_lossy(&request[..read]).to_lowercase());
+                let response = b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n";
+                stream.write_all(response).await.unwrap();
             }
         });
-        (port, asked_rx)
+        (port, request_rx)
     }
 
-    async fn hook(get: serde_json::Value) -> Result<Option<String>, String> {
+    async fn run_http_hook(get: serde_json::Value) -> Result<Option<String>, String> {
         let hook = serde_json::from_value(json!({"httpGet": get})).unwrap();
         let host = Some(IpAddr::from([127, 0, 0, 1]));
         run(&FakeRuntime::new(), "a", &hook, host, &Container::default()).await
@@ -91,31 +92,31 @@ mod tests {
 
     #[tokio::test]
     async fn any_http_response_completes_a_hook() {
-        let (port, asked) = server().await;
-        assert_eq!(hook(json!({"port": port, "path": "/stop"})).await, Ok(None));
-        let asked = asked.borrow().clone();
-        assert!(asked.starts_with("get /stop http/1.1"), "{asked}");
-        assert!(asked.contains("user-agent: kube-lifecycle/1.35"), "{asked}");
-        assert!(hook(json!({"port": "nope"})).await.is_err());
+        let (port, request_rx) = start_plain_http_server().await;
+        assert_eq!(run_http_hook(json!({"port": port, "path": "/stop"})).await, Ok(None));
+        let request = request_rx.borrow().clone();
+        assert!(request.starts_with("get /stop http/1.1"), "{request}");
+        assert!(request.contains("user-agent: kube-lifecycle/1.35"), "{request}");
+        assert!(run_http_hook(json!({"port": "nope"})).await.is_err());
     }
 
     #[tokio::test]
     async fn a_hook_falls_back_to_plain_http_without_its_credentials() {
-        let (port, asked) = server().await;
+        let (port, request_rx) = start_plain_http_server().await;
         let headers = json!([
             {"name": "Authorization", "value": "Bearer x"}, {"name": "X-A", "value": "b"},
         ]);
         let get = json!({"port": port, "scheme": "HTTPS", "httpHeaders": headers});
-        let told = hook(get).await.unwrap().unwrap();
-        assert!(told.contains(&format!("127.0.0.1:{port} got HTTP response")), "{told}");
-        let asked = asked.borrow().clone();
-        assert!(asked.contains("x-a: b") && !asked.contains("bearer"), "{asked}");
+        let message = run_http_hook(get).await.unwrap().unwrap();
+        assert!(message.contains(&format!("127.0.0.1:{port} got HTTP response")), "{message}");
+        let request = request_rx.borrow().clone();
+        assert!(request.contains("x-a: b") && !request.contains("bearer"), "{request}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_http_hook_has_no_time_limit_of_its_own() {
         let draining = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let run = hook(json!({"port": draining.local_addr().unwrap().port()}));
+        let run = run_http_hook(json!({"port": draining.local_addr().unwrap().port()}));
         assert!(tokio::time::timeout(Duration::from_secs(3600), run).await.is_err());
     }
 }

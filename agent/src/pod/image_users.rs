@@ -18,64 +18,91 @@ use crate::config::Config;
 use crate::runtime::{ContainerSpec, Image, Runtime, RuntimeError, labels};
 
 /// Capacity of the cache. When it is full, it is cleared.
-const REMEMBERED: usize = 256;
+const MAX_CACHED_IMAGES: usize = 256;
 
 /// Users and groups of one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageUsers {
-    /// Name, id and primary group of each user, in the order of the file.
-    users: Vec<(String, i64, i64)>,
-    /// Id and members of each group.
-    groups: Vec<(i64, Vec<String>)>,
+    /// The users in `/etc/passwd`, in the order of the file.
+    users: Vec<PasswdEntry>,
+    /// The groups in `/etc/group`.
+    groups: Vec<GroupEntry>,
+}
+
+/// One user in `/etc/passwd`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PasswdEntry {
+    name: String,
+    uid: i64,
+    primary_gid: i64,
+}
+
+impl PasswdEntry {
+    /// Parses a line of the form `NAME:PASSWORD:UID:GID:...`. Returns `None` if it is invalid.
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<&str> = line.trim().split(':').collect();
+        let name = *fields.first()?;
+        let uid = fields.get(2)?.parse().ok()?;
+        let primary_gid = fields.get(3)?.parse().ok()?;
+        Some(Self { name: name.to_owned(), uid, primary_gid })
+    }
+}
+
+/// One group in `/etc/group`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct GroupEntry {
+    gid: i64,
+    /// The names of the users who belong to the group.
+    members: Vec<String>,
+}
+
+impl GroupEntry {
+    /// Parses a line of the form `NAME:PASSWORD:GID:MEMBERS`. Returns `None` if it is invalid.
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<&str> = line.trim().split(':').collect();
+        let gid = fields.get(2)?.parse().ok()?;
+        let members = fields.get(3)?.split(',').map(|name| name.trim().to_owned()).collect();
+        Some(Self { gid, members })
+    }
 }
 
 impl ImageUsers {
     /// Parses the two files. Skips invalid lines.
     pub fn parse(passwd: &str, group: &str) -> Self {
-        let user = |line: &str| {
-            let fields: Vec<&str> = line.trim().split(':').collect();
-            let name = fields.first()?;
-            let uid = fields.get(2)?;
-            let gid = fields.get(3)?;
-            Some(((*name).to_owned(), uid.parse().ok()?, gid.parse().ok()?))
-        };
-        let group_of = |line: &str| {
-            let fields: Vec<&str> = line.trim().split(':').collect();
-            let members = fields.get(3)?.split(',').map(|name| name.trim().to_owned());
-            Some((fields.get(2)?.parse().ok()?, members.collect()))
-        };
         Self {
-            users: passwd.lines().filter_map(user).collect(),
-            groups: group.lines().filter_map(group_of).collect(),
+            users: passwd.lines().filter_map(PasswdEntry::parse).collect(),
+            groups: group.lines().filter_map(GroupEntry::parse).collect(),
         }
     }
 
     /// The primary group of a user, given by name or id: 0 for an unknown id, `None`
     /// for an unknown name.
     pub fn own_group(&self, user: &str) -> Option<i64> {
-        match self.find(user) {
-            Some((_, _, gid)) => Some(*gid),
-            None => user.parse::<i64>().ok().map(|_| 0),
+        if let Some(entry) = self.find_user(user) {
+            return Some(entry.primary_gid);
         }
+        let is_numeric_id = user.parse::<i64>().is_ok();
+        is_numeric_id.then_some(0)
     }
 
     /// The groups that list the user as a member.
     pub fn further_groups(&self, user: &str) -> Vec<i64> {
-        let Some((name, _, _)) = self.find(user) else { return Vec::new() };
-        let is_in = |(_, members): &&(i64, Vec<String>)| members.contains(name);
-        self.groups.iter().filter(is_in).map(|(gid, _)| *gid).collect()
+        let Some(entry) = self.find_user(user) else { return Vec::new() };
+        let user_groups = self.groups.iter().filter(|group| group.members.contains(&entry.name));
+        user_groups.map(|group| group.gid).collect()
     }
 
-    fn find(&self, user: &str) -> Option<&(String, i64, i64)> {
-        let id = user.parse::<i64>().ok();
-        self.users.iter().find(|(name, uid, _)| name == user || Some(*uid) == id)
+    /// Finds a user in `/etc/passwd` by name or by numeric ID.
+    fn find_user(&self, name_or_id: &str) -> Option<&PasswdEntry> {
+        let uid = name_or_id.parse::<i64>().ok();
+        self.users.iter().find(|entry| entry.name == name_or_id || Some(entry.uid) == uid)
     }
 }
 
 /// Cache of users and groups by image.
 #[derive(Default)]
 pub struct ImageUsersCache {
-    known: Mutex<HashMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
+    users_by_image_id: Mutex<HashMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
@@ -91,19 +118,18 @@ impl ImageUsersCache {
         config: &Config,
     ) -> Result<Arc<ImageUsers>, RuntimeError> {
         let cell = {
-            let mut known = self.known.lock();
-            if known.len() >= REMEMBERED && !known.contains_key(&image.id) {
-                known.clear();
+            let mut cached = self.users_by_image_id.lock();
+            if cached.len() >= MAX_CACHED_IMAGES && !cached.contains_key(&image.id) {
+                cached.clear();
             }
-            known.entry(image.id.clone()).or_default().clone()
+            cached.entry(image.id.clone()).or_default().clone()
         };
-        cell.get_or_try_init(|| async { read(image, runtime, config).await.map(Arc::new) })
-            .await
-            .cloned()
+        let read_users = || async { read_image_users(image, runtime, config).await.map(Arc::new) };
+        cell.get_or_try_init(read_users).await.cloned()
     }
 }
 
-async fn read(
+async fn read_image_users(
     image: &Image,
     runtime: &dyn Runtime,
     config: &Config,
@@ -129,11 +155,10 @@ async fn read(
         warn!(%error, id, "container whose users were read not removed");
     }
     let (passwd, group) = files?;
-    let text = |bytes: Option<Vec<u8>>| bytes.unwrap_or_default();
-    Ok(ImageUsers::parse(
-        &String::from_utf8_lossy(&text(passwd)),
-        &String::from_utf8_lossy(&text(group)),
-    ))
+    // A missing file counts as an empty file.
+    let passwd = passwd.unwrap_or_default();
+    let group = group.unwrap_or_default();
+    Ok(ImageUsers::parse(&String::from_utf8_lossy(&passwd), &String::from_utf8_lossy(&group)))
 }
 
 #[cfg(test)]
@@ -156,9 +181,9 @@ mod tests {
             ("4711", Some(0), vec![]),
             ("nobody", None, vec![]),
         ];
-        for (user, own, further) in cases {
-            assert_eq!(users.own_group(user), own, "{user}");
-            assert_eq!(users.further_groups(user), further, "{user}");
+        for (user, primary, supplementary) in cases {
+            assert_eq!(users.own_group(user), primary, "{user}");
+            assert_eq!(users.further_groups(user), supplementary, "{user}");
         }
         assert_eq!(ImageUsers::default().own_group("1000"), Some(0));
     }
@@ -170,11 +195,11 @@ mod tests {
         fake.set_file("img:1", "/etc/passwd", PASSWD);
         let image = fake.image("img:1").await.unwrap().unwrap();
         let config = Config::new("n1", "/data");
-        let all = ImageUsersCache::default();
-        let (one, other) =
-            tokio::join!(all.of(&image, &fake, &config), all.of(&image, &fake, &config));
-        assert_eq!(one.unwrap(), other.unwrap());
-        assert_eq!(all.of(&image, &fake, &config).await.unwrap().own_group("app"), Some(1001));
+        let cache = ImageUsersCache::default();
+        let (first, second) =
+            tokio::join!(cache.of(&image, &fake, &config), cache.of(&image, &fake, &config));
+        assert_eq!(first.unwrap(), second.unwrap());
+        assert_eq!(cache.of(&image, &fake, &config).await.unwrap().own_group("app"), Some(1001));
         let created = fake.calls().iter().filter(|call| call.starts_with("create ")).count();
         assert_eq!(created, 1);
         assert!(fake.list(&BTreeMap::new()).await.unwrap().is_empty());

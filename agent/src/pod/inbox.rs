@@ -12,28 +12,38 @@ use tokio::sync::{Notify, watch};
 use super::context::Context;
 use super::model::Disruption;
 use crate::probe::Health;
-use crate::publish::publish;
+use crate::publish::publish_if_changed;
 use crate::runtime::Container;
 
 /// The inbox of one worker.
 #[derive(Default)]
 pub struct Inbox {
+    /// The messages that the worker has not read yet.
     messages: Mutex<Messages>,
+    /// Wakes the worker, so that it reads the messages and plans again.
     pub(super) wake: Notify,
-    /// The last known object of the pod, for lists of pods.
-    latest: Mutex<Option<Arc<Pod>>>,
-    /// Whether a resize waits for resources of other pods.
-    waits_for_room: AtomicBool,
-    /// Whether new pods may use the resources of this one.
-    leaves_room: AtomicBool,
-    /// Whether the pod was deleted, so that the worker ends it.
+    /// The newest known version of the pod. Other tasks read it to list the pods of the node.
+    latest_pod: Mutex<Option<Arc<Pod>>>,
+    /// The pod's part in sharing the node's CPU and memory with other pods.
+    resources: ResourceFlags,
+    /// Whether the pod was deleted from the API, in which case the worker removes it from the node.
     is_gone: AtomicBool,
-    /// Whether the pod has [`super::vanished`], and its containers may still run.
-    pub(super) holds_others: AtomicBool,
-    /// The pod's generation whose resize is allowed.
-    resizes: AtomicI64,
-    /// Whether the pod has ended because its machine shuts down.
-    over_tx: watch::Sender<bool>,
+    /// Whether new pods may have to wait for this pod. That is the case if the pod has
+    /// [`super::vanished`] from the API, and its containers may still be running.
+    pub(super) blocks_other_pods: AtomicBool,
+    /// Announces whether the pod has stopped because its machine is shutting down.
+    shut_down_tx: watch::Sender<bool>,
+}
+
+/// The facts about a pod that the admission of new pods and of resizes depends on.
+#[derive(Default)]
+struct ResourceFlags {
+    /// Whether new pods may already use the resources of this pod.
+    are_released: AtomicBool,
+    /// Whether a resize of this pod is waiting until other pods free some resources.
+    is_resize_deferred: AtomicBool,
+    /// The `metadata.generation` of the pod for which a resize was last allowed.
+    allowed_resize_generation: AtomicI64,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
@@ -53,46 +63,54 @@ pub(super) struct Messages {
     /// The runtime went down; its containers are unknown until the next list.
     pub(super) runtime_lost: bool,
     /// Containers that ended or were removed.
-    pub(super) touched: BTreeSet<String>,
+    pub(super) exited_or_removed: BTreeSet<String>,
     /// Containers that were started.
     pub(super) started: BTreeSet<String>,
     pub(super) health: BTreeMap<String, Health>,
     /// An object that a volume or variable refers to has changed.
-    pub(super) objects: bool,
+    pub(super) objects_changed: bool,
 }
 
 impl Inbox {
     /// The last known object of the pod.
-    pub(super) fn latest(&self) -> Option<Arc<Pod>> {
-        self.latest.lock().clone()
+    pub(super) fn latest_pod(&self) -> Option<Arc<Pod>> {
+        self.latest_pod.lock().clone()
     }
 
-    pub(super) fn remember(&self, pod: Arc<Pod>) {
-        *self.latest.lock() = Some(pod);
+    pub(super) fn set_latest_pod(&self, pod: Arc<Pod>) {
+        *self.latest_pod.lock() = Some(pod);
     }
 
     /// The pod's object has changed.
     pub fn pod(&self, pod: Arc<Pod>) {
-        self.remember(pod.clone());
+        self.set_latest_pod(pod.clone());
         self.send(|messages| messages.pod = Some(pod));
     }
 
     /// The pod was deleted from the API.
     pub fn gone(&self) {
-        self.leave_room();
+        self.release_resources();
         self.is_gone.store(true, Ordering::Relaxed);
         self.send(|messages| messages.gone = true);
     }
 
     /// A restore has removed the pod. Precedes [`Self::gone`].
-    pub(super) fn vanish(&self, ctx: &Context) {
-        if let Some(pod) = self.latest().filter(|_| !self.is_gone()) {
-            let pod = Arc::new(super::vanished::delete(ctx, Pod::clone(&pod)));
-            self.holds_others.store(true, Ordering::Relaxed);
-            // In one message, or the worker would report on an object that is gone.
-            self.send(|messages| (messages.pod, messages.gone) = (Some(pod.clone()), true));
-            self.remember(pod);
+    pub(super) fn mark_vanished(&self, ctx: &Context) {
+        let Some(pod) = self.latest_pod() else { return };
+        if self.is_gone() {
+            return;
         }
+
+        let deleted_pod = Arc::new(super::vanished::mark_as_terminating(ctx, Pod::clone(&pod)));
+        self.blocks_other_pods.store(true, Ordering::Relaxed);
+
+        // Send both changes in one message. Otherwise the worker could try to write the status
+        // of a pod that the API no longer has.
+        self.send(|messages| {
+            messages.pod = Some(deleted_pod.clone());
+            messages.gone = true;
+        });
+        self.set_latest_pod(deleted_pod);
     }
 
     /// Whether the pod was ever deleted. Then its worker ends it, even if it reappears.
@@ -101,37 +119,37 @@ impl Inbox {
     }
 
     /// New pods may use the resources of this one.
-    pub(super) fn leave_room(&self) {
-        self.leaves_room.store(true, Ordering::Relaxed);
+    pub(super) fn release_resources(&self) {
+        self.resources.are_released.store(true, Ordering::Relaxed);
     }
 
     /// Whether new pods may use the resources of this one.
-    pub(super) fn leaves_room(&self) -> bool {
-        self.leaves_room.load(Ordering::Relaxed)
+    pub(super) fn has_released_resources(&self) -> bool {
+        self.resources.are_released.load(Ordering::Relaxed)
     }
 
     /// Ends the pod for this reason.
-    pub(super) fn disrupt(&self, why: Disruption) {
-        self.send(|messages| messages.disruption = Some(why));
+    pub(super) fn disrupt(&self, disruption: Disruption) {
+        self.send(|messages| messages.disruption = Some(disruption));
     }
 
     /// The mirror of a static pod has changed.
-    pub(super) fn mirror(&self, mirror: Option<Arc<Pod>>) {
+    pub(super) fn mirror_changed(&self, mirror: Option<Arc<Pod>>) {
         self.send(|messages| messages.mirror = Some(mirror));
     }
 
     /// All containers of the pod.
-    pub fn containers(&self, found: Vec<Container>) {
+    pub fn containers(&self, containers: Vec<Container>) {
         self.send(|messages| {
-            messages.containers = Some(found);
+            messages.containers = Some(containers);
             messages.runtime_lost = false;
-            messages.touched.clear();
+            messages.exited_or_removed.clear();
             messages.started.clear();
         });
     }
 
     /// Drops an unread list of containers, because the worker gets a newer one.
-    pub(super) fn forget_containers(&self) {
+    pub(super) fn discard_container_list(&self) {
         self.send(|messages| messages.containers = None);
     }
 
@@ -142,7 +160,7 @@ impl Inbox {
 
     /// A container ended or was removed.
     pub fn touched(&self, id: &str) {
-        self.send(|messages| messages.touched.insert(id.to_owned()));
+        self.send(|messages| messages.exited_or_removed.insert(id.to_owned()));
     }
 
     /// A container was started.
@@ -157,38 +175,40 @@ impl Inbox {
 
     /// An object that the pod refers to has changed.
     pub fn objects(&self) {
-        self.send(|messages| messages.objects = true);
+        self.send(|messages| messages.objects_changed = true);
     }
 
     /// Whether the pod has ended because its machine shuts down.
-    pub(super) fn set_over(&self, over: bool) {
-        publish(&self.over_tx, over);
+    pub(super) fn set_shut_down(&self, has_shut_down: bool) {
+        publish_if_changed(&self.shut_down_tx, has_shut_down);
     }
 
     /// Notified when the pod has ended because its machine shuts down.
-    pub(super) fn over(&self) -> watch::Receiver<bool> {
-        self.over_tx.subscribe()
+    pub(super) fn watch_shut_down(&self) -> watch::Receiver<bool> {
+        self.shut_down_tx.subscribe()
     }
 
     /// Whether the pod waits for resources of other pods.
-    pub(super) fn wait_for_room(&self, waits: bool) {
-        self.waits_for_room.store(waits, Ordering::Relaxed);
+    pub(super) fn set_resize_deferred(&self, is_deferred: bool) {
+        self.resources.is_resize_deferred.store(is_deferred, Ordering::Relaxed);
     }
 
     /// Allows the resize that the pod's spec requests.
-    pub(super) fn begin_resize(&self, pod: &Pod) {
-        self.resizes.store(pod.metadata.generation.unwrap_or_default(), Ordering::Relaxed);
+    pub(super) fn allow_resize(&self, pod: &Pod) {
+        let generation = pod.metadata.generation.unwrap_or_default();
+        self.resources.allowed_resize_generation.store(generation, Ordering::Relaxed);
     }
 
     /// Whether this resize is allowed.
-    pub(super) fn resizes(&self, pod: &Pod) -> bool {
-        let generation = pod.metadata.generation.filter(|generation| *generation > 0);
-        generation == Some(self.resizes.load(Ordering::Relaxed))
+    pub(super) fn is_resize_allowed(&self, pod: &Pod) -> bool {
+        let allowed = self.resources.allowed_resize_generation.load(Ordering::Relaxed);
+        // The value is 0 until the first resize is allowed.
+        allowed > 0 && pod.metadata.generation == Some(allowed)
     }
 
     /// Another pod has ended or uses less.
-    pub(super) fn room_changed(&self) {
-        if self.waits_for_room.load(Ordering::Relaxed) {
+    pub(super) fn retry_deferred_resize(&self) {
+        if self.resources.is_resize_deferred.load(Ordering::Relaxed) {
             self.wake.notify_one();
         }
     }
@@ -198,7 +218,7 @@ impl Inbox {
         self.wake.notify_one();
     }
 
-    pub(super) fn take(&self) -> Messages {
+    pub(super) fn take_messages(&self) -> Messages {
         std::mem::take(&mut self.messages.lock())
     }
 }

@@ -38,7 +38,7 @@ use crate::blocking;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
 
 /// Time without changes after which the allocator returns memory to the system.
-const SETTLED: Duration = Duration::from_secs(5);
+const IDLE_TIME_BEFORE_MEMORY_TRIM: Duration = Duration::from_secs(5);
 
 /// Retry delay for an unavailable runtime.
 const RUNTIME_RETRY_MIN: Duration = Duration::from_millis(250);
@@ -52,26 +52,26 @@ pub struct Manager {
     runtime_tx: watch::Sender<Option<String>>,
     /// Notified when the API is available again. Then the connections of watches may be
     /// dead.
-    api_back: Arc<Notify>,
+    api_recovered: Arc<Notify>,
     runtime_hangs_rx: watch::Receiver<bool>,
     tasks: JoinSet<String>,
     /// The runtime's containers at the last list, for pods without a worker.
-    containers: BTreeMap<String, Vec<Container>>,
+    containers_by_pod: BTreeMap<String, Vec<Container>>,
     /// Ids of those that have changed since.
-    changed: BTreeSet<String>,
+    changed_container_ids: BTreeSet<String>,
     /// Whether the API has sent a full list.
-    listed: bool,
+    has_full_pod_list: bool,
     /// Pods without a worker in the list that is being received. They start when it is complete
     /// and all other pods are known.
-    newcomers: Vec<Pod>,
+    listed_pods_without_worker: Vec<Pod>,
     /// The directory of static pods.
     manifests: Option<ManifestDir>,
     /// Static pods by UID, with their mirrors in the API.
-    statics: BTreeMap<String, Option<Arc<Pod>>>,
+    static_pod_mirrors: BTreeMap<String, Option<Arc<Pod>>>,
     /// Pods by UID that start after another worker has ended; see [`Self::waits`].
-    held: BTreeMap<String, Pod>,
+    waiting_pods: BTreeMap<String, Pod>,
     /// Time at which the allocator returns memory to the system.
-    settles_at: Option<Instant>,
+    trim_memory_at: Option<Instant>,
     cancel: CancellationToken,
 }
 
@@ -81,24 +81,24 @@ impl Manager {
         ctx: Arc<Context>,
         workers: Arc<PodWorkers>,
         runtime_tx: watch::Sender<Option<String>>,
-        api_back: Arc<Notify>,
+        api_recovered: Arc<Notify>,
         cancel: CancellationToken,
     ) -> Self {
         Self {
             ctx,
             workers,
             runtime_tx,
-            api_back,
+            api_recovered,
             runtime_hangs_rx: watch::channel(false).1,
             tasks: JoinSet::new(),
-            containers: BTreeMap::new(),
-            changed: BTreeSet::new(),
-            listed: false,
-            newcomers: Vec::new(),
+            containers_by_pod: BTreeMap::new(),
+            changed_container_ids: BTreeSet::new(),
+            has_full_pod_list: false,
+            listed_pods_without_worker: Vec::new(),
             manifests: None,
-            statics: BTreeMap::new(),
-            held: BTreeMap::new(),
-            settles_at: None,
+            static_pod_mirrors: BTreeMap::new(),
+            waiting_pods: BTreeMap::new(),
+            trim_memory_at: None,
             cancel,
         }
     }
@@ -110,7 +110,10 @@ impl Manager {
 
     /// Takes no changes from the API while the runtime hangs. The node controller marks the
     /// pods as not ready then, and workers would undo that from outdated observations.
-    pub(crate) fn paused_while(self, runtime_hangs_rx: watch::Receiver<bool>) -> Self {
+    pub(crate) fn paused_while_runtime_hangs(
+        self,
+        runtime_hangs_rx: watch::Receiver<bool>,
+    ) -> Self {
         Self { runtime_hangs_rx, ..self }
     }
 
@@ -119,12 +122,12 @@ impl Manager {
         let cancel = self.cancel.clone();
         // Running containers are listed before the first pod is handled, so that they
         // are adopted.
-        let Some(mut runtime_events) = self.connect().await else { return };
+        let Some(mut runtime_events) = self.connect_to_runtime().await else { return };
         self.ctx.cgroups.find().await;
-        let api_back = self.api_back.clone();
+        let api_recovered = self.api_recovered.clone();
         let manifests = self.manifests.take();
         if let Some(manifests) = &manifests {
-            self.on_manifests(manifests.read()).await;
+            self.on_manifests_read(manifests.read()).await;
         }
         let manifests_changed = async || match &manifests {
             Some(manifests) => manifests.changed().await,
@@ -135,7 +138,7 @@ impl Manager {
             let is_paused = *self.runtime_hangs_rx.borrow();
             tokio::select! {
                 changed = manifests_changed() => match (changed, &manifests) {
-                    (Ok(()), Some(manifests)) => self.on_manifests(manifests.read()).await,
+                    (Ok(()), Some(manifests)) => self.on_manifests_read(manifests.read()).await,
                     (Err(error), _) => {
                         warn!(%error, "the directory of static pods is no longer watched");
                         break;
@@ -145,35 +148,35 @@ impl Manager {
                 () = cancel.cancelled() => break,
                 Ok(()) = self.runtime_hangs_rx.changed() => {}
                 change = pods.next(), if !is_paused => match change {
-                    Change::Listing => self.begin_list(),
-                    Change::Put(pod) if pods.is_listing() => self.on_listed(pod).await,
-                    Change::Listed(uids) => self.end_list(&uids).await,
-                    Change::Put(pod) => self.on_changed(pod).await,
-                    Change::Delete(pod) => self.on_deleted(&pod),
+                    Change::Listing => self.begin_pod_list(),
+                    Change::Put(pod) if pods.is_listing() => self.on_pod_listed(pod).await,
+                    Change::Listed(uids) => self.finish_pod_list(&uids).await,
+                    Change::Put(pod) => self.on_pod_changed(pod).await,
+                    Change::Delete(pod) => self.on_pod_deleted(&pod),
                 },
-                () = api_back.notified() => pods = self.watch_pods(),
+                () = api_recovered.notified() => pods = self.watch_pods(),
                 event = runtime_events.next() => match event {
                     Some(Ok(event)) => self.on_runtime_event(&event),
-                    lost => {
-                        let reason = match lost {
+                    error_or_end => {
+                        let reason = match error_or_end {
                             Some(Err(error)) => error.reason().to_owned(),
                             _ => "the event stream ended".into(),
                         };
                         warn!(reason, "lost the container runtime, reconnecting");
                         self.workers.inboxes.lock().values().for_each(|inbox| inbox.runtime_lost());
                         self.runtime_tx.send_replace(Some(reason));
-                        let Some(events) = self.connect().await else { break };
+                        let Some(events) = self.connect_to_runtime().await else { break };
                         runtime_events = events;
-                        if self.listed {
-                            self.sweep().await;
+                        if self.has_full_pod_list {
+                            self.remove_all_orphans().await;
                         }
                     }
                 },
                 Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     self.on_worker_ended(ended).await;
                 }
-                () = sleep_until(self.settles_at.unwrap_or_else(Instant::now)), if self.settles_at.is_some() => {
-                    self.settles_at = None;
+                () = sleep_until(self.trim_memory_at.unwrap_or_else(Instant::now)), if self.trim_memory_at.is_some() => {
+                    self.trim_memory_at = None;
                     skiff_malloc::trim();
                 }
             }
@@ -192,10 +195,12 @@ impl Manager {
 
     /// Subscribes to events and then lists containers, so that no change is missed.
     /// `None` when cancelled.
-    async fn connect(&mut self) -> Option<BoxStream<'static, Result<Event, RuntimeError>>> {
-        let mut wait = RUNTIME_RETRY_MIN;
+    async fn connect_to_runtime(
+        &mut self,
+    ) -> Option<BoxStream<'static, Result<Event, RuntimeError>>> {
+        let mut retry_delay = RUNTIME_RETRY_MIN;
         loop {
-            match self.open().await {
+            match self.subscribe_and_list_containers().await {
                 Ok(events) => {
                     self.runtime_tx.send_replace(None);
                     return Some(events);
@@ -205,135 +210,156 @@ impl Manager {
                     self.runtime_tx.send_replace(Some(error.reason().to_owned()));
                 }
             }
-            self.cancel.run_until_cancelled(tokio::time::sleep(wait)).await?;
-            wait = (wait * 2).min(RUNTIME_RETRY_MAX);
+            self.cancel.run_until_cancelled(tokio::time::sleep(retry_delay)).await?;
+            retry_delay = (retry_delay * 2).min(RUNTIME_RETRY_MAX);
         }
     }
 
-    async fn open(
+    async fn subscribe_and_list_containers(
         &mut self,
     ) -> Result<BoxStream<'static, Result<Event, RuntimeError>>, RuntimeError> {
-        let wanted = self.ctx.config.container_labels();
-        let events = self.ctx.runtime.events(&wanted).await?;
-        let found = self.ctx.runtime.list(&wanted).await?;
-        let mut sorted: BTreeMap<String, Vec<Container>> = BTreeMap::new();
-        for container in found {
-            sorted.entry(container.label(labels::POD_UID).to_owned()).or_default().push(container);
+        let node_labels = self.ctx.config.container_labels();
+        let events = self.ctx.runtime.events(&node_labels).await?;
+        let containers = self.ctx.runtime.list(&node_labels).await?;
+        let mut containers_by_pod: BTreeMap<String, Vec<Container>> = BTreeMap::new();
+        for container in containers {
+            let pod_uid = container.label(labels::POD_UID).to_owned();
+            containers_by_pod.entry(pod_uid).or_default().push(container);
         }
-        for (uid, containers) in &sorted {
-            self.ctx.devices.adopt(uid, containers);
+        for (uid, pod_containers) in &containers_by_pod {
+            self.ctx.devices.adopt(uid, pod_containers);
         }
         for (uid, inbox) in self.workers.inboxes.lock().iter() {
-            inbox.containers(sorted.get(uid).cloned().unwrap_or_default());
+            inbox.containers(containers_by_pod.get(uid).cloned().unwrap_or_default());
         }
-        self.containers = sorted;
+        self.containers_by_pod = containers_by_pod;
         Ok(events)
     }
 
-    fn begin_list(&mut self) {
-        self.newcomers.clear();
-        self.statics.values_mut().for_each(|mirror| *mirror = None);
+    fn begin_pod_list(&mut self) {
+        self.listed_pods_without_worker.clear();
+        self.static_pod_mirrors.values_mut().for_each(|mirror| *mirror = None);
     }
 
-    async fn on_listed(&mut self, pod: Pod) {
-        if self.is_mirror(&pod) {
-            self.observe_mirror(pod);
+    async fn on_pod_listed(&mut self, pod: Pod) {
+        if self.is_mirror_pod(&pod) {
+            self.record_or_delete_mirror(pod);
         } else if self.workers.get(uid(&pod)).is_none() {
-            self.newcomers.push(pod);
+            self.listed_pods_without_worker.push(pod);
         } else {
-            self.ensure(pod).await;
+            self.ensure_worker(pod).await;
         }
     }
 
     /// Ends the pods that the list did not have, and admits its new ones.
-    async fn end_list(&mut self, listed: &BTreeSet<String>) {
-        // Without a restore they were deleted by force, and their successors may run already.
-        let revision = restores::revision(&self.ctx).await;
-        let is_restored = revision.is_none_or(|now| restores::is_restored(&self.ctx, now));
-        let is_there = |uid: &String| listed.contains(uid) || self.statics.contains_key(uid);
-        self.held.retain(|uid, _| is_there(uid));
+    async fn finish_pod_list(&mut self, listed_uids: &BTreeSet<String>) {
+        // After a restore of the cluster, a missing pod gets its grace period. Without a restore,
+        // the pod was deleted by force, and its replacement may already be running.
+        let revision = restores::fetch_cluster_revision(&self.ctx).await;
+        let is_restored = match revision {
+            Some(revision) => restores::was_restored_since_last_list(&self.ctx, revision),
+            None => true,
+        };
+        let pod_exists =
+            |uid: &String| listed_uids.contains(uid) || self.static_pod_mirrors.contains_key(uid);
+        self.waiting_pods.retain(|uid, _| pod_exists(uid));
         for (uid, inbox) in self.workers.inboxes.lock().iter() {
-            if !is_there(uid) {
+            if !pod_exists(uid) {
                 self.ctx.devices.ends(uid);
                 if is_restored {
-                    inbox.vanish(&self.ctx);
+                    inbox.mark_vanished(&self.ctx);
                 }
                 inbox.gone();
             }
         }
-        // First, so that the listed pods find the ones that they have to wait for.
-        for uid in Vec::from_iter(self.containers.keys().filter(|uid| !is_there(uid)).cloned()) {
+        // Start the workers of orphaned containers first, so that the listed pods can find the old
+        // pods for which they have to wait.
+        let orphan_uids: Vec<String> =
+            self.containers_by_pod.keys().filter(|uid| !pod_exists(uid)).cloned().collect();
+        for uid in orphan_uids {
             self.remove_orphan(uid, is_restored);
         }
         if let Some(revision) = revision {
-            restores::note(&self.ctx, revision);
+            restores::save_revision(&self.ctx, revision);
         }
-        let mut newcomers = std::mem::take(&mut self.newcomers);
-        newcomers.sort_by_key(|pod| {
-            (self.is_new(pod), !was_taken(pod), pod.metadata.creation_timestamp.clone())
+
+        // Handle the pods that have already started on this node before the new pods. Within each
+        // group, pods that were admitted earlier come first, and then the oldest pods.
+        let mut pods_to_start = std::mem::take(&mut self.listed_pods_without_worker);
+        pods_to_start.sort_by_key(|pod| {
+            (self.is_new_on_node(pod), !was_taken(pod), pod.metadata.creation_timestamp.clone())
         });
-        for pod in newcomers {
-            self.ensure(pod).await;
+        for pod in pods_to_start {
+            self.ensure_worker(pod).await;
         }
-        self.listed = true;
-        self.update_mirrors();
-        self.sweep().await;
+        self.has_full_pod_list = true;
+        self.send_mirrors_to_workers();
+        self.remove_all_orphans().await;
     }
 
-    async fn on_changed(&mut self, pod: Pod) {
-        if self.is_mirror(&pod) {
-            self.observe_mirror(pod);
-            self.update_mirrors();
+    async fn on_pod_changed(&mut self, pod: Pod) {
+        if self.is_mirror_pod(&pod) {
+            self.record_or_delete_mirror(pod);
+            self.send_mirrors_to_workers();
         } else {
-            self.ensure(pod).await;
-            self.workers.room_changed();
+            self.ensure_worker(pod).await;
+            self.workers.retry_deferred_resizes();
         }
     }
 
-    fn on_deleted(&mut self, pod: &Pod) {
-        if !self.is_mirror(pod) {
+    fn on_pod_deleted(&mut self, pod: &Pod) {
+        if !self.is_mirror_pod(pod) {
             self.ctx.devices.ends(uid(pod));
-            return self.gone(uid(pod));
+            self.mark_pod_deleted(uid(pod));
+            return;
         }
-        if let Some(mirror) = mirrored_uid(pod).and_then(|uid| self.statics.get_mut(uid)) {
-            mirror.take_if(|known| uid(known) == uid(pod));
+        if let Some(mirror) = mirrored_uid(pod).and_then(|uid| self.static_pod_mirrors.get_mut(uid))
+        {
+            mirror.take_if(|known_mirror| uid(known_mirror) == uid(pod));
         }
         // Mirrors of other pods as well: a new one may wait for the name.
-        self.update_mirrors();
+        self.send_mirrors_to_workers();
     }
 
     /// Starts new static pods and ends removed ones.
-    async fn on_manifests(&mut self, pods: BTreeMap<String, Pod>) {
-        let gone: Vec<String> =
-            self.statics.keys().filter(|uid| !pods.contains_key(*uid)).cloned().collect();
-        for uid in gone {
-            self.statics.remove(&uid);
-            self.gone(&uid);
+    async fn on_manifests_read(&mut self, pods: BTreeMap<String, Pod>) {
+        let removed_uids: Vec<String> = self
+            .static_pod_mirrors
+            .keys()
+            .filter(|uid| !pods.contains_key(*uid))
+            .cloned()
+            .collect();
+        for uid in removed_uids {
+            self.static_pod_mirrors.remove(&uid);
+            self.mark_pod_deleted(&uid);
         }
-        self.end_former_statics(&pods);
+        self.remove_outdated_static_pods(&pods);
         for (uid, pod) in pods {
-            if let Entry::Vacant(new) = self.statics.entry(uid) {
-                new.insert(None);
-                self.ensure(pod).await;
+            if let Entry::Vacant(entry) = self.static_pod_mirrors.entry(uid) {
+                entry.insert(None);
+                self.ensure_worker(pod).await;
             }
         }
-        if self.listed {
-            self.update_mirrors();
+        if self.has_full_pod_list {
+            self.send_mirrors_to_workers();
         }
     }
 
     /// Ends static pods whose file was removed or changed while no agent was running.
     /// This does not wait for the API, which does not know them; a new pod of the same
     /// name waits for their end.
-    fn end_former_statics(&mut self, pods: &BTreeMap<String, Pod>) {
-        let former = |uid: &&String| is_static_uid(uid) && !pods.contains_key(*uid);
-        let former: Vec<String> = self.containers.keys().filter(former).cloned().collect();
-        former.into_iter().for_each(|uid| self.remove_orphan(uid, false));
+    fn remove_outdated_static_pods(&mut self, pods: &BTreeMap<String, Pod>) {
+        let is_outdated = |uid: &&String| is_static_uid(uid) && !pods.contains_key(*uid);
+        let outdated_uids: Vec<String> =
+            self.containers_by_pod.keys().filter(is_outdated).cloned().collect();
+        for uid in outdated_uids {
+            self.remove_orphan(uid, false);
+        }
     }
 
     /// The pod was deleted.
-    fn gone(&mut self, uid: &str) {
-        self.held.remove(uid);
+    fn mark_pod_deleted(&mut self, uid: &str) {
+        self.waiting_pods.remove(uid);
         if let Some(inbox) = self.workers.get(uid) {
             inbox.gone();
         }
@@ -342,28 +368,29 @@ impl Manager {
     /// Whether a pod must wait for the end of a worker: its own, if the pod was deleted
     /// and reappeared, or for a static pod that of a pod with the same name, whose
     /// ports and files it may need.
-    fn waits(&self, pod: &Pod) -> bool {
-        if let Some(own) = self.workers.get(uid(pod)) {
-            return own.is_gone();
+    fn must_wait_for_old_worker(&self, pod: &Pod) -> bool {
+        if let Some(inbox) = self.workers.get(uid(pod)) {
+            return inbox.is_gone();
         }
         is_static(pod) && self.workers.pods().iter().any(|other| has_same_name(other, pod))
     }
 
     /// Whether a pod of the API is only a mirror. One that runs here does not become one
     /// by an annotation: its containers would outlive its object.
-    fn is_mirror(&self, pod: &Pod) -> bool {
+    fn is_mirror_pod(&self, pod: &Pod) -> bool {
         mirrored_uid(pod).is_some() && self.workers.get(uid(pod)).is_none()
     }
 
     /// Assigns a mirror to its static pod. Deletes a mirror without a static pod of its
     /// namespace and name, or one that is being deleted.
-    fn observe_mirror(&mut self, pod: Pod) {
-        let mirrored = mirrored_uid(&pod).unwrap_or_default();
-        let running = self.workers.get(mirrored).and_then(|inbox| inbox.latest());
-        let original = self.held.get(mirrored).or(running.as_deref());
-        let is_genuine = original.is_some_and(|original| has_same_name(original, &pod));
-        match self.statics.get_mut(mirrored) {
-            Some(mirror) if is_genuine && pod.metadata.deletion_timestamp.is_none() => {
+    fn record_or_delete_mirror(&mut self, pod: Pod) {
+        let static_uid = mirrored_uid(&pod).unwrap_or_default();
+        let running_pod = self.workers.get(static_uid).and_then(|inbox| inbox.latest_pod());
+        let static_pod = self.waiting_pods.get(static_uid).or(running_pod.as_deref());
+        let matches_static_pod =
+            static_pod.is_some_and(|static_pod| has_same_name(static_pod, &pod));
+        match self.static_pod_mirrors.get_mut(static_uid) {
+            Some(mirror) if matches_static_pod && pod.metadata.deletion_timestamp.is_none() => {
                 *mirror = Some(Arc::new(pod));
             }
             _ => {
@@ -380,75 +407,85 @@ impl Manager {
     }
 
     /// Passes mirrors to the workers of static pods.
-    fn update_mirrors(&self) {
-        for (uid, mirror) in &self.statics {
+    fn send_mirrors_to_workers(&self) {
+        for (uid, mirror) in &self.static_pod_mirrors {
             if let Some(inbox) = self.workers.get(uid) {
-                inbox.mirror(mirror.clone());
+                inbox.mirror_changed(mirror.clone());
             }
         }
     }
 
     /// Whether the pod has no worker and no containers here.
-    fn is_new(&self, pod: &Pod) -> bool {
-        let found = self.containers.get(uid(pod)).map(Vec::as_slice).unwrap_or_default();
-        self.workers.get(uid(pod)).is_none() && is_new(pod, found)
+    fn is_new_on_node(&self, pod: &Pod) -> bool {
+        let containers =
+            self.containers_by_pod.get(uid(pod)).map(Vec::as_slice).unwrap_or_default();
+        self.workers.get(uid(pod)).is_none() && is_new(pod, containers)
     }
 
     /// Passes the pod to its worker, and starts one if necessary. A new pod is admitted
     /// or refused before the next one is handled.
-    async fn ensure(&mut self, pod: Pod) {
-        if self.waits(&pod) {
-            self.held.insert(uid(&pod).to_owned(), pod);
+    async fn ensure_worker(&mut self, pod: Pod) {
+        if self.must_wait_for_old_worker(&pod) {
+            self.waiting_pods.insert(uid(&pod).to_owned(), pod);
             return;
         }
-        let refused = if self.is_new(&pod) { self.admit(&pod).await } else { None };
+        let refusal =
+            if self.is_new_on_node(&pod) { self.admit_catching_panics(&pod).await } else { None };
         let uid = uid(&pod).to_owned();
         if is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some() {
             // The next pod may arrive before this one's worker reacts.
             self.ctx.devices.ends(&uid);
         }
-        let is_limited = disk_limits::has_disk_limits(&pod);
+        let has_disk_limits = disk_limits::has_disk_limits(&pod);
         let pod = Arc::new(pod);
         match self.workers.get(&uid) {
             Some(inbox) => inbox.pod(pod),
-            None => self.spawn(pod, false, refused),
+            None => self.spawn_worker(pod, false, refusal),
         }
-        if is_limited {
-            self.workers.limited.notify_one();
+        if has_disk_limits {
+            self.workers.disk_limited_pod_changed.notify_one();
         }
     }
 
     /// A panic refuses the pod, as an unexpected error does in the kubelet.
-    async fn admit(&self, pod: &Pod) -> Option<Refusal> {
-        let name = || format!("admission of Pod {}", uid(pod));
-        guard(Work::Pod, name, self.ctx.admit(pod)).await.unwrap_or_else(|bug| {
-            Some(Refusal { reason: "UnexpectedAdmissionError".into(), message: bug.to_string() })
+    async fn admit_catching_panics(&self, pod: &Pod) -> Option<Refusal> {
+        let work_name = || format!("admission of Pod {}", uid(pod));
+        let result = guard(Work::Pod, work_name, self.ctx.admit(pod)).await;
+        result.unwrap_or_else(|panic| {
+            Some(Refusal { reason: "UnexpectedAdmissionError".into(), message: panic.to_string() })
         })
     }
 
-    fn spawn(&mut self, pod: Arc<Pod>, gone: bool, refused: Option<Refusal>) {
+    fn spawn_worker(&mut self, pod: Arc<Pod>, gone: bool, refusal: Option<Refusal>) {
         let uid = uid(&pod).to_owned();
         let inbox = Arc::new(Inbox::default());
         if gone {
-            inbox.holds_others.store(pod.metadata.deletion_timestamp.is_some(), Ordering::Relaxed);
+            inbox
+                .blocks_other_pods
+                .store(pod.metadata.deletion_timestamp.is_some(), Ordering::Relaxed);
             inbox.gone();
         }
-        if refused.is_some() {
-            inbox.leave_room();
+        if refusal.is_some() {
+            inbox.release_resources();
         }
         // From now on lists of pods include this one.
-        inbox.remember(pod.clone());
+        inbox.set_latest_pod(pod.clone());
         self.workers.inboxes.lock().insert(uid.clone(), inbox.clone());
-        let found = self.containers.remove(&uid).unwrap_or_default();
-        for container in found.iter().filter(|container| self.changed.remove(&container.id)) {
-            inbox.touched(&container.id);
+        let containers = self.containers_by_pod.remove(&uid).unwrap_or_default();
+        // Tell the worker which of its containers have changed since they were listed.
+        for container in &containers {
+            if self.changed_container_ids.remove(&container.id) {
+                inbox.touched(&container.id);
+            }
         }
         let meta = &pod.metadata;
         let span = info_span!("pod", namespace = meta.namespace, name = meta.name);
-        if !found.is_empty() {
-            span.in_scope(|| info!(containers = found.len(), gone, "found containers of the pod"));
+        if !containers.is_empty() {
+            span.in_scope(|| {
+                info!(containers = containers.len(), gone, "found containers of the pod")
+            });
         }
-        let worker = Worker::new(self.ctx.clone(), inbox, pod, gone, found, refused);
+        let worker = Worker::new(self.ctx.clone(), inbox, pod, gone, containers, refusal);
         let cancel = self.cancel.clone();
         let work = async move {
             worker.run(cancel).await;
@@ -458,20 +495,20 @@ impl Manager {
     }
 
     /// A worker has finished.
-    async fn on_worker_ended(&mut self, ended: Result<String, JoinError>) {
-        match ended {
+    async fn on_worker_ended(&mut self, result: Result<String, JoinError>) {
+        match result {
             Ok(uid) => {
-                self.settles_at = Some(after(Instant::now(), SETTLED));
+                self.trim_memory_at = Some(after(Instant::now(), IDLE_TIME_BEFORE_MEMORY_TRIM));
                 self.workers.inboxes.lock().remove(&uid);
-                self.containers.remove(&uid);
-                self.workers.room_changed();
-                let held = std::mem::take(&mut self.held);
-                let had_held = !held.is_empty();
-                for pod in held.into_values() {
-                    self.ensure(pod).await;
+                self.containers_by_pod.remove(&uid);
+                self.workers.retry_deferred_resizes();
+                let waiting_pods = std::mem::take(&mut self.waiting_pods);
+                let had_waiting_pods = !waiting_pods.is_empty();
+                for pod in waiting_pods.into_values() {
+                    self.ensure_worker(pod).await;
                 }
-                if had_held && self.listed {
-                    self.update_mirrors();
+                if had_waiting_pods && self.has_full_pod_list {
+                    self.send_mirrors_to_workers();
                 }
             }
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -481,27 +518,29 @@ impl Manager {
 
     /// Passes a container event to the pod's worker.
     fn on_runtime_event(&mut self, event: &Event) {
-        let Some(pod) = event.labels.get(labels::POD_UID) else { return };
-        self.settles_at = Some(after(Instant::now(), SETTLED));
-        if let Some(inbox) = self.workers.get(pod) {
+        let Some(pod_uid) = event.labels.get(labels::POD_UID) else { return };
+        self.trim_memory_at = Some(after(Instant::now(), IDLE_TIME_BEFORE_MEMORY_TRIM));
+        if let Some(inbox) = self.workers.get(pod_uid) {
             match event.kind {
                 EventKind::Started => inbox.started(&event.id),
                 EventKind::Died | EventKind::Removed => inbox.touched(&event.id),
             }
-        } else if self.containers.contains_key(pod) {
-            self.changed.insert(event.id.clone());
+        } else if self.containers_by_pod.contains_key(pod_uid) {
+            self.changed_container_ids.insert(event.id.clone());
         }
     }
 
     /// Finds remains of pods that are missing in the API, and removes them: containers
     /// by labels, cgroups by name, files by directory.
-    async fn sweep(&mut self) {
-        let mut left: BTreeSet<String> = self.containers.keys().cloned().collect();
-        left.extend(self.ctx.cgroups.pods());
+    async fn remove_all_orphans(&mut self) {
+        let mut pod_uids: BTreeSet<String> = self.containers_by_pod.keys().cloned().collect();
+        pod_uids.extend(self.ctx.cgroups.pods());
         let ctx = self.ctx.clone();
-        let with_files = blocking::spawn(move || ctx.config.pods_with_files());
-        left.extend(with_files.await.unwrap_or_default());
-        left.into_iter().for_each(|uid| self.remove_orphan(uid, false));
+        let pods_with_files = blocking::spawn(move || ctx.config.pods_with_files());
+        pod_uids.extend(pods_with_files.await.unwrap_or_default());
+        for uid in pod_uids {
+            self.remove_orphan(uid, false);
+        }
     }
 
     /// Removes the remains of a pod, unless it has a worker.
@@ -509,15 +548,15 @@ impl Manager {
         if uid.is_empty() || self.workers.get(&uid).is_some() {
             return;
         }
-        let found = self.containers.get(&uid).map(Vec::as_slice).unwrap_or_default();
-        let mut pod = vanished::recall(&self.ctx, &uid, found);
+        let containers = self.containers_by_pod.get(&uid).map(Vec::as_slice).unwrap_or_default();
+        let mut pod = vanished::reconstruct_pod(&self.ctx, &uid, containers);
         let namespace = &pod.metadata.namespace;
         let name = &pod.metadata.name;
         info!(uid, namespace, name, "pod is not in the API, removing its remains");
-        if is_restored && !is_static_uid(&uid) && found.iter().any(Container::is_running) {
-            pod = vanished::delete(&self.ctx, pod);
+        if is_restored && !is_static_uid(&uid) && containers.iter().any(Container::is_running) {
+            pod = vanished::mark_as_terminating(&self.ctx, pod);
         }
         self.ctx.devices.ends(&uid);
-        self.spawn(Arc::new(pod), true, None);
+        self.spawn_worker(Arc::new(pod), true, None);
     }
 }

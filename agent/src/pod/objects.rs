@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// Time-out for the first read of an object.
-const FIRST_ANSWER: Duration = Duration::from_secs(10);
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Wakes the worker of the pod with this UID.
 pub type Wake = Arc<dyn Fn(&str) + Send + Sync>;
@@ -43,12 +43,13 @@ impl Objects {
         cancel: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (services_tx, services_rx) = watch::channel(Cache::default());
-        let any = watcher::Config::default().any_semantic();
-        let mut services = Reflector::new(Api::all(client.clone()), any);
+        let watch_config = watcher::Config::default().any_semantic();
+        let mut services = Reflector::new(Api::all(client.clone()), watch_config);
         let task = async move {
             while let Some(change) = cancel.run_until_cancelled(services.next()).await {
-                services_tx
-                    .send_if_modified(|cache| cache.apply(change, |one| Some(Arc::new(one))));
+                services_tx.send_if_modified(|cache| {
+                    cache.apply(change, |service| Some(Arc::new(service)))
+                });
             }
         };
         let config_maps = Watched::new(client.clone(), wake.clone());
@@ -57,38 +58,40 @@ impl Objects {
 
     /// Services for the environment of containers in this namespace.
     pub async fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
-        if !self.knows_services().await {
+        if !self.wait_for_services_synced().await {
             return Vec::new();
         }
-        let mut found = Vec::from_iter(self.services_rx.borrow().values().cloned());
-        found.retain(|service| {
-            let own = service.metadata.namespace.as_deref();
-            own == Some(namespace)
-                || (own == Some("default")
-                    && service.metadata.name.as_deref() == Some("kubernetes"))
+        let mut services = Vec::from_iter(self.services_rx.borrow().values().cloned());
+        services.retain(|service| {
+            let service_namespace = service.metadata.namespace.as_deref();
+            let is_api_service = service_namespace == Some("default")
+                && service.metadata.name.as_deref() == Some("kubernetes");
+            service_namespace == Some(namespace) || is_api_service
         });
-        // The namespace's own `kubernetes` comes last, and wins.
-        found.sort_by_cached_key(|one| {
-            (one.metadata.name.clone(), one.metadata.namespace.as_deref() == Some(namespace))
+        // Sort by name. If this namespace has its own Service called `kubernetes`, that Service
+        // comes last, so that its variables override those of the Service in `default`.
+        services.sort_by_cached_key(|service| {
+            let is_in_namespace = service.metadata.namespace.as_deref() == Some(namespace);
+            (service.metadata.name.clone(), is_in_namespace)
         });
-        found
+        services
     }
 
     /// Waits a while for the first list of services. Returns whether it has come.
-    pub(super) async fn knows_services(&self) -> bool {
+    pub(super) async fn wait_for_services_synced(&self) -> bool {
         let mut services_rx = self.services_rx.clone();
         let synced = services_rx.wait_for(|cache| cache.objects().is_some());
-        matches!(tokio::time::timeout(FIRST_ANSWER, synced).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synced).await, Ok(Ok(_)))
     }
 
     /// Whether a Service selects the pod; true until services are known.
     pub fn is_served(&self, pod: &Pod) -> bool {
         let namespace = &pod.metadata.namespace;
         let labels = pod.metadata.labels.as_ref();
-        self.services_rx.borrow().objects().is_none_or(|services| {
-            services
-                .values()
-                .any(|one| one.metadata.namespace == *namespace && selects(one, labels))
+        let cache = self.services_rx.borrow();
+        let Some(services) = cache.objects() else { return true };
+        services.values().any(|service| {
+            service.metadata.namespace == *namespace && service_selects_labels(service, labels)
         })
     }
 
@@ -100,7 +103,7 @@ impl Objects {
 }
 
 /// Whether the service has a selector that matches the pod's labels.
-fn selects(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool {
+fn service_selects_labels(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool {
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     selector.is_some_and(|selector| {
         !selector.is_empty() && LabelSelector::from_labels(selector).matches_labels(labels)
@@ -111,13 +114,13 @@ fn selects(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool
 pub struct Watched<K> {
     client: Client,
     wake: Wake,
-    entries: Mutex<HashMap<(String, String), Entry<K>>>,
+    watches: Mutex<HashMap<(String, String), ObjectWatch<K>>>,
 }
 
-struct Entry<K> {
+struct ObjectWatch<K> {
     /// `None` before the first response.
     newest_rx: watch::Receiver<Option<Option<Arc<K>>>>,
-    users: Arc<Mutex<BTreeSet<String>>>,
+    pod_uids: Arc<Mutex<BTreeSet<String>>>,
     _watch: AbortOnDropHandle<()>,
 }
 
@@ -130,7 +133,7 @@ where
         + 'static,
 {
     fn new(client: Client, wake: Wake) -> Self {
-        Self { client, wake, entries: Mutex::default() }
+        Self { client, wake, watches: Mutex::default() }
     }
 
     /// The current object; `Ok(None)` if it does not exist. The pod `uid` is woken when
@@ -142,9 +145,10 @@ where
         uid: &str,
     ) -> Result<Option<Arc<K>>, String> {
         let mut newest_rx = self.subscribe(namespace, name, uid);
-        let answer = tokio::time::timeout(FIRST_ANSWER, newest_rx.wait_for(Option::is_some)).await;
+        let first_response = newest_rx.wait_for(Option::is_some);
+        let result = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, first_response).await;
         let kind = K::kind(&()).to_lowercase();
-        match answer {
+        match result {
             Ok(Ok(newest)) => Ok(newest.clone().flatten()),
             Ok(Err(_)) | Err(_) => {
                 Err(format!("failed to sync {kind} {namespace}/{name}: no answer from the API"))
@@ -158,38 +162,43 @@ where
         name: &str,
         uid: &str,
     ) -> watch::Receiver<Option<Option<Arc<K>>>> {
-        let mut entries = self.entries.lock();
+        let mut watches = self.watches.lock();
         let key = (namespace.to_owned(), name.to_owned());
-        let entry = entries.entry(key).or_insert_with(|| self.open(namespace, name));
-        entry.users.lock().insert(uid.to_owned());
+        let entry = watches.entry(key).or_insert_with(|| self.start_watch(namespace, name));
+        entry.pod_uids.lock().insert(uid.to_owned());
         entry.newest_rx.clone()
     }
 
-    fn open(&self, namespace: &str, name: &str) -> Entry<K> {
+    fn start_watch(&self, namespace: &str, name: &str) -> ObjectWatch<K> {
         let (newest_tx, newest_rx) = watch::channel(None);
-        let users = Arc::<Mutex<BTreeSet<String>>>::default();
+        let pod_uids = Arc::<Mutex<BTreeSet<String>>>::default();
         let api = Api::<K>::namespaced(self.client.clone(), namespace);
         let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-        let watchers = users.clone();
+        let pods_to_wake = pod_uids.clone();
         let wake = self.wake.clone();
-        let task = async move { follow(api, config, newest_tx, &watchers, &wake).await };
-        Entry { newest_rx, users, _watch: AbortOnDropHandle::new(tokio::spawn(task.boxed())) }
+        let task =
+            async move { watch_single_object(api, config, newest_tx, &pods_to_wake, &wake).await };
+        ObjectWatch {
+            newest_rx,
+            pod_uids,
+            _watch: AbortOnDropHandle::new(tokio::spawn(task.boxed())),
+        }
     }
 
     fn release(&self, uid: &str) {
-        self.entries.lock().retain(|_, entry| {
-            let mut users = entry.users.lock();
-            users.remove(uid);
-            !users.is_empty()
+        self.watches.lock().retain(|_, entry| {
+            let mut pod_uids = entry.pod_uids.lock();
+            pod_uids.remove(uid);
+            !pod_uids.is_empty()
         });
     }
 }
 
-async fn follow<K>(
+async fn watch_single_object<K>(
     api: Api<K>,
     config: watcher::Config,
     newest_tx: watch::Sender<Option<Option<Arc<K>>>>,
-    users: &Mutex<BTreeSet<String>>,
+    pod_uids: &Mutex<BTreeSet<String>>,
     wake: &Wake,
 ) where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
@@ -204,18 +213,21 @@ async fn follow<K>(
             Change::Delete(_) => newest = None,
             Change::Listed(keys) => newest = newest.filter(|_| !keys.is_empty()),
         }
-        let version = |object: &Option<Arc<K>>| {
+        let version_of = |object: &Option<Arc<K>>| {
             object.as_ref().and_then(|object| object.meta().resource_version.clone())
         };
-        let known = newest_tx.borrow().as_ref().map(version);
-        if known.as_ref() == Some(&version(&newest)) {
+        // The published version is `None` until the first response has been published.
+        let published_version = newest_tx.borrow().as_ref().map(version_of);
+        if published_version.as_ref() == Some(&version_of(&newest)) {
             continue;
         }
         newest_tx.send_replace(Some(newest.clone()));
-        // The first response is awaited in `get`.
-        if known.is_some() {
-            let users = users.lock().clone();
-            users.iter().for_each(|uid| wake(uid));
+        // The first response wakes no workers, because they are already waiting for it in `get`.
+        if published_version.is_some() {
+            let pods_to_wake = pod_uids.lock().clone();
+            for uid in &pods_to_wake {
+                wake(uid);
+            }
         }
     }
 }

@@ -17,7 +17,7 @@ use skiff_api::volume::claim_name;
 #[derive(Debug, Default)]
 pub struct ReadWriteOncePodClaims {
     /// Pod UIDs by namespace and name of the claim.
-    holders: Mutex<HashMap<(String, String), String>>,
+    owners: Mutex<HashMap<(String, String), String>>,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
@@ -29,22 +29,29 @@ impl ReadWriteOncePodClaims {
     pub fn take(&self, pod: &Pod, claim: &str, others: &[Arc<Pod>]) -> Result<(), String> {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let key = (namespace, claim.to_owned());
-        let mut holders = self.holders.lock();
-        let is_here = |one: &str| others.iter().any(|other| uid(other) == one);
-        holders.retain(|_, holder| is_here(holder));
-        let holder = holders.get(&key).map(String::as_str);
-        let has_it = |other: &Pod| {
-            uid(other) != uid(pod)
-                && !is_terminal(other)
-                && uses(other, &key)
-                && (holder == Some(uid(other)) || (holder.is_none() && runs(other)))
+        let mut owners = self.owners.lock();
+
+        // Forget the owners that are no longer on this node.
+        let is_on_node = |pod_uid: &str| others.iter().any(|other| uid(other) == pod_uid);
+        owners.retain(|_, owner_uid| is_on_node(owner_uid));
+
+        let recorded_owner = owners.get(&key).map(String::as_str);
+        let owns_claim = |other: &Pod| {
+            if uid(other) == uid(pod) || is_terminal(other) || !uses_claim(other, &key) {
+                return false;
+            }
+            match recorded_owner {
+                Some(owner_uid) => owner_uid == uid(other),
+                // The record is lost when the agent restarts. Then a running pod is the owner.
+                None => has_running_container(other),
+            }
         };
-        if others.iter().any(|other| has_it(other)) {
+        if others.iter().any(|other| owns_claim(other)) {
             return Err("volume uses the ReadWriteOncePod access mode and is already in use by \
                         another pod"
                 .to_owned());
         }
-        holders.insert(key, uid(pod).to_owned());
+        owners.insert(key, uid(pod).to_owned());
         Ok(())
     }
 }
@@ -55,21 +62,21 @@ pub fn is_read_write_once_pod(volume: &PersistentVolume) -> bool {
     modes.unwrap_or_default().iter().any(|mode| mode == "ReadWriteOncePod")
 }
 
-fn uses(pod: &Pod, (namespace, claim): &(String, String)) -> bool {
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
+fn uses_claim(pod: &Pod, (namespace, claim): &(String, String)) -> bool {
+    let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
     let mut volumes = spec(pod).volumes.iter().flatten();
     pod.metadata.namespace.as_ref() == Some(namespace)
-        && volumes.any(|volume| claim_name(name, volume).as_ref() == Some(claim))
+        && volumes.any(|volume| claim_name(pod_name, volume).as_ref() == Some(claim))
 }
 
 /// Whether a container of the pod is running, by its status.
-fn runs(pod: &Pod) -> bool {
-    let is_running =
-        |one: &ContainerStatus| one.state.as_ref().is_some_and(|state| state.running.is_some());
-    pod.status.as_ref().is_some_and(|status| {
-        let all = [&status.init_container_statuses, &status.container_statuses];
-        all.into_iter().flatten().flatten().any(is_running)
-    })
+fn has_running_container(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let is_running = |container: &ContainerStatus| {
+        container.state.as_ref().is_some_and(|state| state.running.is_some())
+    };
+    let status_lists = [&status.init_container_statuses, &status.container_statuses];
+    status_lists.into_iter().flatten().flatten().any(is_running)
 }
 
 #[cfg(test)]
@@ -77,15 +84,15 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::testing::{named_pod, typed};
+    use crate::pod::testing::{from_json, named_pod};
 
-    fn pod(name: &str, status: Value) -> Arc<Pod> {
+    fn pod_with_claim(name: &str, status: Value) -> Arc<Pod> {
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
         let pod = named_pod(name, json!({"containers": [], "volumes": volumes}));
-        Arc::new(Pod { status: typed(status), ..pod })
+        Arc::new(Pod { status: from_json(status), ..pod })
     }
 
-    fn running() -> Value {
+    fn running_status() -> Value {
         json!({"phase": "Running", "containerStatuses": [{"name": "a", "image": "", "imageID": "",
             "ready": true, "restartCount": 0, "state": {"running": {}}}]})
     }
@@ -93,29 +100,29 @@ mod tests {
     #[test]
     fn the_first_pod_keeps_the_claim_until_it_ends() {
         let claims = ReadWriteOncePodClaims::default();
-        let a = pod("a", json!({}));
-        let b = pod("b", json!({}));
-        let here = [a.clone(), b.clone()];
-        assert_eq!(claims.take(&a, "c", &here), Ok(()));
-        assert_eq!(claims.take(&a, "c", &here), Ok(()), "it has it");
-        let why = claims.take(&b, "c", &here).unwrap_err();
-        assert!(why.contains("already in use by another pod"), "{why}");
-        assert_eq!(claims.take(&b, "other", &here), Ok(()));
+        let a = pod_with_claim("a", json!({}));
+        let b = pod_with_claim("b", json!({}));
+        let node_pods = [a.clone(), b.clone()];
+        assert_eq!(claims.take(&a, "c", &node_pods), Ok(()));
+        assert_eq!(claims.take(&a, "c", &node_pods), Ok(()), "it has it");
+        let error = claims.take(&b, "c", &node_pods).unwrap_err();
+        assert!(error.contains("already in use by another pod"), "{error}");
+        assert_eq!(claims.take(&b, "other", &node_pods), Ok(()));
 
-        let ended = [pod("a", json!({"phase": "Succeeded"})), b.clone()];
+        let ended = [pod_with_claim("a", json!({"phase": "Succeeded"})), b.clone()];
         assert_eq!(claims.take(&b, "c", &ended), Ok(()));
-        assert!(claims.take(&a, "c", &here).is_err());
+        assert!(claims.take(&a, "c", &node_pods).is_err());
         assert_eq!(claims.take(&a, "c", std::slice::from_ref(&a)), Ok(()), "the other has gone");
     }
 
     #[test]
     fn running_pods_keep_their_claims_after_a_restart() {
         let claims = ReadWriteOncePodClaims::default();
-        let waits = pod("waits", json!({"phase": "Pending"}));
-        let runs = pod("runs", running());
-        let here = [waits.clone(), runs.clone()];
-        assert!(claims.take(&waits, "c", &here).is_err(), "whoever asks first");
-        assert_eq!(claims.take(&runs, "c", &here), Ok(()));
-        assert!(claims.take(&waits, "c", &here).is_err());
+        let pending_pod = pod_with_claim("waits", json!({"phase": "Pending"}));
+        let running_pod = pod_with_claim("runs", running_status());
+        let node_pods = [pending_pod.clone(), running_pod.clone()];
+        assert!(claims.take(&pending_pod, "c", &node_pods).is_err(), "whoever asks first");
+        assert_eq!(claims.take(&running_pod, "c", &node_pods), Ok(()));
+        assert!(claims.take(&pending_pod, "c", &node_pods).is_err());
     }
 }

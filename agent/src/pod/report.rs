@@ -18,29 +18,35 @@ use crate::runtime::labels;
 
 /// Longest delay of a status update that only acknowledges a deletion. Usually the
 /// containers' end is reported within that time, which saves a request.
-const ACK_DELAY: SignedDuration = SignedDuration::from_secs(5);
+const DELETION_ACK_DELAY: SignedDuration = SignedDuration::from_secs(5);
 
 /// A status that the API accepted.
-pub(super) struct Reported {
+pub(super) struct ReportedStatus {
     pub(super) status: PodStatus,
     /// The pod's revision after the update, if known.
     pub(super) revision: Option<Revision>,
 }
 
-impl Reported {
+impl ReportedStatus {
     /// Whether another client has changed the status since, as controllers do for the
     /// pods of a silent node.
     fn is_overwritten_by(&self, pod: &Pod) -> bool {
-        let revisions = revision_of(&pod.metadata).zip(self.revision);
-        revisions.is_some_and(|(theirs, ours)| theirs > ours)
-            && owned_fields(&self.status)
-                != pod.status.as_ref().map(owned_fields).unwrap_or_default()
+        let Some(current_revision) = revision_of(&pod.metadata) else { return false };
+        let Some(written_revision) = self.revision else { return false };
+        if current_revision <= written_revision {
+            return false;
+        }
+        let written_values = phase_and_agent_conditions(&self.status);
+        let current_values =
+            pod.status.as_ref().map(phase_and_agent_conditions).unwrap_or_default();
+        written_values != current_values
     }
 }
 
 /// Fields that others may change: the phase and our conditions.
-fn owned_fields(status: &PodStatus) -> BTreeSet<(&str, &str)> {
-    let conditions = status.conditions.iter().flatten().filter(|condition| is_ours(condition));
+fn phase_and_agent_conditions(status: &PodStatus) -> BTreeSet<(&str, &str)> {
+    let conditions =
+        status.conditions.iter().flatten().filter(|condition| is_agent_condition(condition));
     conditions
         .map(|condition| (condition.type_.as_str(), condition.status.as_str()))
         .chain(status.phase.as_deref().map(|phase| ("phase", phase)))
@@ -49,9 +55,13 @@ fn owned_fields(status: &PodStatus) -> BTreeSet<(&str, &str)> {
 
 impl Worker {
     /// Writes the status if it changed.
-    pub(super) fn report(&mut self, now: Timestamp) {
+    pub(super) fn report_status(&mut self, now: Timestamp) {
         self.report_deferred_until = None;
-        if self.gone || self.reporting || self.deleted || self.report_retry.waits(now) {
+        if self.gone
+            || self.is_writing_status
+            || self.has_deleted_object
+            || self.report_retry.is_waiting(now)
+        {
             return;
         }
         // While the pod is being removed, its containers say nothing about its status.
@@ -60,82 +70,91 @@ impl Worker {
             return;
         }
         let Some(api_pod) = self.api_pod() else { return };
-        let base = self.base(&api_pod);
-        // After a restart the address is unknown until the sandbox was inspected; until
-        // then, or until that fails, the API's status stays.
-        let unknown = self.observed.live_sandbox().is_some()
+        let current_pod = self.pod_with_latest_status(&api_pod);
+
+        // After a restart of the agent, the pod's IP address is unknown until the sandbox has been
+        // inspected. Keep the status in the API until that inspection has succeeded or failed.
+        let is_ip_unknown = self.observed.live_sandbox().is_some()
             && self.observed.ips.is_empty()
             && self.observed.setup_failure.is_none();
-        let has_pod_ip = base.status.as_ref().is_some_and(|status| status.pod_ip.is_some());
-        if unknown
-            && has_pod_ip
-            && self.reported.is_none()
-            && spec(&self.pod).host_network != Some(true)
-        {
+        let has_pod_ip = current_pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some());
+        let is_first_report = self.reported.is_none();
+        let uses_host_network = spec(&self.pod).host_network == Some(true);
+        if is_ip_unknown && has_pod_ip && is_first_report && !uses_host_network {
             return;
         }
 
-        // Compute the status, and stop if the API has it or it can wait.
-        let given = self.observed.resize_pending.as_ref().and(base.status.as_ref());
-        let base = match given {
-            Some(given) => resize::as_given(&base, given),
-            None => base,
+        // While a resize is pending, the status shows the resources that the pod currently has.
+        let is_resize_pending = self.observed.resize_pending.is_some();
+        let current_pod = match &current_pod.status {
+            Some(status) if is_resize_pending => resize::as_given(&current_pod, status),
+            _ => current_pod,
         };
-        let mut computed = status::compute(&base, &self.observed, &self.ctx.node_ips, now);
-        self.companions.iter().for_each(|companion| companion.report(&mut computed, &base, now));
-        if base.status.as_ref().is_some_and(|known| same(known, &computed)) {
+
+        // Compute the status. Stop here if the API already has it, or if the update can wait.
+        let mut computed = status::compute(&current_pod, &self.observed, &self.ctx.node_ips, now);
+        self.companions
+            .iter()
+            .for_each(|companion| companion.add_to_status(&mut computed, &current_pod, now));
+        let old_status = current_pod.status.as_ref();
+        if old_status.is_some_and(|old| is_status_up_to_date(old, &computed)) {
             return;
         }
         let ending_since = self.observed.ending_since;
-        self.report_deferred_until = held_until(base.status.as_ref(), &computed, ending_since, now);
+        self.report_deferred_until = update_delayed_until(old_status, &computed, ending_since, now);
         if self.report_deferred_until.is_some() {
             return;
         }
 
         // Record the events and metrics of the change.
-        if let Some((severity, reason, message)) = resize_event(base.status.as_ref(), &computed) {
+        if let Some((severity, reason, message)) = resize_event(old_status, &computed) {
             self.ctx.recorder.pod(&self.pod, None, severity, reason, message);
         }
-        if let Some(message) = deadline_event(base.status.as_ref(), &computed) {
+        if let Some(message) = deadline_exceeded_message(old_status, &computed) {
             self.ctx.recorder.pod(&self.pod, None, Severity::Normal, DEADLINE_EXCEEDED, message);
         }
-        self.record_back_offs(&base, &computed);
-        let was_pending =
-            base.status.as_ref().is_some_and(|known| known.phase.as_deref() == Some("Pending"));
+        self.record_back_off_events(&current_pod, &computed);
+        let was_pending = old_status.is_some_and(|old| old.phase.as_deref() == Some("Pending"));
         if was_pending
             && computed.phase.as_deref() == Some("Running")
-            && let Some(arrived) = self.arrived.take()
+            && let Some(arrived) = self.arrived_at.take()
         {
             self.ctx.metrics.pod_start_seconds.observe(arrived.elapsed().as_secs_f64());
         }
 
         // Write it.
-        self.reporting = true;
+        self.is_writing_status = true;
         let ctx = self.ctx.clone();
-        let pod = base;
         self.spawn_job(async move {
-            let result = api::write_status(&ctx.client, &pod, &computed).await;
+            let result = api::write_status(&ctx.client, &current_pod, &computed).await;
             JobResult::Reported(Box::new(computed), result)
         });
     }
 
-    /// Records an event for each back-off that the status of `base` does not show yet.
-    fn record_back_offs(&self, base: &Pod, computed: &PodStatus) {
-        let known = base.status.as_ref().map(back_offs).unwrap_or_default();
-        for (name, back_off) in back_offs(computed) {
-            if known.get(name) == Some(&back_off) {
+    /// Records an event for each back-off that the status of `current_pod` does not show yet.
+    fn record_back_off_events(&self, current_pod: &Pod, computed: &PodStatus) {
+        let reported_back_offs =
+            current_pod.status.as_ref().map(back_offs_by_container).unwrap_or_default();
+        for (name, back_off) in back_offs_by_container(computed) {
+            if reported_back_offs.get(name) == Some(&back_off) {
                 continue;
             }
             let (severity, message) = if back_off.reason == status::CRASH_BACK_OFF {
                 // Leaves out the growing delay, so that repeated events are counted together.
-                let what = format!("container {name} in pod {}", fields::reference(base));
-                (Severity::Warning, format!("Back-off restarting failed {what}"))
+                let subject = format!(
+                    "container {name} in pod {}",
+                    fields::kubelet_pod_reference(current_pod)
+                );
+                (Severity::Warning, format!("Back-off restarting failed {subject}"))
             } else {
-                // A container that has no failure of its own waits for the image of a volume.
-                // The event is normal, because the failed pull has already caused a warning.
-                let own = self.observed.failures.get(name).and(container_named(base, name));
-                let image = own.as_ref().and_then(|container| container.image.as_deref());
-                (Severity::Normal, status::pull_back_off(image))
+                // A container without a failure of its own is waiting for the image of a volume.
+                let failed_container =
+                    self.observed.failures.get(name).and(container_named(current_pod, name));
+                let image =
+                    failed_container.as_ref().and_then(|container| container.image.as_deref());
+                // The Event has the type `Normal`, because the failed pull has already caused a
+                // warning.
+                (Severity::Normal, status::pull_back_off_message(image))
             };
             self.ctx.recorder.pod(&self.pod, Some(name), severity, "BackOff", message);
         }
@@ -143,33 +162,37 @@ impl Worker {
 
     /// The pod with the newest known status: our fields as last written, and those of
     /// others from the API. The watch may lag behind.
-    fn base(&self, api_pod: &Pod) -> Pod {
-        let mut base = api_pod.clone();
-        let reported = self.reported.as_ref().filter(|own| !own.is_overwritten_by(api_pod));
-        let Some(Reported { status: reported, .. }) = reported else { return base };
-        let theirs = base.status.take().unwrap_or_default();
-        let mut conditions = reported.conditions.clone().unwrap_or_default();
-        let others = theirs.conditions.iter().flatten().filter(|condition| !is_ours(condition));
-        conditions.extend(others.cloned());
-        base.status = Some(PodStatus {
+    fn pod_with_latest_status(&self, api_pod: &Pod) -> Pod {
+        let mut pod = api_pod.clone();
+        let last_write = match &self.reported {
+            Some(reported) if !reported.is_overwritten_by(api_pod) => &reported.status,
+            _ => return pod,
+        };
+        let api_status = pod.status.take().unwrap_or_default();
+
+        let mut conditions = last_write.conditions.clone().unwrap_or_default();
+        let api_conditions = api_status.conditions.iter().flatten();
+        let foreign_conditions = api_conditions.filter(|condition| !is_agent_condition(condition));
+        conditions.extend(foreign_conditions.cloned());
+
+        // An eviction through the API sets a terminal phase, which the agent must keep.
+        let is_terminal_in_api = api_status.phase.as_deref().is_some_and(is_terminal_phase);
+        let phase = if is_terminal_in_api { api_status.phase } else { last_write.phase.clone() };
+
+        pod.status = Some(PodStatus {
             conditions: Some(conditions),
-            nominated_node_name: theirs.nominated_node_name,
-            // An eviction through the API sets the phase.
-            phase: if theirs.phase.as_deref().is_some_and(is_terminal_phase) {
-                theirs.phase
-            } else {
-                reported.phase.clone()
-            },
-            reason: theirs.reason.or_else(|| reported.reason.clone()),
-            message: theirs.message.or_else(|| reported.message.clone()),
-            ..reported.clone()
+            nominated_node_name: api_status.nominated_node_name,
+            phase,
+            reason: api_status.reason.or_else(|| last_write.reason.clone()),
+            message: api_status.message.or_else(|| last_write.message.clone()),
+            ..last_write.clone()
         });
-        base
+        pod
     }
 }
 
 /// Whether the agent owns the condition.
-pub(super) fn is_ours(condition: &PodCondition) -> bool {
+pub(super) fn is_agent_condition(condition: &PodCondition) -> bool {
     matches!(
         condition.type_.as_str(),
         "PodReadyToStartContainers"
@@ -185,44 +208,49 @@ pub(super) fn is_ours(condition: &PodCondition) -> bool {
 /// The reason and message of a resize condition. A resize in progress has a reason only if it
 /// has failed.
 #[derive(PartialEq)]
-struct ResizeState {
+struct ResizeConditionDetails {
     reason: Option<String>,
     message: Option<String>,
 }
 
 /// Event for a change in the state of a resize.
 fn resize_event(
-    known: Option<&PodStatus>,
+    old_status: Option<&PodStatus>,
     computed: &PodStatus,
 ) -> Option<(Severity, &'static str, String)> {
-    let find = |status: Option<&PodStatus>, kind: &str| {
-        conditions::find(status?.conditions.as_ref()?, kind).cloned()
+    let details_of = |status: Option<&PodStatus>, kind: &str| {
+        let condition = conditions::find(status?.conditions.as_ref()?, kind)?;
+        let PodCondition { reason, message, .. } = condition.clone();
+        Some(ResizeConditionDetails { reason, message })
     };
-    let before_and_after = |kind: &str| {
-        let old = find(known, kind);
-        let new = find(Some(computed), kind);
-        let state = |PodCondition { reason, message, .. }| ResizeState { reason, message };
-        (old.map(state), new.map(state))
-    };
-    if let (old, Some(new)) = before_and_after(status::RESIZE_PENDING)
-        && old.as_ref() != Some(&new)
+
+    // Report a resize that has just become pending, or that is now pending for another reason.
+    let old_pending = details_of(old_status, status::RESIZE_PENDING);
+    let new_pending = details_of(Some(computed), status::RESIZE_PENDING);
+    let is_pending = new_pending.is_some();
+    if new_pending != old_pending
+        && let Some(pending) = new_pending
     {
-        let reason = new.reason.unwrap_or_default();
-        let message = new.message.unwrap_or_default();
+        let reason = pending.reason.unwrap_or_default();
+        let message = pending.message.unwrap_or_default();
         let event = if reason == "Deferred" { "ResizeDeferred" } else { "ResizeInfeasible" };
         return Some((Severity::Warning, event, format!("Pod resize {reason}: {message}")));
     }
-    let failed = |message| ResizeState { reason: Some("Error".into()), message };
-    match before_and_after(status::RESIZE_IN_PROGRESS) {
-        (old, Some(ResizeState { reason: Some(_), message }))
-            if old != Some(failed(message.clone())) =>
+
+    // Otherwise, report a resize that has just failed, started or completed.
+    let old_progress = details_of(old_status, status::RESIZE_IN_PROGRESS);
+    let new_progress = details_of(Some(computed), status::RESIZE_IN_PROGRESS);
+    let failed_with = |message| ResizeConditionDetails { reason: Some("Error".into()), message };
+    match (old_progress, new_progress) {
+        (old, Some(ResizeConditionDetails { reason: Some(_), message }))
+            if old != Some(failed_with(message.clone())) =>
         {
             Some((Severity::Warning, "ResizeError", message.unwrap_or_default()))
         }
-        (None, Some(ResizeState { reason: None, .. })) => {
+        (None, Some(ResizeConditionDetails { reason: None, .. })) => {
             Some((Severity::Normal, "ResizeStarted", "Pod resize started".into()))
         }
-        (Some(_), None) if find(Some(computed), status::RESIZE_PENDING).is_none() => {
+        (Some(_), None) if !is_pending => {
             Some((Severity::Normal, "ResizeCompleted", "Pod resize completed".into()))
         }
         _ => None,
@@ -230,71 +258,81 @@ fn resize_event(
 }
 
 /// Event for a pod that has just exceeded its active deadline.
-fn deadline_event<'a>(known: Option<&PodStatus>, computed: &'a PodStatus) -> Option<&'a str> {
-    let is_over = |status: &PodStatus| status.reason.as_deref() == Some(DEADLINE_EXCEEDED);
-    let news = is_over(computed) && !known.is_some_and(is_over);
-    news.then(|| computed.message.as_deref().unwrap_or_default())
+fn deadline_exceeded_message<'a>(
+    old_status: Option<&PodStatus>,
+    computed: &'a PodStatus,
+) -> Option<&'a str> {
+    let is_exceeded = |status: &PodStatus| status.reason.as_deref() == Some(DEADLINE_EXCEEDED);
+    let is_newly_exceeded = is_exceeded(computed) && !old_status.is_some_and(is_exceeded);
+    is_newly_exceeded.then(|| computed.message.as_deref().unwrap_or_default())
 }
 
 /// Whether our fields are equal in two statuses.
-fn same(known: &PodStatus, computed: &PodStatus) -> bool {
-    let ours = |status: &PodStatus| {
-        let conditions = status.conditions.iter().flatten().filter(|condition| is_ours(condition));
-        let mut conditions: Vec<_> = conditions.cloned().collect();
+fn is_status_up_to_date(old_status: &PodStatus, computed: &PodStatus) -> bool {
+    let without_foreign_conditions = |status: &PodStatus| {
+        let all_conditions = status.conditions.iter().flatten();
+        let mut conditions: Vec<_> =
+            all_conditions.filter(|condition| is_agent_condition(condition)).cloned().collect();
         conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
         PodStatus { conditions: Some(conditions), ..status.clone() }
     };
-    // Others set `DisruptionTarget` too, so it counts only if the agent has one to report.
-    let is_known = |new: &PodCondition| {
-        known
-            .conditions
-            .iter()
-            .flatten()
-            .any(|old| old.type_ == new.type_ && old.status == new.status)
+    if !equal(&without_foreign_conditions(old_status), &without_foreign_conditions(computed)) {
+        return false;
+    }
+
+    // Other clients also set the condition `DisruptionTarget`, so the comparison above ignores it.
+    // It matters only if the agent has such a condition to report.
+    let is_reported = |new: &PodCondition| {
+        let mut old_conditions = old_status.conditions.iter().flatten();
+        old_conditions.any(|old| old.type_ == new.type_ && old.status == new.status)
     };
-    equal(&ours(known), &ours(computed)) && computed.conditions.iter().flatten().all(is_known)
+    computed.conditions.iter().flatten().all(is_reported)
 }
 
 /// Time until which a status is held back if it only acknowledges the deletion.
-fn held_until(
-    known: Option<&PodStatus>,
+fn update_delayed_until(
+    old_status: Option<&PodStatus>,
     computed: &PodStatus,
     ending_since: Option<Timestamp>,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let until = waits_until(ending_since?, ACK_DELAY, now)?;
-    only_acknowledges(known?, computed).then_some(until)
+    let until = waits_until(ending_since?, DELETION_ACK_DELAY, now)?;
+    differs_only_in_observed_generation(old_status?, computed).then_some(until)
 }
 
 /// Whether the only change is the observed generation.
-fn only_acknowledges(known: &PodStatus, computed: &PodStatus) -> bool {
-    let mut unacknowledged = computed.clone();
-    unacknowledged.observed_generation = known.observed_generation;
-    for condition in unacknowledged.conditions.iter_mut().flatten() {
-        let before = conditions::find(known.conditions.iter().flatten(), &condition.type_);
-        condition.observed_generation = before.and_then(|before| before.observed_generation);
+fn differs_only_in_observed_generation(old_status: &PodStatus, computed: &PodStatus) -> bool {
+    let mut with_old_generation = computed.clone();
+    with_old_generation.observed_generation = old_status.observed_generation;
+    for condition in with_old_generation.conditions.iter_mut().flatten() {
+        let old_condition =
+            conditions::find(old_status.conditions.iter().flatten(), &condition.type_);
+        condition.observed_generation = old_condition.and_then(|before| before.observed_generation);
     }
-    same(known, &unacknowledged)
+    is_status_up_to_date(old_status, &with_old_generation)
 }
 
 /// A container's wait for a restart or a pull. The count distinguishes successive waits.
 #[derive(PartialEq)]
-struct BackOff<'a> {
+struct ContainerBackOff<'a> {
     reason: &'a str,
     restart_count: i32,
 }
 
 /// The back-offs in a status, by container name.
-fn back_offs(status: &PodStatus) -> BTreeMap<&str, BackOff<'_>> {
-    let all = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    all.filter_map(|container| {
-        let reason = container.state.as_ref()?.waiting.as_ref()?.reason.as_deref()?;
-        matches!(reason, status::CRASH_BACK_OFF | status::PULL_BACK_OFF).then_some((
-            container.name.as_str(),
-            BackOff { reason, restart_count: container.restart_count },
-        ))
-    })
-    .collect()
+fn back_offs_by_container(status: &PodStatus) -> BTreeMap<&str, ContainerBackOff<'_>> {
+    let containers =
+        status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    let back_offs = containers.filter_map(|container| {
+        let waiting = container.state.as_ref()?.waiting.as_ref()?;
+        let reason = waiting.reason.as_deref()?;
+        if !matches!(reason, status::CRASH_BACK_OFF | status::PULL_BACK_OFF) {
+            return None;
+        }
+        let back_off = ContainerBackOff { reason, restart_count: container.restart_count };
+        Some((container.name.as_str(), back_off))
+    });
+    back_offs.collect()
 }
 
 #[cfg(test)]
@@ -303,34 +341,55 @@ mod tests {
 
     use super::super::testing::pod;
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[test]
     fn deletions_are_acknowledged_with_the_next_status_or_after_a_delay() {
         let status = |generation: i64, ready: &str| -> PodStatus {
-            typed(json!({"phase": "Running", "observedGeneration": generation,
+            from_json(json!({"phase": "Running", "observedGeneration": generation,
                 "conditions": [{"type": "Ready", "status": ready, "observedGeneration": generation},
                     {"type": "example.com/gate", "status": "True"}]}))
         };
         let since = Timestamp::UNIX_EPOCH;
-        let known = status(1, "True");
-        let held = |new: &PodStatus, since, now| held_until(Some(&known), new, since, now);
-        let heard = status(2, "True");
-        assert_eq!(held(&heard, Some(since), since), Some(since + ACK_DELAY));
-        assert_eq!(held(&heard, Some(since), since + ACK_DELAY), None, "it has waited long enough");
-        assert_eq!(held(&heard, Some(since + ACK_DELAY), since), None, "the clock was set back");
-        assert_eq!(held(&heard, None, since), None, "the pod is not deleted");
-        assert_eq!(held(&status(2, "False"), Some(since), since), None, "there is more to tell");
-        assert_eq!(held_until(None, &heard, Some(since), since), None, "nothing was told before");
+        let old_status = status(1, "True");
+        let delayed_until =
+            |new: &PodStatus, since, now| update_delayed_until(Some(&old_status), new, since, now);
+        let acknowledged = status(2, "True");
+        assert_eq!(
+            delayed_until(&acknowledged, Some(since), since),
+            Some(since + DELETION_ACK_DELAY)
+        );
+        assert_eq!(
+            delayed_until(&acknowledged, Some(since), since + DELETION_ACK_DELAY),
+            None,
+            "it has waited long enough"
+        );
+        assert_eq!(
+            delayed_until(&acknowledged, Some(since + DELETION_ACK_DELAY), since),
+            None,
+            "the clock was set back"
+        );
+        assert_eq!(delayed_until(&acknowledged, None, since), None, "the pod is not deleted");
+        assert_eq!(
+            delayed_until(&status(2, "False"), Some(since), since),
+            None,
+            "there is more to tell"
+        );
+        assert_eq!(
+            update_delayed_until(None, &acknowledged, Some(since), since),
+            None,
+            "nothing was told before"
+        );
     }
 
     #[test]
     fn only_later_changes_are_overwritten() {
         let status = |phase: &str, ready: &str| -> PodStatus {
-            typed(json!({"phase": phase, "conditions": [
+            from_json(json!({"phase": phase, "conditions": [
                 {"type": "Ready", "status": ready}, {"type": "example.com/gate", "status": ready}]}))
         };
-        let ours = Reported { status: status("Running", "True"), revision: Some(Revision(7)) };
+        let reported =
+            ReportedStatus { status: status("Running", "True"), revision: Some(Revision(7)) };
         let cases = [
             ("our own write", "7", status("Running", "True"), false),
             ("a watch that is behind", "6", status("Pending", "False"), false),
@@ -339,22 +398,25 @@ mod tests {
             ("failed by a controller", "9", status("Failed", "True"), true),
             ("no revision to go by", "", status("Running", "False"), false),
         ];
-        for (name, revision, theirs, expected) in cases {
+        for (name, revision, api_status, expected) in cases {
             let mut pod = pod(json!({"containers": []}));
             pod.metadata.resource_version = Some(revision.into());
-            pod.status = Some(theirs);
-            assert_eq!(ours.is_overwritten_by(&pod), expected, "{name}");
+            pod.status = Some(api_status);
+            assert_eq!(reported.is_overwritten_by(&pod), expected, "{name}");
         }
     }
 
     #[test]
     fn a_disruption_alone_is_reported() {
         let evicted =
-            typed(json!({"conditions": [{"type": "DisruptionTarget", "status": "True"}]}));
-        assert!(!same(&PodStatus::default(), &evicted));
-        assert!(same(&evicted, &PodStatus::default()), "the condition of another client");
+            from_json(json!({"conditions": [{"type": "DisruptionTarget", "status": "True"}]}));
+        assert!(!is_status_up_to_date(&PodStatus::default(), &evicted));
+        assert!(
+            is_status_up_to_date(&evicted, &PodStatus::default()),
+            "the condition of another client"
+        );
         let spared =
-            typed(json!({"conditions": [{"type": "DisruptionTarget", "status": "False"}]}));
-        assert!(!same(&spared, &evicted));
+            from_json(json!({"conditions": [{"type": "DisruptionTarget", "status": "False"}]}));
+        assert!(!is_status_up_to_date(&spared, &evicted));
     }
 }

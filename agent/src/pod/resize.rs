@@ -20,11 +20,11 @@ use skiff_api::pod::{condition, is_terminal, parse_quantity, raise, requests, sp
 use super::model::Attempt;
 use super::resources;
 use super::status::RESIZE_PENDING;
-use crate::cgroup::controllers::{self, enforceable};
+use crate::cgroup::controllers::{self, enforceable_limits};
 use crate::runtime::Limits;
 
 /// Resources that can be resized.
-const RESOURCES: [&str; 2] = ["cpu", "memory"];
+const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 /// A resize that cannot happen now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,34 +46,48 @@ impl Pending {
 pub type Amounts = BTreeMap<String, i64>;
 
 /// The status of a main or init container.
-pub(super) fn status_of<'a>(status: &'a PodStatus, name: &str) -> Option<&'a ContainerStatus> {
-    let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-    all.into_iter().find(|known| known.name == name)
+pub(super) fn find_container_status<'a>(
+    status: &'a PodStatus,
+    name: &str,
+) -> Option<&'a ContainerStatus> {
+    let mut containers =
+        status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    containers.find(|container| container.name == name)
 }
 
 /// Whether the status shows the container's resources, which may be none.
-fn is_given(known: &ContainerStatus) -> bool {
-    known.resources.is_some() || known.container_id.is_some()
+fn shows_current_resources(container_status: &ContainerStatus) -> bool {
+    container_status.resources.is_some() || container_status.container_id.is_some()
 }
 
 /// Whether the spec requests other amounts than the pod has.
 pub fn is_asked(pod: &Pod, given: &PodStatus) -> bool {
     let spec = spec(pod);
-    let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);
-    all.any(|container| {
-        let known = status_of(given, &container.name).filter(|known| is_given(known));
-        let Some(known) = known else { return false };
-        let limits = |resources| resources::limits(spec, resources);
-        let other_limits = limits(known.resources.as_ref()) != limits(container.resources.as_ref());
-        let requests = container.resources.as_ref().and_then(|own| own.requests.as_ref());
-        let other_requests = RESOURCES.iter().any(|name| {
-            let amount = |list: Option<&BTreeMap<String, Quantity>>| {
-                list.and_then(|list| list.get(*name)).and_then(parse_quantity)
-            };
-            amount(known.allocated_resources.as_ref()) != amount(requests)
-        });
-        other_limits || other_requests
+    let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    containers.any(|container| match find_container_status(given, &container.name) {
+        Some(observed) if shows_current_resources(observed) => {
+            needs_resize(spec, container, observed)
+        }
+        _ => false,
     })
+}
+
+/// Whether the requests or limits in the container's spec differ from those in its status.
+fn needs_resize(spec: &PodSpec, desired: &Container, observed: &ContainerStatus) -> bool {
+    let desired_limits = resources::limits(spec, desired.resources.as_ref());
+    let observed_limits = resources::limits(spec, observed.resources.as_ref());
+
+    let desired_requests =
+        desired.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    let observed_requests = observed.allocated_resources.as_ref();
+    let requests_differ = RESIZABLE_RESOURCES.iter().any(|name| {
+        let amount_in = |requests: Option<&BTreeMap<String, Quantity>>| {
+            requests?.get(*name).and_then(parse_quantity)
+        };
+        amount_in(observed_requests) != amount_in(desired_requests)
+    });
+
+    observed_limits != desired_limits || requests_differ
 }
 
 /// Checks whether the node has room for the pod's new requests: `None` if so. `used`
@@ -83,28 +97,58 @@ pub fn judge(
     allocatable: &BTreeMap<String, Quantity>,
     used: &Amounts,
 ) -> Option<Pending> {
-    let wanted = requests(pod, None);
-    let short = |reason, text: &str, beyond: &dyn Fn(&str) -> i64| {
-        RESOURCES.iter().find_map(|name| {
-            let capacity = allocatable.get(*name).and_then(parse_quantity)?.millis();
-            let asked = wanted.get(*name).copied().unwrap_or_default();
-            let taken = beyond(name);
-            if asked == 0 || asked + taken <= capacity {
-                return None;
-            }
-            let unit = if *name == "cpu" { 1 } else { 1000 };
-            let asked = asked / unit;
-            let taken = taken / unit;
-            let capacity = capacity / unit;
-            let used =
-                if reason == "Deferred" { format!(", used: {taken}") } else { String::new() };
-            let message = format!("{text}: {name}, requested: {asked}{used}, capacity: {capacity}");
-            Some(Pending { reason, message })
+    let desired = requests(pod, None);
+
+    // The resize is infeasible if the pod would not fit even on an empty node.
+    if let Some(shortage) = find_resource_shortage(&desired, allocatable, &Amounts::new()) {
+        let ResourceShortage { resource, requested, capacity, .. } = shortage;
+        let message = format!(
+            "Node didn't have enough capacity: {resource}, requested: {requested}, \
+             capacity: {capacity}"
+        );
+        return Some(Pending { reason: "Infeasible", message });
+    }
+
+    // The resize is deferred if the pod does not fit beside the other pods.
+    let shortage = find_resource_shortage(&desired, allocatable, used)?;
+    let ResourceShortage { resource, requested, used, capacity } = shortage;
+    let message = format!(
+        "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, \
+         capacity: {capacity}"
+    );
+    Some(Pending { reason: "Deferred", message })
+}
+
+/// A resource of which the node has too little for a resize. The amounts are in millicores for
+/// CPU, and in bytes for memory.
+struct ResourceShortage {
+    resource: &'static str,
+    requested: i64,
+    used: i64,
+    capacity: i64,
+}
+
+/// Finds the first resizable resource whose `desired` amount does not fit on the node, in
+/// addition to the amount that is already `used`.
+fn find_resource_shortage(
+    desired: &Amounts,
+    allocatable: &BTreeMap<String, Quantity>,
+    used: &Amounts,
+) -> Option<ResourceShortage> {
+    RESIZABLE_RESOURCES.into_iter().find_map(|resource| {
+        let capacity_milli = allocatable.get(resource).and_then(parse_quantity)?.millis();
+        let requested_milli = desired.get(resource).copied().unwrap_or_default();
+        let used_milli = used.get(resource).copied().unwrap_or_default();
+        if requested_milli == 0 || requested_milli + used_milli <= capacity_milli {
+            return None;
+        }
+        let unit = if resource == "cpu" { 1 } else { 1000 };
+        Some(ResourceShortage {
+            resource,
+            requested: requested_milli / unit,
+            used: used_milli / unit,
+            capacity: capacity_milli / unit,
         })
-    };
-    short("Infeasible", "Node didn't have enough capacity", &|_| 0).or_else(|| {
-        let taken = |name: &str| used.get(name).copied().unwrap_or_default();
-        short("Deferred", "Node didn't have enough resource", &taken)
     })
 }
 
@@ -118,46 +162,59 @@ pub fn used_by_others<'a>(
     others: impl IntoIterator<Item = (&'a Pod, bool)>,
     allocatable: &BTreeMap<String, Quantity>,
 ) -> Amounts {
+    // Sort the active pods, including `pod`, in the order in which their resizes are served.
     let others = others.into_iter().filter(|(other, _)| other.metadata.uid != pod.metadata.uid);
-    let mut all: Vec<_> = others.filter(|(other, _)| !is_terminal(other)).collect();
-    all.sort_by_cached_key(|(other, _)| rank(other));
-    let own = all.partition_point(|(other, _)| rank(other) < rank(pod));
-    all.insert(own, (pod, false));
-    let taken = all.iter().map(|(one, resizes)| {
-        let mut taken = requests(one, one.status.as_ref());
-        // The status is updated later.
-        if *resizes {
-            raise(&mut taken, requests(one, None));
+    let mut queue: Vec<_> = others.filter(|(other, _)| !is_terminal(other)).collect();
+    queue.sort_by_cached_key(|(other, _)| resize_order_key(other));
+    let pod_position =
+        queue.partition_point(|(other, _)| resize_order_key(other) < resize_order_key(pod));
+    queue.insert(pod_position, (pod, false));
+
+    // Start with the resources that each pod currently has.
+    let current_usage = queue.iter().map(|(queued_pod, is_resize_allowed)| {
+        let mut amounts = requests(queued_pod, queued_pod.status.as_ref());
+        // The status shows an allowed resize only later, so count the larger of both amounts.
+        if *is_resize_allowed {
+            raise(&mut amounts, requests(queued_pod, None));
         }
-        taken
+        amounts
     });
-    let mut taken: Vec<_> = taken.collect();
-    for (index, (first, _)) in all.iter().enumerate().take(own) {
-        let asks = first.metadata.deletion_timestamp.is_none()
-            && first.status.as_ref().is_some_and(|given| is_asked(first, given));
-        if asks && judge(first, allocatable, &sum_but(&taken, index)).is_none() {
-            taken[index] = requests(first, None);
+    let mut usage: Vec<_> = current_usage.collect();
+
+    // Each pod before `pod` gets the resources for its resize, if that resize fits.
+    for (index, (earlier_pod, _)) in queue.iter().enumerate().take(pod_position) {
+        let wants_resize = earlier_pod.metadata.deletion_timestamp.is_none()
+            && earlier_pod.status.as_ref().is_some_and(|status| is_asked(earlier_pod, status));
+        if !wants_resize {
+            continue;
+        }
+        let used_by_rest = sum_except_index(&usage, index);
+        if judge(earlier_pod, allocatable, &used_by_rest).is_none() {
+            usage[index] = requests(earlier_pod, None);
         }
     }
-    sum_but(&taken, own)
+    sum_except_index(&usage, pod_position)
 }
 
 /// Order of pods that wait for a resize.
-fn rank(pod: &Pod) -> impl Ord + use<> {
-    let quality = match resources::qos_class(spec(pod)) {
+fn resize_order_key(pod: &Pod) -> impl Ord + use<> {
+    let qos_order = match resources::qos_class(spec(pod)) {
         "Guaranteed" => 0,
         "Burstable" => 1,
         _ => 2,
     };
-    let since = condition(pod, RESIZE_PENDING).and_then(|one| one.last_transition_time.clone());
+    let pending_since =
+        condition(pod, RESIZE_PENDING).and_then(|pending| pending.last_transition_time.clone());
     let priority = spec(pod).priority.unwrap_or_default();
-    (Reverse(priority), quality, since.is_none(), since, pod.metadata.uid.clone())
+    // A pod whose resize is not pending yet comes after the pods that are already waiting.
+    let is_not_pending = pending_since.is_none();
+    (Reverse(priority), qos_order, is_not_pending, pending_since, pod.metadata.uid.clone())
 }
 
-fn sum_but(amounts: &[Amounts], left_out: usize) -> Amounts {
+fn sum_except_index(amounts: &[Amounts], left_out: usize) -> Amounts {
     let mut sum = Amounts::new();
-    let rest = amounts.iter().enumerate().filter(|(index, _)| *index != left_out);
-    for (name, amount) in rest.flat_map(|(_, amounts)| amounts) {
+    let included = amounts.iter().enumerate().filter(|(index, _)| *index != left_out);
+    for (name, amount) in included.flat_map(|(_, amounts)| amounts) {
         *sum.entry(name.clone()).or_default() += amount;
     }
     sum
@@ -167,10 +224,12 @@ fn sum_but(amounts: &[Amounts], left_out: usize) -> Amounts {
 pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
-    let inits = spec.init_containers.iter_mut().flatten();
-    for container in inits.chain(&mut spec.containers) {
-        if let Some(known) = status_of(given, &container.name).filter(|known| is_given(known)) {
-            container.resources.clone_from(&known.resources);
+    let init_containers = spec.init_containers.iter_mut().flatten();
+    for container in init_containers.chain(&mut spec.containers) {
+        if let Some(observed) = find_container_status(given, &container.name)
+            && shows_current_resources(observed)
+        {
+            container.resources.clone_from(&observed.resources);
         }
     }
     pod
@@ -179,22 +238,26 @@ pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
 /// The limits of a running container, if they differ from the desired ones. Limits that
 /// the kernel cannot enforce do not count.
 pub fn other_limits(spec: &PodSpec, container: &Container, attempt: &Attempt) -> Option<Limits> {
-    let missing = controllers::noted(&attempt.container);
-    let wanted = enforceable(resources::limits(spec, container.resources.as_ref()), &missing);
-    let known = Limits { pids: wanted.pids, ..attempt.container.limits.clone() };
-    (enforceable(known, &missing) != wanted).then_some(wanted)
+    let missing_controllers = controllers::missing_from_labels(&attempt.container);
+    let desired = enforceable_limits(
+        resources::limits(spec, container.resources.as_ref()),
+        &missing_controllers,
+    );
+    let observed = Limits { pids: desired.pids, ..attempt.container.limits.clone() };
+    (enforceable_limits(observed, &missing_controllers) != desired).then_some(desired)
 }
 
 /// Resources whose change restarts a container: those with the `resizePolicy`
 /// `RestartContainer`.
 pub fn restart_key(container: &Container) -> String {
     let policies = container.resize_policy.iter().flatten();
-    let named = policies.filter(|policy| policy.restart_policy == "RestartContainer");
-    let own = container.resources.as_ref();
-    let lists = own.map(|own| [&own.requests, &own.limits]).into_iter().flatten().flatten();
-    let lists: Vec<_> = lists.collect();
-    let amounts = named.flat_map(|policy| {
-        lists.iter().map(move |list| {
+    let restart_policies = policies.filter(|policy| policy.restart_policy == "RestartContainer");
+    let requests_and_limits: Vec<_> = match &container.resources {
+        Some(resources) => resources.requests.iter().chain(&resources.limits).collect(),
+        None => Vec::new(),
+    };
+    let amounts = restart_policies.flat_map(|policy| {
+        requests_and_limits.iter().map(move |list| {
             let amount = list.get(&policy.resource_name).and_then(parse_quantity);
             format!("{}={} ", policy.resource_name, amount.map_or(0, |amount| amount.millis()))
         })
@@ -208,16 +271,16 @@ mod tests {
 
     use super::super::testing::{at, container, pod};
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
     use crate::runtime::State;
 
-    fn with(resources: Value) -> Pod {
+    fn pod_with_resources(resources: Value) -> Pod {
         pod(json!({"containers": [{"name": "a", "resources": resources}]}))
     }
 
-    fn given(resources: Value) -> PodStatus {
+    fn status_with_resources(resources: Value) -> PodStatus {
         let allocated = resources["requests"].clone();
-        typed(json!({"containerStatuses": [{"name": "a", "image": "", "imageID": "",
+        from_json(json!({"containerStatuses": [{"name": "a", "image": "", "imageID": "",
             "ready": true, "restartCount": 0, "resources": resources, "allocatedResources": allocated}]}))
     }
 
@@ -249,11 +312,18 @@ mod tests {
             ),
         ];
         for (name, resources, expected) in cases {
-            assert_eq!(is_asked(&with(resources), &given(base.clone())), expected, "{name}");
+            assert_eq!(
+                is_asked(&pod_with_resources(resources), &status_with_resources(base.clone())),
+                expected,
+                "{name}"
+            );
         }
-        let first = with(json!({"requests": {"memory": "1Ti"}}));
-        assert!(is_asked(&first, &given(json!({}))), "a container's first request");
-        assert!(!is_asked(&with(base), &PodStatus::default()), "nothing was given yet");
+        let first = pod_with_resources(json!({"requests": {"memory": "1Ti"}}));
+        assert!(is_asked(&first, &status_with_resources(json!({}))), "a container's first request");
+        assert!(
+            !is_asked(&pod_with_resources(base), &PodStatus::default()),
+            "nothing was given yet"
+        );
     }
 
     #[test]
@@ -289,86 +359,100 @@ mod tests {
             ),
         ];
         for (name, requests, expected) in cases {
-            let found = judge(&with(json!({"requests": requests})), &allocatable, &used);
-            let found = found.as_ref().map(|found| (found.reason, found.message.as_str()));
-            assert_eq!(found, expected, "{name}");
+            let pending =
+                judge(&pod_with_resources(json!({"requests": requests})), &allocatable, &used);
+            let actual = pending.as_ref().map(|pending| (pending.reason, pending.message.as_str()));
+            assert_eq!(actual, expected, "{name}");
         }
     }
 
     #[test]
     fn other_pods_count_with_their_current_resources() {
-        let mut other = with(json!({"requests": {"cpu": "2"}}));
+        let mut other = pod_with_resources(json!({"requests": {"cpu": "2"}}));
         other.metadata.uid = Some("other".into());
-        other.status = Some(given(json!({"requests": {"cpu": "1"}})));
-        let mut done = with(json!({"requests": {"cpu": "8"}}));
+        other.status = Some(status_with_resources(json!({"requests": {"cpu": "1"}})));
+        let mut done = pod_with_resources(json!({"requests": {"cpu": "8"}}));
         done.metadata.uid = Some("done".into());
         done.status = Some(PodStatus { phase: Some("Failed".into()), ..Default::default() });
-        let own = with(json!({"requests": {"cpu": "4"}}));
+        let resizing_pod = pod_with_resources(json!({"requests": {"cpu": "4"}}));
         let allocatable = BTreeMap::from([("cpu".into(), Quantity("5".into()))]);
-        let used =
-            used_by_others(&own, [(&other, false), (&done, false), (&own, false)], &allocatable);
+        let used = used_by_others(
+            &resizing_pod,
+            [(&other, false), (&done, false), (&resizing_pod, false)],
+            &allocatable,
+        );
         assert_eq!(used.get("cpu"), Some(&1000));
     }
 
     #[test]
     fn earlier_resizes_reserve_their_room() {
         let allocatable = BTreeMap::from([("cpu".into(), Quantity("4".into()))]);
-        let wants = |name: &str, cpu: &str, priority: i32, since: i64| {
-            let mut pod = with(json!({"requests": {"cpu": cpu}}));
+        let resizing_to = |name: &str, cpu: &str, priority: i32, since: i64| {
+            let mut pod = pod_with_resources(json!({"requests": {"cpu": cpu}}));
             pod.metadata.uid = Some(name.into());
             pod.spec.as_mut().unwrap().priority = Some(priority);
             let condition = json!([{"type": "PodResizePending", "status": "True",
                 "reason": "Deferred", "lastTransitionTime": at(since).to_string()}]);
-            let status = given(json!({"requests": {"cpu": "1"}}));
-            let conditions = typed(condition);
+            let status = status_with_resources(json!({"requests": {"cpu": "1"}}));
+            let conditions = from_json(condition);
             pod.status = Some(PodStatus { conditions, ..status });
             pod
         };
-        let own = wants("own", "2", 0, 100);
+        let resizing_pod = resizing_to("own", "2", 0, 100);
         let cases = [
-            ("one that waits longer", wants("other", "3", 0, 99), 3000),
-            ("one that began later", wants("other", "3", 0, 101), 1000),
-            ("one of higher priority", wants("other", "3", 1, 101), 3000),
-            ("one that does not fit", wants("other", "3500m", 1, 101), 1000),
-            ("one that wants nothing", wants("other", "1", 1, 101), 1000),
+            ("one that waits longer", resizing_to("other", "3", 0, 99), 3000),
+            ("one that began later", resizing_to("other", "3", 0, 101), 1000),
+            ("one of higher priority", resizing_to("other", "3", 1, 101), 3000),
+            ("one that does not fit", resizing_to("other", "3500m", 1, 101), 1000),
+            ("one that wants nothing", resizing_to("other", "1", 1, 101), 1000),
         ];
         for (name, other, expected) in cases {
-            let used = used_by_others(&own, [(&other, false), (&own, false)], &allocatable);
+            let used = used_by_others(
+                &resizing_pod,
+                [(&other, false), (&resizing_pod, false)],
+                &allocatable,
+            );
             assert_eq!(used.get("cpu"), Some(&expected), "{name}");
         }
-        let other = wants("other", "3", 0, 101);
-        let used = used_by_others(&own, [(&other, true), (&own, false)], &allocatable);
+        let other = resizing_to("other", "3", 0, 101);
+        let used =
+            used_by_others(&resizing_pod, [(&other, true), (&resizing_pod, false)], &allocatable);
         assert_eq!(used.get("cpu"), Some(&3000), "one that has begun already");
         let guaranteed = |mut pod: Pod| {
-            let all = json!({"cpu": "3", "memory": "1Mi"});
-            let all = typed(json!({"requests": all, "limits": all}));
-            pod.spec.as_mut().unwrap().containers[0].resources = Some(all);
+            let amounts = json!({"cpu": "3", "memory": "1Mi"});
+            let resources = from_json(json!({"requests": amounts, "limits": amounts}));
+            pod.spec.as_mut().unwrap().containers[0].resources = Some(resources);
             pod
         };
-        let other = guaranteed(wants("other", "3", 0, 101));
-        let used = used_by_others(&own, [(&other, false), (&own, false)], &allocatable);
+        let other = guaranteed(resizing_to("other", "3", 0, 101));
+        let used =
+            used_by_others(&resizing_pod, [(&other, false), (&resizing_pod, false)], &allocatable);
         assert_eq!(used.get("cpu"), Some(&3000), "one of better quality");
     }
 
     #[test]
     fn a_waiting_resize_keeps_current_resources() {
         let old = json!({"requests": {"cpu": "1"}});
-        let kept = as_given(&with(json!({"requests": {"cpu": "9"}})), &given(old.clone()));
-        assert_eq!(json!(spec(&kept).containers[0].resources), old);
+        let with_current_resources = as_given(
+            &pod_with_resources(json!({"requests": {"cpu": "9"}})),
+            &status_with_resources(old.clone()),
+        );
+        assert_eq!(json!(spec(&with_current_resources).containers[0].resources), old);
     }
 
     #[test]
     fn limits_are_compared_with_the_running_ones() {
         let running = State::Running { pid: 1, started: at(0) };
-        let mut found = container("a", 0, running);
-        found.limits = Limits { cpu_shares: Some(102), pids: Some(7), ..Limits::default() };
-        let attempt = Attempt::new(found);
-        let of = |resources| {
-            let pod = with(resources);
+        let mut running_container = container("a", 0, running);
+        running_container.limits =
+            Limits { cpu_shares: Some(102), pids: Some(7), ..Limits::default() };
+        let attempt = Attempt::new(running_container);
+        let changed_limits = |resources| {
+            let pod = pod_with_resources(resources);
             other_limits(spec(&pod), &spec(&pod).containers[0], &attempt)
         };
-        assert_eq!(of(json!({"requests": {"cpu": "100m"}})), None);
-        let changed = of(json!({"requests": {"cpu": "200m"}})).unwrap();
+        assert_eq!(changed_limits(json!({"requests": {"cpu": "100m"}})), None);
+        let changed = changed_limits(json!({"requests": {"cpu": "200m"}})).unwrap();
         assert_eq!(changed.cpu_shares, Some(204));
     }
 

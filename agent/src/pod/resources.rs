@@ -20,11 +20,11 @@ const MIN_CPU_SHARES: i64 = 2;
 const MAX_CPU_SHARES: i64 = 262_144;
 
 /// CPU in thousandths from `limits` or `requests`.
-fn cpu_milli(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
+fn cpu_milli_in(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
     amounts?.get("cpu").and_then(parse_quantity).map(Amount::millis)
 }
 
-fn memory_bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
+fn memory_bytes_in(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
     amounts?.get("memory").and_then(parse_quantity).map(Amount::bytes)
 }
 
@@ -33,23 +33,32 @@ fn memory_bytes(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
 /// A container without its own limit gets the pod's. A container without a CPU request
 /// gets an equal share of the pod's request that is left by the others. For limits of
 /// the pod as a whole see [`pod_limits`].
-pub fn limits(spec: &PodSpec, own: Option<&ResourceRequirements>) -> Limits {
-    let whole = spec.resources.as_ref();
-    let cpu_limit =
-        cpu_milli(limited(own)).filter(|milli| *milli > 0).or_else(|| cpu_milli(limited(whole)));
-    let memory_limit = memory_limit_of(spec, own);
-    // Without a request, the limit counts as the request.
-    let weight_milli = cpu_milli(requested(own))
-        .or_else(|| cpu_milli(limited(own)))
-        .or_else(|| unasked_cpu(spec))
+pub fn limits(spec: &PodSpec, container_resources: Option<&ResourceRequirements>) -> Limits {
+    let container_limits = limits_in(container_resources);
+    let pod_level_limits = limits_in(spec.resources.as_ref());
+
+    let container_cpu_limit = cpu_milli_in(container_limits).filter(|milli| *milli > 0);
+    let cpu_limit = container_cpu_limit.or_else(|| cpu_milli_in(pod_level_limits));
+    let memory_limit = memory_limit_of(spec, container_resources);
+
+    // The CPU weight follows from the CPU request. If the container has no request, its limit
+    // counts as the request.
+    let weight_milli = cpu_milli_in(requests_in(container_resources))
+        .or_else(|| cpu_milli_in(container_limits))
+        .or_else(|| share_of_pod_cpu_request(spec))
         .unwrap_or_default();
-    limits_of(weight_milli, cpu_limit, memory_limit)
+    to_cgroup_limits(weight_milli, cpu_limit, memory_limit)
 }
 
 /// The memory limit of a container with these resources, in bytes.
-pub fn memory_limit_of(spec: &PodSpec, own: Option<&ResourceRequirements>) -> Option<i64> {
-    let whole = spec.resources.as_ref();
-    [own, whole].into_iter().filter_map(|one| memory_bytes(limited(one))).find(|bytes| *bytes > 0)
+pub fn memory_limit_of(
+    spec: &PodSpec,
+    container_resources: Option<&ResourceRequirements>,
+) -> Option<i64> {
+    let positive_limit = |resources: Option<&ResourceRequirements>| {
+        memory_bytes_in(limits_in(resources)).filter(|bytes| *bytes > 0)
+    };
+    positive_limit(container_resources).or_else(|| positive_limit(spec.resources.as_ref()))
 }
 
 /// Limits for all containers of a pod together; `None` if the pod needs none. `pids` is
@@ -63,61 +72,78 @@ pub fn pod_limits(
     pids: Option<i64>,
     node: &BTreeMap<String, Quantity>,
 ) -> Option<Limits> {
-    let whole = limited(spec(pod).resources.as_ref());
-    let [cpu, memory] = [cpu_milli, memory_bytes].map(|amount| {
-        let limit = amount(whole).filter(|limit| *limit > 0)?;
-        Some(limit.saturating_add(amount(spec(pod).overhead.as_ref()).unwrap_or(0)))
-    });
-    let Limits { cpu_quota_us, memory_bytes, .. } = limits_of(0, cpu, memory);
-    let asked = requests(pod, None);
-    let asked = |name: &str| asked.get(name).copied().unwrap_or_default();
-    let there =
-        node.iter().filter(|(_, amount)| parse_quantity(amount).is_some_and(|one| one.bytes() > 0));
-    let huge_pages: BTreeMap<_, _> = there
+    // The pod's overhead is added to its pod-level limits for CPU and memory.
+    let pod_level_limits = limits_in(spec(pod).resources.as_ref());
+    let overhead = spec(pod).overhead.as_ref();
+    let add_overhead = |limit: Option<i64>, extra: Option<i64>| {
+        let limit = limit.filter(|limit| *limit > 0)?;
+        Some(limit.saturating_add(extra.unwrap_or(0)))
+    };
+    let cpu_limit = add_overhead(cpu_milli_in(pod_level_limits), cpu_milli_in(overhead));
+    let memory_limit = add_overhead(memory_bytes_in(pod_level_limits), memory_bytes_in(overhead));
+    let Limits { cpu_quota_us, memory_bytes, .. } = to_cgroup_limits(0, cpu_limit, memory_limit);
+
+    // For each size of huge pages that the node has, the pod's request is also its limit.
+    let pod_requests = requests(pod, None);
+    let requested_milli = |name: &str| pod_requests.get(name).copied().unwrap_or_default();
+    let available_resources = node
+        .iter()
+        .filter(|(_, quantity)| parse_quantity(quantity).is_some_and(|amount| amount.bytes() > 0));
+    let huge_pages: BTreeMap<_, _> = available_resources
         .filter_map(|(name, _)| {
-            let page =
-                parse_quantity(&Quantity(name.strip_prefix("hugepages-")?.to_owned()))?.bytes();
-            Some((page, asked(name) / 1000))
+            let page_size = Quantity(name.strip_prefix("hugepages-")?.to_owned());
+            let page_bytes = parse_quantity(&page_size)?.bytes();
+            let limit_bytes = requested_milli(name) / 1000;
+            Some((page_bytes, limit_bytes))
         })
         .collect();
-    if (cpu_quota_us, memory_bytes, pids) == (None, None, None) && huge_pages.is_empty() {
+
+    if cpu_quota_us.is_none() && memory_bytes.is_none() && pids.is_none() && huge_pages.is_empty() {
         return None;
     }
-    let weight = limits_of(asked("cpu"), None, None);
-    Some(Limits { cpu_quota_us, memory_bytes, pids, huge_pages, ..weight })
+    let weight_only = to_cgroup_limits(requested_milli("cpu"), None, None);
+    Some(Limits { cpu_quota_us, memory_bytes, pids, huge_pages, ..weight_only })
 }
 
-fn limits_of(weight_milli: i64, cpu_milli: Option<i64>, memory_bytes: Option<i64>) -> Limits {
-    Limits {
-        cpu_shares: Some(
-            (weight_milli.saturating_mul(1024) / 1000).clamp(MIN_CPU_SHARES, MAX_CPU_SHARES),
-        ),
-        // The period is 100 ms, so a thousandth of a CPU is 100 µs of it.
-        cpu_quota_us: cpu_milli
-            .filter(|milli| *milli > 0)
-            .map(|milli| milli.saturating_mul(100).max(MIN_CPU_QUOTA_US)),
-        memory_bytes: memory_bytes
-            .filter(|bytes| *bytes > 0)
-            .map(|bytes| bytes.max(MIN_MEMORY_BYTES)),
-        ..Limits::default()
-    }
+fn to_cgroup_limits(
+    weight_milli: i64,
+    cpu_milli: Option<i64>,
+    memory_bytes: Option<i64>,
+) -> Limits {
+    // A request of one whole CPU corresponds to a weight of 1024 shares.
+    let shares = weight_milli.saturating_mul(1024) / 1000;
+    let cpu_shares = Some(shares.clamp(MIN_CPU_SHARES, MAX_CPU_SHARES));
+
+    // The quota is the CPU time per period of 100 ms, so a thousandth of a CPU is 100 µs.
+    let cpu_quota_us = cpu_milli
+        .filter(|milli| *milli > 0)
+        .map(|milli| milli.saturating_mul(100).max(MIN_CPU_QUOTA_US));
+
+    let memory_bytes =
+        memory_bytes.filter(|bytes| *bytes > 0).map(|bytes| bytes.max(MIN_MEMORY_BYTES));
+
+    Limits { cpu_shares, cpu_quota_us, memory_bytes, ..Limits::default() }
 }
 
 /// Share of the pod's CPU request, in thousandths, of a container without its own.
-fn unasked_cpu(spec: &PodSpec) -> Option<i64> {
-    let whole = cpu_milli(requested(spec.resources.as_ref()))?;
-    let asked: Vec<_> =
-        spec.containers.iter().map(|one| cpu_milli(requested(one.resources.as_ref()))).collect();
-    let silent = i64::try_from(asked.iter().filter(|asked| asked.is_none()).count()).ok()?;
-    let left = asked.iter().flatten().fold(whole, |left, asked| left.saturating_sub(*asked));
-    Some(left.max(0) / silent.max(1))
+fn share_of_pod_cpu_request(spec: &PodSpec) -> Option<i64> {
+    let pod_request = cpu_milli_in(requests_in(spec.resources.as_ref()))?;
+    let request_of =
+        |container: &Container| cpu_milli_in(requests_in(container.resources.as_ref()));
+    let container_requests: Vec<_> = spec.containers.iter().map(request_of).collect();
+
+    let count_without_request =
+        container_requests.iter().filter(|request| request.is_none()).count();
+    let count_without_request = i64::try_from(count_without_request).ok()?;
+    let unclaimed = container_requests.into_iter().flatten().fold(pod_request, i64::saturating_sub);
+    Some(unclaimed.max(0) / count_without_request.max(1))
 }
 
-fn limited(resources: Option<&ResourceRequirements>) -> Option<&BTreeMap<String, Quantity>> {
+fn limits_in(resources: Option<&ResourceRequirements>) -> Option<&BTreeMap<String, Quantity>> {
     resources?.limits.as_ref()
 }
 
-fn requested(resources: Option<&ResourceRequirements>) -> Option<&BTreeMap<String, Quantity>> {
+fn requests_in(resources: Option<&ResourceRequirements>) -> Option<&BTreeMap<String, Quantity>> {
     resources?.requests.as_ref()
 }
 
@@ -129,26 +155,44 @@ pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u
     match qos_class(spec) {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
+        // A `Burstable` container gets a lower score the more of the node's memory it requests.
         _ => {
-            let asked = protected_memory(spec, container);
-            let node = i64::try_from(node_memory_bytes).unwrap_or(i64::MAX).max(1);
-            (1000 - (1000i128 * i128::from(asked) / i128::from(node)) as i64).clamp(3, 999)
+            let request_bytes = memory_request_for_oom_score(spec, container);
+            let node_bytes = i64::try_from(node_memory_bytes).unwrap_or(i64::MAX).max(1);
+            let request_per_mille = 1000i128 * i128::from(request_bytes) / i128::from(node_bytes);
+            (1000 - request_per_mille as i64).clamp(3, 999)
         }
     }
 }
 
 /// The request behind a container's out-of-memory score: its own, and an equal share of
 /// what the containers leave of the pod's. A sidecar outlasts the smallest main container.
-fn protected_memory(spec: &PodSpec, container: &Container) -> i64 {
-    let asked = |one: &Container| memory_bytes(requested(one.resources.as_ref())).unwrap_or(0);
-    let inits = spec.init_containers.as_deref().unwrap_or_default();
-    let sidecars = || inits.iter().filter(|one| is_sidecar(one));
-    let least = spec.containers.iter().map(asked).min();
-    let least = least.filter(|_| sidecars().any(|one| one.name == container.name)).unwrap_or(0);
-    let whole = memory_bytes(requested(spec.resources.as_ref())).unwrap_or(0);
-    let left = sidecars().chain(&spec.containers).map(asked).fold(whole, i64::saturating_sub);
-    let count = i64::try_from(inits.len() + spec.containers.len()).unwrap_or(i64::MAX);
-    asked(container).max(least).saturating_add(left.max(0) / count.max(1))
+fn memory_request_for_oom_score(spec: &PodSpec, container: &Container) -> i64 {
+    let request_of = |container: &Container| {
+        memory_bytes_in(requests_in(container.resources.as_ref())).unwrap_or(0)
+    };
+    let init_containers = spec.init_containers.as_deref().unwrap_or_default();
+    let sidecars = || init_containers.iter().filter(|init| is_sidecar(init));
+
+    // A sidecar counts with at least the request of the smallest main container, so that the
+    // kernel does not kill the sidecar before that container.
+    let container_is_sidecar = sidecars().any(|sidecar| sidecar.name == container.name);
+    let minimum_request = if container_is_sidecar {
+        spec.containers.iter().map(request_of).min().unwrap_or(0)
+    } else {
+        0
+    };
+    let container_request = request_of(container).max(minimum_request);
+
+    // Divide the unclaimed part of the pod-level request equally among all containers.
+    let pod_request = memory_bytes_in(requests_in(spec.resources.as_ref())).unwrap_or(0);
+    let claimed_requests = sidecars().chain(&spec.containers).map(request_of);
+    let unclaimed = claimed_requests.fold(pod_request, i64::saturating_sub);
+    let container_count = init_containers.len() + spec.containers.len();
+    let container_count = i64::try_from(container_count).unwrap_or(i64::MAX);
+    let share = unclaimed.max(0) / container_count.max(1);
+
+    container_request.saturating_add(share)
 }
 
 #[cfg(test)]
@@ -157,11 +201,11 @@ mod tests {
     use skiff_api::pod::memory_limit;
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[test]
     fn requests_and_limits_become_weights_and_quotas() {
-        let of = |value| limits(&PodSpec::default(), Some(&typed(value)));
+        let limits_for = |value| limits(&PodSpec::default(), Some(&from_json(value)));
         let cases = [
             (json!({}), Limits { cpu_shares: Some(2), ..Limits::default() }),
             (
@@ -184,24 +228,25 @@ mod tests {
             ),
         ];
         for (resources, expected) in cases {
-            assert_eq!(of(resources.clone()), expected, "{resources}");
+            assert_eq!(limits_for(resources.clone()), expected, "{resources}");
         }
     }
 
     #[test]
     fn only_pod_level_limits_need_a_cgroup() {
-        let pod = |spec| -> Pod { typed(json!({"spec": spec})) };
-        let own = json!([{"name": "a", "resources": {"requests": {"cpu": "1"},
+        let pod = |spec| -> Pod { from_json(json!({"spec": spec})) };
+        let containers = json!([{"name": "a", "resources": {"requests": {"cpu": "1"},
             "limits": {"cpu": "1", "memory": "1Gi"}}}]);
         let pod_limits = |pod: &Pod, pids| pod_limits(pod, pids, &BTreeMap::new());
-        assert_eq!(pod_limits(&pod(json!({"containers": own})), None), None);
-        let asks = json!({"containers": own, "resources": {"requests": {"cpu": "2"}}});
-        assert_eq!(pod_limits(&pod(asks), None), None, "a request is no limit");
-        let found = pod_limits(&pod(json!({"containers": own})), Some(7));
+        assert_eq!(pod_limits(&pod(json!({"containers": containers})), None), None);
+        let with_pod_request =
+            json!({"containers": containers, "resources": {"requests": {"cpu": "2"}}});
+        assert_eq!(pod_limits(&pod(with_pod_request), None), None, "a request is no limit");
+        let actual = pod_limits(&pod(json!({"containers": containers})), Some(7));
         let expected = Limits { cpu_shares: Some(1024), pids: Some(7), ..Limits::default() };
-        assert_eq!(found, Some(expected), "its weight is that of its containers");
-        let found = pod_limits(&pod(json!({"containers": [{"name": "a"}]})), Some(7));
-        assert_eq!(found.and_then(|found| found.cpu_shares), Some(2));
+        assert_eq!(actual, Some(expected), "its weight is that of its containers");
+        let actual = pod_limits(&pod(json!({"containers": [{"name": "a"}]})), Some(7));
+        assert_eq!(actual.and_then(|limits| limits.cpu_shares), Some(2));
     }
 
     #[test]
@@ -212,19 +257,19 @@ mod tests {
             ("hugepages-2Mi".into(), quantity("64Mi")),
             ("hugepages-1Gi".into(), quantity("0")),
         ]);
-        let asks = |amount: &str| json!({"requests": {"hugepages-2Mi": amount}});
-        let pod = |spec| -> Pod { typed(json!({"spec": spec})) };
-        let own = json!([{"name": "a", "resources": asks("4Mi")}, {"name": "b", "resources": asks("2Mi")}]);
+        let requesting = |amount: &str| json!({"requests": {"hugepages-2Mi": amount}});
+        let pod = |spec| -> Pod { from_json(json!({"spec": spec})) };
+        let containers = json!([{"name": "a", "resources": requesting("4Mi")}, {"name": "b", "resources": requesting("2Mi")}]);
         let pages = |spec, node| pod_limits(&pod(spec), None, node).map(|limits| limits.huge_pages);
-        let two = |bytes: i64| Some(BTreeMap::from([(2 << 20, bytes)]));
-        assert_eq!(pages(json!({"containers": own}), &node), two(6 << 20));
-        assert_eq!(pages(json!({"containers": [{"name": "a"}]}), &node), two(0));
+        let two_mib_pages = |bytes: i64| Some(BTreeMap::from([(2 << 20, bytes)]));
+        assert_eq!(pages(json!({"containers": containers}), &node), two_mib_pages(6 << 20));
+        assert_eq!(pages(json!({"containers": [{"name": "a"}]}), &node), two_mib_pages(0));
         assert_eq!(pages(json!({"containers": [{"name": "a"}]}), &BTreeMap::new()), None);
     }
 
     #[test]
     fn pod_level_resources_take_precedence() {
-        let pod: Pod = typed(json!({"spec": {
+        let pod: Pod = from_json(json!({"spec": {
             "overhead": {"cpu": "10m"},
             "resources": {"requests": {"cpu": "2"}, "limits": {"cpu": "3", "memory": "64Mi"}},
             "containers": [
@@ -234,22 +279,27 @@ mod tests {
                 {"name": "c"},
             ],
         }}));
-        let asked = BTreeMap::from([("cpu".into(), 2010), ("memory".into(), 1000 * (8 << 20))]);
-        assert_eq!(requests(&pod, None), asked);
+        let expected_requests =
+            BTreeMap::from([("cpu".into(), 2010), ("memory".into(), 1000 * (8 << 20))]);
+        assert_eq!(requests(&pod, None), expected_requests);
         assert_eq!(memory_limit(&pod), Some(64 << 20));
         let spec = pod.spec.clone().unwrap();
-        let of = |index: usize| limits(&spec, spec.containers[index].resources.as_ref());
-        let all = |milli: i64, memory_bytes| Limits {
+        let container_limits =
+            |index: usize| limits(&spec, spec.containers[index].resources.as_ref());
+        let expected_limits = |milli: i64, memory_bytes| Limits {
             cpu_shares: Some(milli * 1024 / 1000),
             cpu_quota_us: Some(300_000),
             memory_bytes: Some(memory_bytes),
             ..Limits::default()
         };
-        assert_eq!(of(0), all(500, 16 << 20), "what it has of its own");
-        assert_eq!(of(1), all(750, 64 << 20), "half of what is left");
-        assert_eq!(of(1), of(2));
-        let together =
-            Limits { cpu_shares: Some(2058), cpu_quota_us: Some(301_000), ..all(0, 64 << 20) };
+        assert_eq!(container_limits(0), expected_limits(500, 16 << 20), "what it has of its own");
+        assert_eq!(container_limits(1), expected_limits(750, 64 << 20), "half of what is left");
+        assert_eq!(container_limits(1), container_limits(2));
+        let together = Limits {
+            cpu_shares: Some(2058),
+            cpu_quota_us: Some(301_000),
+            ..expected_limits(0, 64 << 20)
+        };
         let pod_limits = |pids| pod_limits(&pod, pids, &BTreeMap::new());
         assert_eq!(pod_limits(None), Some(together.clone()));
         assert_eq!(pod_limits(Some(9)), Some(Limits { pids: Some(9), ..together }));
@@ -269,8 +319,10 @@ mod tests {
         for (mut spec, expected) in cases {
             let sidecar = json!({"name": "s", "restartPolicy": "Always"});
             let main = json!({"name": "a", "resources": {"requests": {"memory": "100"}}});
-            (spec["initContainers"], spec["containers"]) = (json!([sidecar]), json!([main]));
-            let score = |one| oom_score_adj(&typed(spec.clone()), &typed(one), 1000);
+            spec["initContainers"] = json!([sidecar]);
+            spec["containers"] = json!([main]);
+            let score =
+                |container| oom_score_adj(&from_json(spec.clone()), &from_json(container), 1000);
             assert_eq!([sidecar, main].map(score), [expected; 2], "{spec}");
         }
     }

@@ -11,14 +11,14 @@ use super::model::{Attempt, FAILED_HOOK, Observed, known_end};
 
 /// Restart policy of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Policy {
+enum RestartPolicy {
     Always,
     OnFailure,
     Never,
 }
 
-impl Policy {
-    fn named(name: &str) -> Self {
+impl RestartPolicy {
+    fn from_name(name: &str) -> Self {
         match name {
             "Never" => Self::Never,
             "OnFailure" => Self::OnFailure,
@@ -26,57 +26,70 @@ impl Policy {
         }
     }
 
-    fn of(pod: &Pod, container: &Container) -> Self {
-        let named = |list: Option<&Vec<Container>>| {
-            list.into_iter().flatten().any(|known| known.name == container.name)
-        };
-        let ephemeral = spec(pod).ephemeral_containers.iter().flatten();
-        if ephemeral.clone().any(|known| known.name == container.name) {
+    fn for_container(pod: &Pod, container: &Container) -> Self {
+        let mut ephemeral_containers = spec(pod).ephemeral_containers.iter().flatten();
+        if ephemeral_containers.any(|ephemeral| ephemeral.name == container.name) {
             return Self::Never;
         }
-        if let Some(own) = container.restart_policy.as_deref() {
-            return Self::named(own);
+        if let Some(container_policy) = container.restart_policy.as_deref() {
+            return Self::from_name(container_policy);
         }
-        match Self::named(spec(pod).restart_policy.as_deref().unwrap_or_default()) {
-            Self::Always if named(spec(pod).init_containers.as_ref()) => Self::OnFailure,
-            policy => policy,
+
+        let pod_policy = Self::from_name(spec(pod).restart_policy.as_deref().unwrap_or_default());
+        // An init container must run to completion, so it restarts only after a failure.
+        let mut init_containers = spec(pod).init_containers.iter().flatten();
+        if pod_policy == Self::Always && init_containers.any(|init| init.name == container.name) {
+            return Self::OnFailure;
         }
+        pod_policy
     }
 }
 
 /// Whether `container` restarts after it ended with this exit code.
 pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     let mut rules = container.restart_policy_rules.iter().flatten();
-    if rules.any(|rule| rule.action == "Restart" && applies(rule, exit_code)) {
+    if rules.any(|rule| rule.action == "Restart" && rule_matches_exit_code(rule, exit_code)) {
         return true;
     }
-    match Policy::of(pod, container) {
-        Policy::Always => true,
-        Policy::OnFailure => exit_code != 0,
-        Policy::Never => false,
+    match RestartPolicy::for_container(pod, container) {
+        RestartPolicy::Always => true,
+        RestartPolicy::OnFailure => exit_code != 0,
+        RestartPolicy::Never => false,
     }
 }
 
 /// Whether another attempt follows an ended one. If the agent stopped it for a restart, its
 /// exit code does not count: many programs exit with 0 on their stop signal.
-pub(super) fn is_replaced(
+pub(super) fn restarts_after_attempt(
     pod: &Pod,
     container: &Container,
     attempt: &Attempt,
     observed: &Observed,
 ) -> bool {
-    let request = observed.health.get(attempt.id()).and_then(|health| health.kill_request.as_ref());
-    // The status keeps the decision through a restart of the agent.
-    let announced = attempt.status_in(pod).and_then(|known| {
-        known.state.as_ref()?.waiting.as_ref()?;
-        Some(known.last_state.as_ref()?.terminated.as_ref()?.container_id == known.container_id)
-    });
-    let stopped = announced == Some(true) || request.is_some_and(|why| why.message != FAILED_HOOK);
-    let may_restart =
-        Policy::of(pod, container) != Policy::Never || !attempt.is_made_from(container);
-    attempt
-        .exit_code()
-        .is_some_and(|code| (stopped && may_restart) || restarts(pod, container, code))
+    let Some(exit_code) = attempt.exit_code() else { return false };
+
+    // A kill request, for example after a failed liveness probe, stops the container for a restart.
+    // After a failed `postStart` hook, however, the exit code decides as usual.
+    let health = observed.health.get(attempt.id());
+    let kill_request = health.and_then(|health| health.kill_request.as_ref());
+    let is_restart_requested = kill_request.is_some_and(|request| request.message != FAILED_HOOK);
+    // Kill requests are lost when the agent restarts, but the pod's status keeps the decision.
+    let is_stopped_for_restart = is_restart_requested || status_shows_pending_restart(pod, attempt);
+
+    // With the policy `Never`, such a container restarts only if its spec has changed.
+    let may_restart = RestartPolicy::for_container(pod, container) != RestartPolicy::Never
+        || !attempt.is_made_from(container);
+
+    (is_stopped_for_restart && may_restart) || restarts(pod, container, exit_code)
+}
+
+/// Whether the pod's status shows that this attempt has terminated, and that the container is now
+/// waiting for its restart.
+fn status_shows_pending_restart(pod: &Pod, attempt: &Attempt) -> bool {
+    let Some(status) = attempt.status_in(pod) else { return false };
+    let is_waiting = status.state.as_ref().is_some_and(|state| state.waiting.is_some());
+    let last_termination = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
+    is_waiting && last_termination.is_some_and(|last| last.container_id == status.container_id)
 }
 
 /// Whether a missing container has ended and will not restart, by its status in the
@@ -85,12 +98,12 @@ pub fn ended_for_good(pod: &Pod, container: &Container) -> bool {
     known_end(pod, &container.name).is_some_and(|(_, code)| !restarts(pod, container, code))
 }
 
-fn applies(rule: &ContainerRestartRule, exit_code: i32) -> bool {
+fn rule_matches_exit_code(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     let Some(codes) = &rule.exit_codes else { return false };
-    let listed = codes.values.iter().flatten().any(|code| *code == exit_code);
+    let is_listed = codes.values.iter().flatten().any(|code| *code == exit_code);
     match codes.operator.as_str() {
-        "In" => listed,
-        "NotIn" => !listed,
+        "In" => is_listed,
+        "NotIn" => !is_listed,
         _ => false,
     }
 }
@@ -149,11 +162,11 @@ mod tests {
             let mut spec = json!({"containers": [{"name": "main"}], "restartPolicy": policy});
             spec[list] = json!([container.clone()]);
             let pod = pod(spec);
-            let all = all_containers(&pod);
-            let own = all.iter().find(|known| known.name == "c").unwrap();
-            let found: Vec<_> =
-                [0, 1, 42].into_iter().filter(|code| restarts(&pod, own, *code)).collect();
-            assert_eq!(found, expected, "{list} {container} {policy}");
+            let containers = all_containers(&pod);
+            let tested = containers.iter().find(|candidate| candidate.name == "c").unwrap();
+            let restart_codes: Vec<_> =
+                [0, 1, 42].into_iter().filter(|code| restarts(&pod, tested, *code)).collect();
+            assert_eq!(restart_codes, expected, "{list} {container} {policy}");
         }
     }
 }

@@ -30,14 +30,14 @@ use tracing::warn;
 use crate::error::StepError;
 
 /// Annotation of a static pod with its UID.
-const HASH: &str = "kubernetes.io/config.hash";
+const CONFIG_HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
 /// Bytes of the hash in a UID.
-const HASH_BYTES: usize = 16;
+const UID_HASH_BYTES: usize = 16;
 
 /// A watched directory of manifests.
 pub struct ManifestDir {
     path: PathBuf,
-    node: String,
+    node_name: String,
     /// The inotify descriptor, read like a pipe.
     changes: pipe::Receiver,
 }
@@ -46,14 +46,14 @@ impl ManifestDir {
     /// Starts watching `path` for pods of `node`.
     pub fn open(path: &Path, node: &str) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
-        let changes = AddWatchFlags::IN_CLOSE_WRITE
+        let watched_events = AddWatchFlags::IN_CLOSE_WRITE
             | AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_MOVED_TO
             | AddWatchFlags::IN_MOVED_FROM
             | AddWatchFlags::IN_DELETE;
-        inotify.add_watch(path, changes)?;
+        inotify.add_watch(path, watched_events)?;
         let changes = pipe::Receiver::from_owned_fd_unchecked(OwnedFd::from(inotify))?;
-        Ok(Self { path: path.to_owned(), node: node.to_owned(), changes })
+        Ok(Self { path: path.to_owned(), node_name: node.to_owned(), changes })
     }
 
     /// Waits for a change in the directory since the last call.
@@ -63,7 +63,7 @@ impl ManifestDir {
             // The events' content does not matter: the whole directory is read again.
             match self.changes.try_read(&mut [0; 4096]) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                read => return read.map(drop),
+                result => return result.map(drop),
             }
         }
     }
@@ -71,9 +71,12 @@ impl ManifestDir {
     /// The pods in the directory, by UID. Of two with one name, the first file counts.
     pub fn read(&self) -> BTreeMap<String, Pod> {
         let mut pods = BTreeMap::new();
-        for (file, read) in self.files() {
-            match read.map_err(StepError::Io).and_then(|bytes| parse(&bytes, &file, &self.node)) {
-                Ok(pod) if pods.values().any(|first| has_same_name(first, &pod)) => {
+        for (file, content) in self.read_visible_files() {
+            let parsed = content
+                .map_err(StepError::Io)
+                .and_then(|bytes| parse_manifest(&bytes, &file, &self.node_name));
+            match parsed {
+                Ok(pod) if pods.values().any(|earlier| has_same_name(earlier, &pod)) => {
                     warn!(file = %file.display(), "static pod ignored: an earlier file has its name");
                 }
                 Ok(pod) => {
@@ -88,33 +91,34 @@ impl ManifestDir {
     }
 
     /// Files that are not hidden, by name. Editors use hidden names for incomplete files.
-    fn files(&self) -> Vec<(PathBuf, io::Result<Vec<u8>>)> {
+    fn read_visible_files(&self) -> Vec<(PathBuf, io::Result<Vec<u8>>)> {
         let entries = match std::fs::read_dir(&self.path) {
             Ok(entries) => entries,
             Err(error) => return vec![(self.path.clone(), Err(error))],
         };
-        let files = entries.filter_map(Result::ok).filter(|entry| {
-            let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-            !hidden && entry.path().is_file()
+        let visible_files = entries.filter_map(Result::ok).filter(|entry| {
+            let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+            !is_hidden && entry.path().is_file()
         });
-        let mut files = Vec::from_iter(files.map(|file| (file.path(), std::fs::read(file.path()))));
+        let mut files =
+            Vec::from_iter(visible_files.map(|file| (file.path(), std::fs::read(file.path()))));
         files.sort_by(|(a, _), (b, _)| a.cmp(b));
         files
     }
 }
 
 /// Parses a manifest in YAML or JSON as a pod of `node`.
-fn parse(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepError> {
+fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepError> {
     let text = skiff_yaml::decode(bytes).map_err(StepError::other)?;
-    let hash = hash(bytes, file, node);
+    let hash = manifest_hash(bytes, file, node);
     let pod_of = |read: Result<Value, skiff_yaml::Error>| {
-        complete(read.map_err(StepError::other)?, node, &hash)
+        build_static_pod(read.map_err(StepError::other)?, node, &hash)
     };
     let read = skiff_yaml::read(&text).map_err(|error| mistakes::in_text(&text).unwrap_or(error));
     pod_of(read).or_else(|error| {
         // Released versions run such a pod, and an upgrade must not end it.
         let Ok(pod) = pod_of(skiff_yaml::read_as_1_2(&text)) else {
-            return Err(match mistake_in(&text) {
+            return Err(match find_common_mistake(&text) {
                 Some(mistake) => format!("{error}; {mistake}").into(),
                 None => error,
             });
@@ -125,40 +129,45 @@ fn parse(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepError> {
 }
 
 /// The common mistake in a manifest that is valid YAML, but no valid pod.
-fn mistake_in(text: &str) -> Option<skiff_yaml::Error> {
-    let written = Written::first(text)?;
-    let fields = Struct::named("core.v1.Pod")?;
-    let pod = written.value();
-    if let Some(mistake) = mistakes::in_text(text).or_else(|| written.misread()) {
+fn find_common_mistake(text: &str) -> Option<skiff_yaml::Error> {
+    let document = Written::first(text)?;
+    let pod_schema = Struct::named("core.v1.Pod")?;
+    let pod = document.value();
+    if let Some(mistake) = mistakes::in_text(text).or_else(|| document.misread()) {
         return Some(mistake);
     }
     if pod["apiVersion"] != "v1" || pod["kind"] != "Pod" {
         let field = if pod["kind"] == "Pod" { "apiVersion" } else { "kind" };
-        return Some(written.at(field, "a static pod needs `apiVersion: v1` and `kind: Pod`"));
+        return Some(document.at(field, "a static pod needs `apiVersion: v1` and `kind: Pod`"));
     }
-    shape::wrong_type(&pod, fields)
-        .and_then(|wrong| written.wrong_type(&wrong.path, &wrong.wanted))
-        .or_else(|| shape::unknown_fields(&pod, fields).first().map(|it| written.unknown_field(it)))
-        .or_else(|| written.in_mappings(&["labels", "nodeSelector", "limits", "requests"]))
+    if let Some(wrong) = shape::wrong_type(&pod, pod_schema)
+        && let Some(mistake) = document.wrong_type(&wrong.path, &wrong.wanted)
+    {
+        return Some(mistake);
+    }
+    if let Some(unknown_field) = shape::unknown_fields(&pod, pod_schema).first() {
+        return Some(document.unknown_field(unknown_field));
+    }
+    document.in_mappings(&["labels", "nodeSelector", "limits", "requests"])
 }
 
-fn hash(bytes: &[u8], file: &Path, node: &str) -> String {
-    let mut sum = Sha256::new();
+fn manifest_hash(bytes: &[u8], file: &Path, node: &str) -> String {
+    let mut hasher = Sha256::new();
     for part in [node.as_bytes(), file.as_os_str().as_encoded_bytes(), bytes] {
-        sum.update(part);
-        sum.update([0]);
+        hasher.update(part);
+        hasher.update([0]);
     }
-    sum.finalize().iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    hasher.finalize().iter().take(UID_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Names, defaults and validates a manifest's pod.
-fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepError> {
+fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepError> {
     if (pod["apiVersion"].as_str(), pod["kind"].as_str()) != (Some("v1"), Some("Pod")) {
         return Err("it is not a Pod of v1".into());
     }
     let kind = catalogue::find("", "v1", "pods").ok_or("pods are unknown")?;
-    let unknown = kind.decode(&mut pod)?;
-    if let Some(field) = unknown.first() {
+    let unknown_fields = kind.decode(&mut pod)?;
+    if let Some(field) = unknown_fields.first() {
         return Err(format!("unknown field {field:?}").into());
     }
     let name = pod["metadata"]["name"].as_str().ok_or("it has no name")?;
@@ -168,7 +177,7 @@ fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepError> {
     }
     pod.put(&["spec", "nodeName"], json!(node));
     pod.put(&["metadata", "annotations", CONFIG_SOURCE], "file");
-    pod.put(&["metadata", "annotations", HASH], json!(hash));
+    pod.put(&["metadata", "annotations", CONFIG_HASH_ANNOTATION], json!(hash));
     kind.behaviour.default(&mut pod);
     kind.behaviour.prepare_create(&mut pod);
     let errors = kind.validate_derived(&pod);
@@ -179,13 +188,13 @@ fn complete(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepError> {
     skiff_codec::decode(&pod).map_err(StepError::other)
 }
 
-pub(super) fn has_same_name(one: &Pod, other: &Pod) -> bool {
-    one.metadata.namespace == other.metadata.namespace && one.metadata.name == other.metadata.name
+pub(super) fn has_same_name(pod: &Pod, other: &Pod) -> bool {
+    pod.metadata.namespace == other.metadata.namespace && pod.metadata.name == other.metadata.name
 }
 
 /// Whether a UID belongs to a static pod. UIDs of the API contain dashes.
 pub fn is_static_uid(uid: &str) -> bool {
-    uid.len() == 2 * HASH_BYTES && uid.bytes().all(|one| one.is_ascii_hexdigit())
+    uid.len() == 2 * UID_HASH_BYTES && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The mirror of a static pod for the API.
@@ -220,7 +229,7 @@ spec: {containers: [{name: a, image: 'img:1'}]}
     #[test]
     fn a_manifest_is_a_pod_of_its_node() {
         let file = Path::new("/etc/pods/web.yaml");
-        let pod = parse(MANIFEST.as_bytes(), file, "n1").unwrap();
+        let pod = parse_manifest(MANIFEST.as_bytes(), file, "n1").unwrap();
         assert_eq!(pod.metadata.name.as_deref(), Some("web-n1"));
         assert_eq!(pod.metadata.namespace.as_deref(), Some("default"));
         assert_eq!(pod.spec.as_ref().unwrap().node_name.as_deref(), Some("n1"));
@@ -231,13 +240,13 @@ spec: {containers: [{name: a, image: 'img:1'}]}
         assert_eq!(mirrored_uid(&mirror), pod.metadata.uid.as_deref());
         assert!(!is_static(&mirror) && mirror.metadata.uid.is_none());
         // The same content gives the same pod; any change gives another one.
-        assert_eq!(parse(MANIFEST.as_bytes(), file, "n1").unwrap(), pod);
+        assert_eq!(parse_manifest(MANIFEST.as_bytes(), file, "n1").unwrap(), pod);
         for (text, file, node) in [
             (MANIFEST.replace("img:1", "img:2"), "/etc/pods/web.yaml", "n1"),
             (MANIFEST.to_owned(), "/etc/pods/copy.yaml", "n1"),
             (MANIFEST.to_owned(), "/etc/pods/web.yaml", "n2"),
         ] {
-            let other = parse(text.as_bytes(), Path::new(file), node).unwrap();
+            let other = parse_manifest(text.as_bytes(), Path::new(file), node).unwrap();
             assert_ne!(other.metadata.uid, pod.metadata.uid);
         }
     }
@@ -247,7 +256,7 @@ spec: {containers: [{name: a, image: 'img:1'}]}
         let spec = "hostNetwork: yes, securityContext: {<<: {runAsUser: 5}}, \
             volumes: [{name: v, downwardAPI: {defaultMode: 0440}}], containers";
         let text = MANIFEST.replace("containers", spec);
-        let spec = json!(parse(text.as_bytes(), Path::new("/f"), "n1").unwrap().spec);
+        let spec = json!(parse_manifest(text.as_bytes(), Path::new("/f"), "n1").unwrap().spec);
         assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o440);
         assert_eq!(spec["hostNetwork"], true);
         assert_eq!(spec["securityContext"]["runAsUser"], 5);
@@ -260,10 +269,12 @@ spec: {containers: [{name: a, image: 'img:1'}]}
             "args: [{}], tty: true, securityContext: {{runAsUser: 0}}, image",
             args.join(", ")
         );
-        let pod = parse(MANIFEST.replace("image", &fields).as_bytes(), Path::new("/f"), "n1");
+        let pod =
+            parse_manifest(MANIFEST.replace("image", &fields).as_bytes(), Path::new("/f"), "n1");
         assert_eq!(json!(pod.unwrap().spec)["containers"][0]["args"], json!(args));
         let labelled = MANIFEST.replace("web", "web, labels: {null: a, 1.10: b}");
-        let labels = parse(labelled.as_bytes(), Path::new("/f"), "n1").unwrap().metadata.labels;
+        let labels =
+            parse_manifest(labelled.as_bytes(), Path::new("/f"), "n1").unwrap().metadata.labels;
         assert_eq!(json!(labels), json!({"null": "a", "1.10": "b"}));
     }
 
@@ -283,7 +294,8 @@ spec: {containers: [{name: a, image: 'img:1'}]}
             (&MANIFEST.replace("name: a,", "tty: 'true',"), "line 5: spec.containers[0].tty must"),
         ];
         for (text, expected) in cases {
-            let error = parse(text.as_bytes(), Path::new("/f"), "n1").unwrap_err().to_string();
+            let error =
+                parse_manifest(text.as_bytes(), Path::new("/f"), "n1").unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

@@ -17,12 +17,12 @@ pub(crate) fn at(second: i64) -> Timestamp {
 
 /// A pod with this spec: `p` in `ns` with UID `u`.
 pub(crate) fn pod(spec: Value) -> Pod {
-    typed(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec}))
+    from_json(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec}))
 }
 
 /// A pod in `ns` with this spec, whose name is also its UID.
 pub(crate) fn named_pod(name: &str, spec: Value) -> Pod {
-    typed(json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}))
+    from_json(json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}))
 }
 
 /// A container `NAME-ATTEMPT` in the first sandbox, created from a spec with only a
@@ -68,13 +68,13 @@ pub(crate) fn sandbox(attempt: u32, alive: bool) -> Container {
             finished: at(999),
         }
     };
-    let mut found = container(labels::SANDBOX, attempt, state);
-    found.labels.insert(labels::SANDBOX_ATTEMPT.into(), attempt.to_string());
-    found
+    let mut sandbox = container(labels::SANDBOX, attempt, state);
+    sandbox.labels.insert(labels::SANDBOX_ATTEMPT.into(), attempt.to_string());
+    sandbox
 }
 
 /// An object or a part of one, from its JSON.
 #[track_caller]
-pub(crate) fn typed<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+pub(crate) fn from_json<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).unwrap()
 }

@@ -20,70 +20,79 @@ use super::static_pods::has_same_name;
 use crate::runtime::{Container, labels};
 use crate::volume;
 
-const NOTE: &str = "stop.json";
+const STOP_FILE: &str = "stop.json";
 
 /// Writes the pod's note once. A running pod must be adopted on a full disk too.
-pub(super) async fn note(pod: &Pod, pod_dir: &Path) {
-    let file = pod_dir.join(NOTE);
+pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
+    let file = pod_dir.join(STOP_FILE);
     if is_static(pod) || file.exists() {
         return;
     }
-    let pod = essentials(pod);
-    drop(crate::blocking::spawn(move || write(&pod, &file)).await);
+    let pod = copy_for_stop_file(pod);
+    drop(crate::blocking::spawn(move || write_stop_file(&pod, &file)).await);
 }
 
-fn write(pod: &Pod, file: &Path) {
+fn write_stop_file(pod: &Pod, file: &Path) {
     let text = serde_json::json!(pod).to_string();
-    let part = file.with_extension("new");
-    if let Err(error) = fs::write(&part, text).and_then(|()| fs::rename(part, file)) {
+    let temp_file = file.with_extension("new");
+    if let Err(error) = fs::write(&temp_file, text).and_then(|()| fs::rename(temp_file, file)) {
         tracing::warn!(%error, "the pod's hooks and claims are not noted");
     }
 }
 
 /// The pod that an earlier agent has left with these containers.
-pub(super) fn recall(ctx: &Context, uid: &str, found: &[Container]) -> Pod {
-    let read = || -> Option<Pod> {
-        let text = fs::read(ctx.config.pod_dir(uid).join(NOTE)).ok()?;
-        skiff_codec::decode(&serde_json::from_slice(&text).ok()?).ok()
+pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]) -> Pod {
+    let read_stop_file = || -> Option<Pod> {
+        let bytes = fs::read(ctx.config.pod_dir(uid).join(STOP_FILE)).ok()?;
+        skiff_codec::decode(&serde_json::from_slice(&bytes).ok()?).ok()
     };
-    if let Some(mut pod) = read() {
+    if let Some(mut pod) = read_stop_file() {
         let ips = ctx.pods.network.get().and_then(|network| network.addresses(uid));
         pod.status.get_or_insert_default().pod_ips =
             ips.map(|ips| ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect());
-        let left = |due: &Time| (due.0.as_second() - skiff_clock::now().as_second()).max(1);
+
+        // If the pod is already stopping, it gets only the rest of its grace period.
+        let seconds_until =
+            |deadline: &Time| (deadline.0.as_second() - skiff_clock::now().as_second()).max(1);
         pod.metadata.deletion_grace_period_seconds =
-            pod.metadata.deletion_timestamp.as_ref().map(left);
+            pod.metadata.deletion_timestamp.as_ref().map(seconds_until);
         return pod;
     }
-    let label = |key| Some(found.first().map_or("", |first| first.label(key)).to_owned());
+
+    // Without a stop file, only the containers' labels describe the pod.
+    let label_value = |key| containers.first().map_or("", |first| first.label(key)).to_owned();
+    let stop_timeouts = containers
+        .iter()
+        .filter_map(|container| container.label(labels::STOP_TIMEOUT).parse().ok());
     let mut pod = Pod::default();
     pod.metadata.uid = Some(uid.to_owned());
-    pod.metadata.namespace = label(labels::POD_NAMESPACE);
-    pod.metadata.name = label(labels::POD_NAME);
-    pod.spec.get_or_insert_default().termination_grace_period_seconds =
-        found.iter().filter_map(|one| one.label(labels::STOP_TIMEOUT).parse().ok()).max();
+    pod.metadata.namespace = Some(label_value(labels::POD_NAMESPACE));
+    pod.metadata.name = Some(label_value(labels::POD_NAME));
+    pod.spec.get_or_insert_default().termination_grace_period_seconds = stop_timeouts.max();
     pod
 }
 
 /// The pod as an ordinary deletion would leave it. Notes the deadline for a later agent.
-pub(super) fn delete(ctx: &Context, mut pod: Pod) -> Pod {
-    let grace = spec_grace(&pod).as_secs().cast_signed();
-    let due = skiff_clock::later(skiff_clock::now(), jiff::SignedDuration::from_secs(grace));
-    pod.metadata.deletion_grace_period_seconds.get_or_insert(grace);
-    pod.metadata.deletion_timestamp.get_or_insert(Time(due));
-    write(&essentials(&pod), &ctx.config.pod_dir(uid(&pod)).join(NOTE));
+pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
+    let grace_seconds = spec_grace(&pod).as_secs().cast_signed();
+    let deadline =
+        skiff_clock::later(skiff_clock::now(), jiff::SignedDuration::from_secs(grace_seconds));
+    pod.metadata.deletion_grace_period_seconds.get_or_insert(grace_seconds);
+    pod.metadata.deletion_timestamp.get_or_insert(Time(deadline));
+    let file = ctx.config.pod_dir(uid(&pod)).join(STOP_FILE);
+    write_stop_file(&copy_for_stop_file(&pod), &file);
     pod
 }
 
 /// The reason why `pod` has to wait for a vanished one.
-pub(super) fn obstacle(ctx: &Context, pod: &Pod) -> Option<String> {
-    ctx.pods.vanished().iter().find_map(|old| {
+pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
+    ctx.pods.vanished_pods().iter().find_map(|old| {
         // Without a note, its claims may be any of the namespace.
         let has_unknown_claims =
-            spec(old).containers.is_empty() && volume::has_drivers(&ctx.config.pod_dir(uid(old)));
-        let held = contested(pod, old, has_unknown_claims)?;
+            spec(old).containers.is_empty() && volume::has_driver_records(&ctx.config.pod_dir(uid(old)));
+        let conflict = find_conflict(pod, old, has_unknown_claims)?;
         Some(format!(
-            "pod {}/{} is gone from the API, as after a restore, and still has {held}; this pod \
+            "pod {}/{} is gone from the API, as after a restore, and still has {conflict}; this pod \
              starts when that one has stopped, within {} s",
             namespace(old),
             name(old),
@@ -93,21 +102,28 @@ pub(super) fn obstacle(ctx: &Context, pod: &Pod) -> Option<String> {
 }
 
 /// Something that both pods use, and that may not bear two users.
-fn contested(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
-    let held = || spec(old).volumes.iter().flatten();
+fn find_conflict(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
+    let old_volumes = || spec(old).volumes.iter().flatten();
+    let old_pod_uses_claim = |claim: &String| {
+        old_volumes().any(|volume| claim_name(name(old), volume).as_ref() == Some(claim))
+    };
+    let old_pod_uses_path = |path: &str| {
+        let mut host_paths = old_volumes().flat_map(|volume| &volume.host_path);
+        host_paths.any(|host_path| host_path.path == path)
+    };
+
     for volume in spec(pod).volumes.iter().flatten() {
         if let Some(claim) = claim_name(name(pod), volume)
             && namespace(pod) == namespace(old)
-            && (has_unknown_claims
-                || held().any(|other| claim_name(name(old), other).as_ref() == Some(&claim)))
+            && (has_unknown_claims || old_pod_uses_claim(&claim))
         {
             return Some(format!("the claim {claim}"));
         }
-        if let Some(host) = &volume.host_path
-            && may_write(pod, &volume.name)
-            && held().flat_map(|other| &other.host_path).any(|other| other.path == host.path)
+        if let Some(host_path) = &volume.host_path
+            && mounts_volume_writable(pod, &volume.name)
+            && old_pod_uses_path(&host_path.path)
         {
-            return Some(format!("the path {}", host.path));
+            return Some(format!("the path {}", host_path.path));
         }
     }
     if HostPorts::of(spec(pod)).clash_with(spec(old)) {
@@ -116,34 +132,36 @@ fn contested(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
     has_same_name(pod, old).then(|| "this name".to_owned())
 }
 
-fn may_write(pod: &Pod, volume: &str) -> bool {
+fn mounts_volume_writable(pod: &Pod, volume: &str) -> bool {
     let containers = spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
-    let mut mounts = containers.flat_map(|one| one.volume_mounts.iter().flatten());
+    let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
     mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
 /// Leaves out variables and arguments, which may be secret.
-fn essentials(pod: &Pod) -> Pod {
-    let container = |whole: &v1::Container| v1::Container {
-        name: whole.name.clone(),
-        lifecycle: whole.lifecycle.clone(),
-        ports: whole.ports.clone(),
-        restart_policy: whole.restart_policy.clone(),
+fn copy_for_stop_file(pod: &Pod) -> Pod {
+    let reduce_container = |container: &v1::Container| v1::Container {
+        name: container.name.clone(),
+        lifecycle: container.lifecycle.clone(),
+        ports: container.ports.clone(),
+        restart_policy: container.restart_policy.clone(),
         ..Default::default()
     };
     let meta = &pod.metadata;
-    let whole = spec(pod);
+    let full_spec = spec(pod);
     let mut metadata = ObjectMeta { managed_fields: None, ..meta.clone() };
     if let Some(annotations) = &mut metadata.annotations {
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     }
     let spec = PodSpec {
-        containers: whole.containers.iter().map(container).collect(),
-        init_containers: Some(whole.init_containers.iter().flatten().map(container).collect()),
-        host_network: whole.host_network,
-        service_account_name: whole.service_account_name.clone(),
-        termination_grace_period_seconds: whole.termination_grace_period_seconds,
-        volumes: whole.volumes.clone(),
+        containers: full_spec.containers.iter().map(reduce_container).collect(),
+        init_containers: Some(
+            full_spec.init_containers.iter().flatten().map(reduce_container).collect(),
+        ),
+        host_network: full_spec.host_network,
+        service_account_name: full_spec.service_account_name.clone(),
+        termination_grace_period_seconds: full_spec.termination_grace_period_seconds,
+        volumes: full_spec.volumes.clone(),
         ..PodSpec::default()
     };
     Pod { metadata, spec: Some(spec), status: None }
@@ -157,7 +175,7 @@ mod tests {
     use crate::pod::testing::named_pod;
 
     #[test]
-    fn only_a_rival_waits() {
+    fn only_a_conflicting_pod_waits() {
         let pod = |name: &str, claim: &str, path: &str, port: u16| {
             let ports = json!([{"containerPort": 80, "hostPort": port}]);
             let mounts = json!([{"name": "b", "mountPath": "/b", "readOnly": name == "reader"}]);
@@ -168,7 +186,7 @@ mod tests {
             ]);
             named_pod(name, json!({"containers": [container], "volumes": volumes}))
         };
-        let old = essentials(&pod("old", "c", "/p", 1));
+        let old = copy_for_stop_file(&pod("old", "c", "/p", 1));
         for (new, has_unknown_claims, expected) in [
             (pod("new", "d", "/q", 2), false, None),
             (pod("new", "d", "/q", 2), true, Some("the claim d")),
@@ -178,7 +196,7 @@ mod tests {
             (pod("new", "d", "/q", 1), false, Some("a host port")),
             (pod("old", "d", "/q", 2), false, Some("this name")),
         ] {
-            assert_eq!(contested(&new, &old, has_unknown_claims).as_deref(), expected);
+            assert_eq!(find_conflict(&new, &old, has_unknown_claims).as_deref(), expected);
         }
     }
 }

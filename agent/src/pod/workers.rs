@@ -22,9 +22,9 @@ use crate::volume::Drivers;
 pub struct PodWorkers {
     pub(super) inboxes: Mutex<BTreeMap<String, Arc<Inbox>>>,
     /// Notified of pods with disk limits.
-    pub(super) limited: Notify,
+    pub(super) disk_limited_pod_changed: Notify,
     /// Locked while deciding whether a resize may start.
-    pub(super) resizing: Mutex<()>,
+    pub(super) resize_lock: Mutex<()>,
     /// The drivers of the pods' volumes.
     pub(crate) drivers: Drivers,
     /// The add-ons beside NetworkPolicies; absent beside a fake network.
@@ -49,7 +49,7 @@ impl PodWorkers {
 
     /// Makes the pod's worker call the drivers of its volumes again.
     pub(crate) fn volumes_changed(&self, uid: &str) {
-        self.drivers.outdate(uid);
+        self.drivers.mark_volumes_outdated(uid);
         self.objects_changed(uid);
     }
 
@@ -62,42 +62,52 @@ impl PodWorkers {
 
     /// A pod has ended or changed its requests: pods that wait for resources check
     /// again.
-    pub(super) fn room_changed(&self) {
+    pub(super) fn retry_deferred_resizes(&self) {
         for inbox in self.inboxes.lock().values() {
-            inbox.room_changed();
+            inbox.retry_deferred_resize();
         }
     }
 
     /// The vanished pods that may still run.
-    pub(super) fn vanished(&self) -> Vec<Arc<Pod>> {
+    pub(super) fn vanished_pods(&self) -> Vec<Arc<Pod>> {
         let inboxes = self.inboxes.lock();
-        let holding = inboxes.values().filter(|inbox| inbox.holds_others.load(Ordering::Relaxed));
-        holding.filter_map(|inbox| inbox.latest()).collect()
+        inboxes
+            .values()
+            .filter(|inbox| inbox.blocks_other_pods.load(Ordering::Relaxed))
+            .filter_map(|inbox| inbox.latest_pod())
+            .collect()
     }
 
     /// The last container of a pod that is gone has ended: those that wait for it try again.
-    pub(super) fn stopped(&self, own: &Inbox) {
-        if own.holds_others.swap(false, Ordering::Relaxed) {
-            self.inboxes.lock().values().for_each(|inbox| inbox.objects());
+    pub(super) fn unblock_waiting_pods(&self, stopped_pod: &Inbox) {
+        let was_blocking = stopped_pod.blocks_other_pods.swap(false, Ordering::Relaxed);
+        if !was_blocking {
+            return;
+        }
+        for inbox in self.inboxes.lock().values() {
+            // This message also makes a worker retry a failed set-up at once.
+            inbox.objects();
         }
     }
 
     /// Makes every worker plan again.
     pub(crate) fn wake_all(&self) {
-        self.inboxes.lock().values().for_each(|inbox| inbox.wake.notify_one());
+        for inbox in self.inboxes.lock().values() {
+            inbox.wake.notify_one();
+        }
     }
 
     /// Ends the pod for this reason.
-    pub fn disrupt(&self, uid: &str, why: Disruption) {
+    pub fn disrupt(&self, uid: &str, disruption: Disruption) {
         if let Some(inbox) = self.get(uid) {
-            inbox.disrupt(why);
+            inbox.disrupt(disruption);
         }
     }
 
     /// Ends the pod for a critical one, which may use its resources at once.
     pub(super) fn preempt(&self, uid: &str) {
         if let Some(inbox) = self.get(uid) {
-            inbox.leave_room();
+            inbox.release_resources();
             inbox.disrupt(Disruption::Preempted);
         }
     }
@@ -106,48 +116,70 @@ impl PodWorkers {
     /// if it is available.
     pub async fn all_over(&self, uids: &[&str]) {
         let inboxes = uids.iter().filter_map(|uid| self.get(uid));
-        let waits: Vec<_> = inboxes.map(|inbox| inbox.over()).collect();
-        for mut over in waits {
-            // An error means that the worker has finished.
-            let _ = over.wait_for(|over| *over).await;
+        let receivers: Vec<_> = inboxes.map(|inbox| inbox.watch_shut_down()).collect();
+        for mut shut_down_rx in receivers {
+            // An error means that the worker has finished, so there is nothing to wait for.
+            let _ = shut_down_rx.wait_for(|has_shut_down| *has_shut_down).await;
         }
     }
 
     /// Waits for a new or changed pod with disk limits.
     pub async fn limited_pod_changed(&self) {
-        self.limited.notified().await;
+        self.disk_limited_pod_changed.notified().await;
     }
 
     /// The pods that have a worker.
     pub fn pods(&self) -> Vec<Arc<Pod>> {
-        self.inboxes.lock().values().filter_map(|inbox| inbox.latest()).collect()
+        self.inboxes.lock().values().filter_map(|inbox| inbox.latest_pod()).collect()
     }
 
     /// The address that leads to a pod now. Its status is no evidence: it keeps an address that
     /// another pod may have got since.
-    pub(crate) fn address(&self, namespace: &str, name: &str, node_ip: IpAddr) -> Option<IpAddr> {
-        let mut named = self.pods().into_iter().filter(|pod| {
-            pod.metadata.namespace.as_deref() == Some(namespace)
-                && pod.metadata.name.as_deref() == Some(name)
-        });
-        named.find_map(|pod| match spec(&pod).host_network {
-            Some(true) => (!is_terminal(&pod)).then_some(node_ip),
-            _ => self.network.get()?.addresses(uid(&pod))?.iter().next(),
-        })
+    pub(crate) fn pod_address(
+        &self,
+        namespace: &str,
+        name: &str,
+        node_ip: IpAddr,
+    ) -> Option<IpAddr> {
+        for pod in self.pods() {
+            let has_name = pod.metadata.namespace.as_deref() == Some(namespace)
+                && pod.metadata.name.as_deref() == Some(name);
+            if has_name && let Some(address) = self.assigned_address(&pod, node_ip) {
+                return Some(address);
+            }
+        }
+        None
+    }
+
+    /// Returns the address that `pod` has now, or `None` if the pod has no address.
+    fn assigned_address(&self, pod: &Pod, node_ip: IpAddr) -> Option<IpAddr> {
+        // A pod in the host's network has the node's address until the pod has finished.
+        if spec(pod).host_network == Some(true) {
+            return if is_terminal(pod) { None } else { Some(node_ip) };
+        }
+        let network = self.network.get()?;
+        network.addresses(uid(pod))?.iter().next()
     }
 
     /// All pods with a worker, and whether their requested resize is allowed.
-    pub(super) fn pods_and_resizes(&self) -> Vec<(Arc<Pod>, bool)> {
-        let inboxes = self.inboxes.lock();
-        let pods = inboxes.values().filter_map(|inbox| Some((inbox, inbox.latest()?)));
-        pods.map(|(inbox, pod)| (pod.clone(), inbox.resizes(&pod))).collect()
+    pub(super) fn pods_with_resize_permission(&self) -> Vec<(Arc<Pod>, bool)> {
+        let mut pods = Vec::new();
+        for inbox in self.inboxes.lock().values() {
+            let Some(pod) = inbox.latest_pod() else { continue };
+            let is_resize_allowed = inbox.is_resize_allowed(&pod);
+            pods.push((pod, is_resize_allowed));
+        }
+        pods
     }
 
     /// Pods whose resources are unavailable to a new pod.
-    pub(super) fn with_room(&self, other_than: &str) -> Vec<Arc<Pod>> {
+    pub(super) fn pods_reserving_resources(&self, except_uid: &str) -> Vec<Arc<Pod>> {
         let inboxes = self.inboxes.lock();
-        let stay = inboxes.iter().filter(|(uid, one)| *uid != other_than && !one.leaves_room());
-        stay.filter_map(|(_, inbox)| inbox.latest()).collect()
+        inboxes
+            .iter()
+            .filter(|(uid, inbox)| *uid != except_uid && !inbox.has_released_resources())
+            .filter_map(|(_, inbox)| inbox.latest_pod())
+            .collect()
     }
 
     /// Number of pods.

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Probe;
+use k8s_openapi::api::core::v1::{ExecAction, GRPCAction, Probe, TCPSocketAction};
 use skiff_api::messages::{self, COMMAND_TIMED_OUT, TIMEOUT};
 use skiff_api::pod::port_number;
 use tokio::time::{sleep, timeout};
@@ -32,7 +32,7 @@ pub(super) enum Outcome {
 
 impl Outcome {
     /// The label `result` in metrics.
-    pub(super) fn word(&self) -> &'static str {
+    pub(super) fn metric_label(&self) -> &'static str {
         match self {
             Self::Success(_) => "successful",
             Self::Failure(_) => "failed",
@@ -42,9 +42,9 @@ impl Outcome {
 }
 
 /// A prepared probe.
-pub(super) struct Check {
-    id: String,
-    pod: Option<IpAddr>,
+pub(super) struct PreparedProbe {
+    container_id: String,
+    pod_ip: Option<IpAddr>,
     timeout: Duration,
     action: Action,
 }
@@ -54,70 +54,100 @@ enum Action {
     Http(http::Request),
     Tcp(String, u16),
     Grpc {
-        to: SocketAddr,
+        address: SocketAddr,
         service: String,
     },
     /// The probe has no valid target.
     Invalid(String),
 }
 
-impl Check {
-    pub(super) fn of(probe: &Probe, target: &Target) -> Self {
-        let timeout = u64::try_from(probe.timeout_seconds.unwrap_or(1)).unwrap_or(1).max(1);
-        let action = if let Some(exec) = &probe.exec {
-            // As in the kubelet, a variable with `valueFrom` counts as empty.
-            let value = |name: &str| {
-                let found = target.container.env.iter().flatten().rfind(|one| one.name == name)?;
-                Some(found.value.clone().unwrap_or_default())
-            };
-            Action::Exec(exec.command.iter().flatten().map(|word| expand(word, value)).collect())
+impl Action {
+    /// Resolves the command or the destination that `probe` specifies.
+    fn from_probe(probe: &Probe, target: &Target) -> Self {
+        if let Some(exec) = &probe.exec {
+            Self::from_exec(exec, target)
         } else if let Some(get) = &probe.http_get {
-            let request =
-                http::Request::of(get, target.host, &target.container, http::Purpose::Probe);
-            request.map_or_else(Action::Invalid, Action::Http)
+            match http::Request::of(get, target.host, &target.container, http::Purpose::Probe) {
+                Ok(request) => Self::Http(request),
+                Err(message) => Self::Invalid(message),
+            }
         } else if let Some(socket) = &probe.tcp_socket {
-            let host = socket.host.clone().filter(|host| !host.is_empty());
-            let host = host.or(target.host.map(|host| host.to_string()));
-            match host.zip(port_number(&socket.port, &target.container)) {
-                Some((host, port)) => Action::Tcp(host, port),
-                None => Action::Invalid(NO_ADDRESS.to_owned()),
-            }
+            Self::from_tcp_socket(socket, target)
         } else if let Some(grpc) = &probe.grpc {
-            match target.host.zip(u16::try_from(grpc.port).ok()) {
-                Some(to) => Action::Grpc {
-                    to: to.into(),
-                    service: grpc.service.clone().unwrap_or_default(),
-                },
-                None => Action::Invalid(NO_ADDRESS.to_owned()),
-            }
+            Self::from_grpc(grpc, target)
         } else {
-            Action::Exec(Vec::new())
+            Self::Exec(Vec::new())
+        }
+    }
+
+    /// Replaces each `$(NAME)` in the probe's command by the container's environment variable.
+    fn from_exec(exec: &ExecAction, target: &Target) -> Self {
+        // The last definition of a name wins. As in the kubelet, a variable with `valueFrom` counts
+        // as empty.
+        let value_of = |name: &str| {
+            let mut variables = target.container.env.iter().flatten();
+            let variable = variables.rfind(|variable| variable.name == name)?;
+            Some(variable.value.clone().unwrap_or_default())
         };
+        let arguments = exec.command.iter().flatten();
+        Self::Exec(arguments.map(|argument| expand(argument, value_of)).collect())
+    }
+
+    /// Resolves the destination of a TCP probe. The host is the pod, unless the probe sets another.
+    fn from_tcp_socket(socket: &TCPSocketAction, target: &Target) -> Self {
+        let explicit_host = socket.host.clone().filter(|host| !host.is_empty());
+        let host = explicit_host.or_else(|| target.host.map(|pod_ip| pod_ip.to_string()));
+        let port = port_number(&socket.port, &target.container);
+        match (host, port) {
+            (Some(host), Some(port)) => Self::Tcp(host, port),
+            _ => Self::Invalid(NO_ADDRESS.to_owned()),
+        }
+    }
+
+    /// Resolves the destination of a gRPC probe, which is always a port of the pod.
+    fn from_grpc(grpc: &GRPCAction, target: &Target) -> Self {
+        match (target.host, u16::try_from(grpc.port)) {
+            (Some(pod_ip), Ok(port)) => Self::Grpc {
+                address: SocketAddr::new(pod_ip, port),
+                service: grpc.service.clone().unwrap_or_default(),
+            },
+            _ => Self::Invalid(NO_ADDRESS.to_owned()),
+        }
+    }
+}
+
+impl PreparedProbe {
+    pub(super) fn new(probe: &Probe, target: &Target) -> Self {
+        // One second is both the default and the minimum of the time-out.
+        let timeout_seconds = u64::try_from(probe.timeout_seconds.unwrap_or(1)).unwrap_or(1).max(1);
         Self {
-            id: target.id.clone(),
-            pod: target.host,
-            timeout: Duration::from_secs(timeout),
-            action,
+            container_id: target.id.clone(),
+            pod_ip: target.host,
+            timeout: Duration::from_secs(timeout_seconds),
+            action: Action::from_probe(probe, target),
         }
     }
 
     pub(super) async fn run(self, runtime: &dyn Runtime) -> Outcome {
         match &self.action {
-            Action::Exec(command) => self.exec(runtime, command).await,
-            Action::Http(request) => self.get(request).await,
-            Action::Tcp(host, port) => self.connect(host, *port).await,
-            Action::Grpc { to, service } => match grpc::health(*to, service, self.timeout).await {
-                Ok(()) => Outcome::Success(None),
-                Err(error) => Outcome::Failure(error.to_string()),
-            },
-            Action::Invalid(why) => Outcome::Unknown(why.clone()),
+            Action::Exec(command) => self.run_command(runtime, command).await,
+            Action::Http(request) => self.send_http_request(request).await,
+            Action::Tcp(host, port) => self.open_tcp_connection(host, *port).await,
+            Action::Grpc { address, service } => {
+                match grpc::check_health(*address, service, self.timeout).await {
+                    Ok(()) => Outcome::Success(None),
+                    Err(error) => Outcome::Failure(error.to_string()),
+                }
+            }
+            Action::Invalid(message) => Outcome::Unknown(message.clone()),
         }
     }
 
     /// Runs the command. If the runtime cannot do that, the result is unknown.
-    async fn exec(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
-        let in_time = self.timeout;
-        let session = match timeout(RUNTIME_TIMEOUT, begin(runtime, &self.id, command)).await {
+    async fn run_command(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
+        // Start the command.
+        let starting = begin(runtime, &self.container_id, command);
+        let session = match timeout(RUNTIME_TIMEOUT, starting).await {
             Ok(Ok(session)) => session,
             Ok(Err(error)) => return Outcome::Unknown(error.to_string()),
             Err(_) => {
@@ -126,35 +156,43 @@ impl Check {
                 return Outcome::Unknown(message);
             }
         };
-        let id = session.id.clone();
-        // Only the time of the process counts. A child may keep its output open for longer.
+
+        // Wait until the command exits or times out. The result is `None` after a time-out.
+        let session_id = session.id.clone();
+        let time_limit = self.timeout;
         let result = tokio::select! {
             biased;
             result = ended(runtime, session) => Some(result),
-            Ok(true) = runtime.exec_outlasts(&id, in_time) => None,
-            // A process that never starts is a failure, as for the kubelet.
-            () = sleep(in_time.saturating_add(RUNTIME_TIMEOUT)) => None,
+            // Only the run time of the command's own process counts towards the time-out. A child
+            // process may keep the output open for longer.
+            Ok(true) = runtime.exec_outlasts(&session_id, time_limit) => None,
+            // As in the kubelet, the probe also fails if its process never starts.
+            () = sleep(time_limit.saturating_add(RUNTIME_TIMEOUT)) => None,
         };
-        match result {
-            Some(Ok((0, _))) => Outcome::Success(None),
-            // Docker reports a command that it cannot start as output.
-            Some(Ok((_, output))) if output.starts_with("OCI runtime exec failed") => {
-                Outcome::Unknown(output)
-            }
-            Some(Ok((_, output))) => Outcome::Failure(output),
-            Some(Err(error)) => Outcome::Unknown(error.to_string()),
-            None => {
-                end(runtime, &id).await;
-                let command = command.join(" ");
-                let message =
-                    format!("{COMMAND_TIMED_OUT}: {command:?} timed out after {in_time:?}");
-                Outcome::Failure(message)
-            }
+        let Some(result) = result else {
+            kill_timed_out_command(runtime, &session_id).await;
+            let command = command.join(" ");
+            let message =
+                format!("{COMMAND_TIMED_OUT}: {command:?} timed out after {time_limit:?}");
+            return Outcome::Failure(message);
+        };
+
+        let (exit_code, output) = match result {
+            Ok(exit_code_and_output) => exit_code_and_output,
+            Err(error) => return Outcome::Unknown(error.to_string()),
+        };
+        if exit_code == 0 {
+            Outcome::Success(None)
+        } else if output.starts_with("OCI runtime exec failed") {
+            // If Docker cannot start a command, it writes this error as the command's output.
+            Outcome::Unknown(output)
+        } else {
+            Outcome::Failure(output)
         }
     }
 
-    async fn get(&self, request: &http::Request) -> Outcome {
-        match http::fetch(request, self.timeout).await {
+    async fn send_http_request(&self, request: &http::Request) -> Outcome {
+        match http::get_following_redirects(request, self.timeout).await {
             Ok(http::Answer { status: 200..300, .. }) => Outcome::Success(None),
             // A redirect to another host is not followed.
             Ok(http::Answer { status: 300..400, body, .. }) => {
@@ -167,23 +205,23 @@ impl Check {
         }
     }
 
-    async fn connect(&self, host: &str, port: u16) -> Outcome {
-        let to = http::authority(host, port);
-        match timeout(self.timeout, crate::mesh::connect_to_host(host, port, self.pod)).await {
+    async fn open_tcp_connection(&self, host: &str, port: u16) -> Outcome {
+        let address = http::host_and_port(host, port);
+        match timeout(self.timeout, crate::mesh::connect_to_host(host, port, self.pod_ip)).await {
             Ok(Ok(_)) => Outcome::Success(None),
-            Ok(Err(error)) => Outcome::Failure(http::dial_error(&to, &error)),
-            Err(_) => Outcome::Failure(format!("dial tcp {to}: i/o {TIMEOUT}")),
+            Ok(Err(error)) => Outcome::Failure(http::dial_error_message(&address, &error)),
+            Err(_) => Outcome::Failure(format!("dial tcp {address}: i/o {TIMEOUT}")),
         }
     }
 }
 
 /// Time for killing a command after its time-out.
-const END: Duration = Duration::from_secs(2);
+const KILL_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Kills a command after its time-out, so that hanging commands do not accumulate in
 /// the container.
-async fn end(runtime: &dyn Runtime, session: &str) {
-    match timeout(END, runtime.end_exec(session)).await {
+async fn kill_timed_out_command(runtime: &dyn Runtime, session: &str) {
+    match timeout(KILL_COMMAND_TIMEOUT, runtime.end_exec(session)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, session, "cannot end the command of a probe"),
         Err(_) => tracing::debug!(session, "cannot end the command of a probe"),
@@ -201,12 +239,12 @@ mod tests {
     use crate::runtime::ContainerSpec;
     use crate::runtime::fake::FakeRuntime;
 
-    async fn ask(probe: Value, host: Option<IpAddr>) -> Outcome {
+    async fn run_probe_once(probe: Value, host: Option<IpAddr>) -> Outcome {
         let probe: Probe = serde_json::from_value(probe).unwrap();
-        Check::of(&probe, &target("a", host)).run(&FakeRuntime::new()).await
+        PreparedProbe::new(&probe, &probe_target("a", host)).run(&FakeRuntime::new()).await
     }
 
-    fn target(id: &str, host: Option<IpAddr>) -> Target {
+    fn probe_target(id: &str, host: Option<IpAddr>) -> Target {
         Target {
             age: Duration::ZERO,
             about: crate::events::About::default(),
@@ -229,7 +267,7 @@ mod tests {
             (json!({"exec": {"command": ["true"]}}), None),
         ];
         for (probe, host) in cases {
-            let outcome = ask(probe.clone(), host).await;
+            let outcome = run_probe_once(probe.clone(), host).await;
             assert!(matches!(outcome, Outcome::Unknown(_)), "{probe}: {outcome:?}");
         }
     }
@@ -243,15 +281,18 @@ mod tests {
         runtime.start(&id).await.unwrap();
         let probe = serde_json::from_value(json!({"exec": {"command": ["sleep", "9"]}})).unwrap();
         runtime.slow_creates(Duration::from_millis(2900));
-        let begun = tokio::time::Instant::now();
-        let outcome = Check::of(&probe, &target(&id, None)).run(&runtime).await;
-        assert!(begun.elapsed() >= Duration::from_millis(3900), "the command has its full second");
+        let started_at = tokio::time::Instant::now();
+        let outcome = PreparedProbe::new(&probe, &probe_target(&id, None)).run(&runtime).await;
+        assert!(
+            started_at.elapsed() >= Duration::from_millis(3900),
+            "the command has its full second"
+        );
         assert!(matches!(outcome, Outcome::Failure(_)), "{outcome:?}");
         let calls = runtime.calls();
         assert!(calls.last().unwrap().starts_with("end_exec exec-"), "{calls:?}");
 
         runtime.slow_creates(2 * RUNTIME_TIMEOUT);
-        let outcome = Check::of(&probe, &target(&id, None)).run(&runtime).await;
+        let outcome = PreparedProbe::new(&probe, &probe_target(&id, None)).run(&runtime).await;
         assert!(matches!(outcome, Outcome::Unknown(_)), "a silent runtime: {outcome:?}");
     }
 
@@ -260,16 +301,16 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = server.local_addr().unwrap().port();
         let probe = json!({"tcpSocket": {"host": "localhost", "port": port}});
-        assert_eq!(ask(probe, None).await, Outcome::Success(None));
+        assert_eq!(run_probe_once(probe, None).await, Outcome::Success(None));
     }
 
     #[test]
     fn commands_have_the_containers_variables() {
-        let mut target = target("a", None);
+        let mut target = probe_target("a", None);
         target.container.env =
             serde_json::from_value(json!([{"name": "P", "value": "1"}])).unwrap();
         let probe = json!({"exec": {"command": ["-p$(P)", "$$(P)", "$(date)"]}});
-        let action = Check::of(&serde_json::from_value(probe).unwrap(), &target).action;
+        let action = PreparedProbe::new(&serde_json::from_value(probe).unwrap(), &target).action;
         assert!(matches!(action, Action::Exec(words) if words == ["-p1", "$(P)", "$(date)"]));
     }
 }

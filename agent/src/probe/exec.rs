@@ -5,8 +5,9 @@ use futures::StreamExt;
 use crate::runtime::{ExecOptions, Output, Runtime, RuntimeError, Session};
 
 /// Bytes of output that are kept for messages.
-const OUTPUT_BYTES: usize = 10 * 1024;
-/// Starts a command in a container.
+const MAX_OUTPUT_BYTES: usize = 10 * 1024;
+
+/// Starts a command in the container `id`. Returns the exec session, which delivers the output.
 pub async fn begin(
     runtime: &dyn Runtime,
     id: &str,
@@ -26,14 +27,16 @@ pub async fn ended(
     runtime: &dyn Runtime,
     mut session: Session,
 ) -> Result<(i64, String), RuntimeError> {
+    // Read the output to its end, but keep only the beginning.
     let mut output = Vec::new();
-    while let Some(piece) = session.output.next().await {
-        let (Output::Stdout(bytes) | Output::Stderr(bytes)) = piece?;
-        let room = OUTPUT_BYTES.saturating_sub(output.len());
-        output.extend_from_slice(&bytes[..bytes.len().min(room)]);
+    while let Some(chunk) = session.output.next().await {
+        let (Output::Stdout(bytes) | Output::Stderr(bytes)) = chunk?;
+        let free_bytes = MAX_OUTPUT_BYTES.saturating_sub(output.len());
+        output.extend_from_slice(&bytes[..bytes.len().min(free_bytes)]);
     }
-    let code = runtime.exec_exit_code(&session.id).await?;
-    // The process ended with its output. An engine that has not noticed yet reports no
-    // code.
-    Ok((code.unwrap_or(-1), String::from_utf8_lossy(&output).into_owned()))
+
+    // The end of the output means that the process has exited. If the runtime has not noticed the
+    // exit yet, it reports no exit code, and -1 is used instead.
+    let exit_code = runtime.exec_exit_code(&session.id).await?.unwrap_or(-1);
+    Ok((exit_code, String::from_utf8_lossy(&output).into_owned()))
 }

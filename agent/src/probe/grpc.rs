@@ -11,46 +11,46 @@ use skiff_api::messages::TIMEOUT;
 use skiff_http::grpc::{Client, Code, Error, MetadataValue, Request};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::http::{BODY_BYTES, Purpose, dial_error};
+use super::http::{MAX_BODY_BYTES, Purpose, dial_error_message};
 use crate::error::StepError;
 
 /// The `status` of a healthy service.
 const SERVING: i32 = 1;
 
 /// Ends a connection when dropped. hyper's own task has the socket, and may wait for the server.
-struct Hangup(std::net::TcpStream);
+struct ShutdownOnDrop(std::net::TcpStream);
 
-impl Drop for Hangup {
+impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
         self.0.shutdown(Shutdown::Both).ok();
     }
 }
 
 /// Returns success if the server reports `service` as serving.
-pub(super) async fn health(
-    to: SocketAddr,
+pub(super) async fn check_health(
+    address: SocketAddr,
     service: &str,
     timeout: Duration,
 ) -> Result<(), StepError> {
     let exchange = async {
-        let stream = crate::mesh::connect(to).await.map_err(|error| {
-            let error = dial_error(&to.to_string(), &error);
-            format!("error: failed to connect service at \"{to}\": {error}")
+        let stream = crate::mesh::connect(address).await.map_err(|error| {
+            let error = dial_error_message(&address.to_string(), &error);
+            format!("error: failed to connect service at \"{address}\": {error}")
         })?;
         let socket = stream.as_fd().try_clone_to_owned()?;
-        let _hangup = Hangup(socket.into());
+        let _shutdown = ShutdownOnDrop(socket.into());
         let (sender, task) =
             skiff_http::connect_http2(stream, |_| {}).await.map_err(StepError::other)?;
         let _task = AbortOnDropHandle::new(task);
-        let origin = format!("http://{to}").parse::<http::Uri>().map_err(StepError::other)?;
-        let client = Client { sender, origin, max_answer_bytes: BODY_BYTES };
+        let origin = format!("http://{address}").parse::<http::Uri>().map_err(StepError::other)?;
+        let client = Client { sender, origin, max_answer_bytes: MAX_BODY_BYTES };
         match is_serving(&client, service).await {
             Ok(true) => Ok::<_, StepError>(()),
             Ok(false) | Err(Error::Malformed(..)) => {
                 Err("service unhealthy (responded with \"NOT_SERVING\")".into())
             }
             Err(Error::Broken(cause)) => Err(cause.message().into()),
-            Err(Error::Status(status)) => Err(describe(status.code()).into()),
+            Err(Error::Status(status)) => Err(status_code_message(status.code()).into()),
         }
     };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
@@ -60,11 +60,13 @@ pub(super) async fn health(
 
 async fn is_serving(client: &Client, service: &str) -> Result<bool, Error> {
     let mut request = Request::new(service.to_owned().encode_to_vec());
-    request.metadata_mut().insert("user-agent", MetadataValue::from_static(Purpose::Probe.agent()));
-    let mut answers = client.call("/grpc.health.v1.Health/Check", request).await?;
-    let status = answers.next().await?;
+    request
+        .metadata_mut()
+        .insert("user-agent", MetadataValue::from_static(Purpose::Probe.user_agent()));
+    let mut responses = client.call("/grpc.health.v1.Health/Check", request).await?;
+    let status = responses.next().await?;
     // A server may leave out the trailers, but must not report an error in them.
-    match answers.next::<()>().await {
+    match responses.next::<()>().await {
         Ok(second) => Ok(second.is_none() && status == Some(SERVING)),
         Err(Error::Malformed(_, end)) if end.code() == Code::Unknown => Ok(status == Some(SERVING)),
         Err(error) => Err(error),
@@ -72,7 +74,7 @@ async fn is_serving(client: &Client, service: &str) -> Result<bool, Error> {
 }
 
 /// The message for a status code. Those that health checks return have their names.
-fn describe(code: Code) -> String {
+fn status_code_message(code: Code) -> String {
     use Code::*;
     let name = match code {
         Unimplemented => {
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     /// Starts a server that expects `request`, and answers it once.
-    async fn serve(
+    async fn start_health_server(
         request: &'static [u8],
         message: Option<&'static [u8]>,
         status: &'static str,
@@ -108,11 +110,11 @@ mod tests {
         let to = listener.local_addr().unwrap();
         let server = tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
-            let answer = hyper::service::service_fn(move |asked: http::Request<_>| async move {
-                assert_eq!(asked.uri().path(), "/grpc.health.v1.Health/Check");
-                assert_eq!(asked.headers()["content-type"], "application/grpc");
-                assert_eq!(asked.headers()["user-agent"], Purpose::Probe.agent());
-                let asked: hyper::body::Incoming = asked.into_body();
+            let answer = hyper::service::service_fn(move |received: http::Request<_>| async move {
+                assert_eq!(received.uri().path(), "/grpc.health.v1.Health/Check");
+                assert_eq!(received.headers()["content-type"], "application/grpc");
+                assert_eq!(received.headers()["user-agent"], Purpose::Probe.user_agent());
+                let asked: hyper::body::Incoming = received.into_body();
                 let asked = asked.collect().await.unwrap().to_bytes();
                 assert_eq!(asked, request);
                 let trailers = http::HeaderMap::from_iter([(
@@ -161,8 +163,9 @@ mod tests {
             ),
         ];
         for (name, message, status, expected) in cases {
-            let (to, server) = serve(&[0, 0, 0, 0, 4, 0x0a, 2, b'd', b'b'], message, status).await;
-            let found = health(to, "db", Duration::from_secs(5)).await;
+            let (to, server) =
+                start_health_server(&[0, 0, 0, 0, 4, 0x0a, 2, b'd', b'b'], message, status).await;
+            let found = check_health(to, "db", Duration::from_secs(5)).await;
             assert_eq!(found.map_err(String::from), expected.map_err(str::to_owned), "{name}");
             server.await.unwrap();
         }
@@ -182,7 +185,7 @@ mod tests {
                 stream.write_all(&NO_STREAMS)?;
                 stream.read_to_end(&mut Vec::new())
             });
-            assert!(health(to, "", Duration::from_millis(20)).await.is_err());
+            assert!(check_health(to, "", Duration::from_millis(20)).await.is_err());
             let ended = server.await.unwrap().map_err(|error| error.kind());
             assert_ne!(ended, Err(std::io::ErrorKind::WouldBlock));
         }
@@ -191,8 +194,8 @@ mod tests {
     #[tokio::test]
     async fn grpc_messages_are_framed() {
         let is_serving = async |service, request, message| {
-            let (to, _) = serve(request, Some(message), "0").await;
-            health(to, service, Duration::from_secs(5)).await.is_ok()
+            let (to, _) = start_health_server(request, Some(message), "0").await;
+            check_health(to, service, Duration::from_secs(5)).await.is_ok()
         };
         let empty: &[u8] = &[0, 0, 0, 0, 0];
         let serving: &[u8] = &[0, 0, 0, 0, 2, 0x08, 0x01];

@@ -22,14 +22,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 pub use crate::compat::probe_http::{get, is_plain_answer};
 
 /// Bytes of a response body that are read.
-pub(super) const BODY_BYTES: usize = 10 * 1024;
+pub(super) const MAX_BODY_BYTES: usize = 10 * 1024;
 
 /// A request, resolved from a probe's or hook's spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    to: String,
+    host: String,
     /// The address of the pod on whose behalf it is sent.
-    pod: Option<IpAddr>,
+    pod_ip: Option<IpAddr>,
     port: u16,
     tls: bool,
     path: String,
@@ -47,7 +47,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    pub(super) fn agent(self) -> &'static str {
+    pub(super) fn user_agent(self) -> &'static str {
         match self {
             Self::Probe => "kube-probe/1.35",
             Self::Hook => "kube-lifecycle/1.35",
@@ -71,15 +71,15 @@ pub struct Answer {
 #[error("Get {url:?}: {cause}")]
 pub(crate) struct GetError {
     url: String,
-    pub(crate) cause: Cause,
+    pub(crate) cause: GetErrorCause,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Cause {
+pub(crate) enum GetErrorCause {
     #[error("http: server gave HTTP response to HTTPS client")]
-    PlainAnswer,
+    PlainHttpResponse,
     #[error("stopped after {MAX_REDIRECTS} redirects")]
-    Redirects,
+    TooManyRedirects,
     #[error("context {DEADLINE} exceeded (Client.Timeout exceeded while awaiting headers)")]
     Timeout,
     #[error("{0}")]
@@ -87,19 +87,19 @@ pub(crate) enum Cause {
 }
 
 /// `HOST:PORT`, with brackets around an IPv6 address.
-pub(super) fn authority(host: &str, port: u16) -> String {
+pub(super) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// The message for a failed connection.
-pub(super) fn dial_error(to: &str, error: &std::io::Error) -> String {
+pub(super) fn dial_error_message(address: &str, error: &std::io::Error) -> String {
     let text = error.to_string();
     // The standard library starts with a capital letter and appends the error number.
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut letters = text.chars();
     let first = letters.next().map(|letter| letter.to_ascii_lowercase());
     let text: String = first.into_iter().chain(letters).collect();
-    format!("dial tcp {to}: connect: {text}")
+    format!("dial tcp {address}: connect: {text}")
 }
 
 impl Request {
@@ -110,16 +110,16 @@ impl Request {
 
     /// The destination as `HOST:PORT`.
     pub fn authority(&self) -> String {
-        authority(&self.to, self.port)
+        host_and_port(&self.host, self.port)
     }
 
     /// The request after a redirect; `None` for another host.
-    fn redirected(&self, location: &str) -> Option<Self> {
+    fn follow_redirect(&self, location: &str) -> Option<Self> {
         let (origin, path) = split_url(location);
         let mut next = self.clone();
         if let Some((scheme, authority)) = origin {
             let target: http::uri::Authority = authority.parse().ok()?;
-            if target.host().trim_matches(['[', ']']) != self.to {
+            if target.host().trim_matches(['[', ']']) != self.host {
                 return None;
             }
             next.tls = if scheme.is_empty() { self.tls } else { scheme == "https:" };
@@ -127,7 +127,7 @@ impl Request {
             next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
             next.path = "/".to_owned();
         }
-        next.path = escaped(&resolved(&next.path, path));
+        next.path = percent_encode_path(&resolve_relative_path(&next.path, path));
         Some(next)
     }
 
@@ -145,14 +145,15 @@ impl Request {
         let port = port_number(&get.port, container).ok_or("the container has no such port")?;
         let (_, path) = split_url(get.path.as_deref().unwrap_or_default());
         let headers = get.http_headers.iter().flatten();
-        let headers =
-            headers.filter(|one| !(one.name.eq_ignore_ascii_case("host") && one.value.is_empty()));
+        let headers = headers.filter(|header| {
+            !(header.name.eq_ignore_ascii_case("host") && header.value.is_empty())
+        });
         Ok(Self {
-            to,
-            pod: host,
+            host: to,
+            pod_ip: host,
             port,
             tls: get.scheme.as_deref() == Some("HTTPS"),
-            path: format!("/{}", escaped(path.strip_prefix('/').unwrap_or(path))),
+            path: format!("/{}", percent_encode_path(path.strip_prefix('/').unwrap_or(path))),
             headers: headers.map(|header| (header.name.clone(), header.value.clone())).collect(),
             purpose,
         })
@@ -177,7 +178,7 @@ fn split_url(url: &str) -> (Option<(&str, &str)>, &str) {
 }
 
 /// The absolute path for a `target` that may be relative to `base`.
-fn resolved(base: &str, mut target: &str) -> String {
+fn resolve_relative_path(base: &str, mut target: &str) -> String {
     fn parent(path: &str) -> &str {
         path.rsplit_once('/').map_or("", |(dir, _)| dir)
     }
@@ -188,13 +189,16 @@ fn resolved(base: &str, mut target: &str) -> String {
         Some(_) => parent(base),
     };
     while let Some((dots @ ("." | ".."), rest)) = target.split_once('/') {
-        (dir, target) = (if dots == "." { dir } else { parent(dir) }, rest);
+        if dots == ".." {
+            dir = parent(dir);
+        }
+        target = rest;
     }
     format!("{dir}/{target}")
 }
 
 /// Percent-encodes the bytes that a request line cannot hold.
-fn escaped(path: &str) -> String {
+fn percent_encode_path(path: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("%{byte:02X}"),
@@ -206,14 +210,18 @@ fn escaped(path: &str) -> String {
 const MAX_REDIRECTS: usize = 10;
 
 /// Sends the request, follows redirects and reads the response, all within `timeout`.
-pub(crate) async fn fetch(request: &Request, timeout: Duration) -> Result<Answer, GetError> {
-    let first = request.url();
+pub(crate) async fn get_following_redirects(
+    request: &Request,
+    timeout: Duration,
+) -> Result<Answer, GetError> {
+    let first_url = request.url();
     let mut request = request.clone();
     let exchange = async {
         for _ in 0..MAX_REDIRECTS {
             let answer = get_once(&request).await;
             let answer = answer.map_err(|cause| GetError { url: request.url(), cause })?;
-            let next = answer.location.as_deref().and_then(|at| request.redirected(at));
+            let next =
+                answer.location.as_deref().and_then(|location| request.follow_redirect(location));
             match next {
                 Some(next) if matches!(answer.status, 301 | 302 | 303 | 307 | 308) => {
                     request = next
@@ -221,53 +229,57 @@ pub(crate) async fn fetch(request: &Request, timeout: Duration) -> Result<Answer
                 _ => return Ok(answer),
             }
         }
-        Err(GetError { url: request.url(), cause: Cause::Redirects })
+        Err(GetError { url: request.url(), cause: GetErrorCause::TooManyRedirects })
     };
     match tokio::time::timeout(timeout, exchange).await {
         Ok(answer) => answer,
-        Err(_) => Err(GetError { url: first, cause: Cause::Timeout }),
+        Err(_) => Err(GetError { url: first_url, cause: GetErrorCause::Timeout }),
     }
 }
 
-async fn get_once(request: &Request) -> Result<Answer, Cause> {
-    let stream = crate::mesh::connect_to_host(&request.to, request.port, request.pod)
+async fn get_once(request: &Request) -> Result<Answer, GetErrorCause> {
+    let stream = crate::mesh::connect_to_host(&request.host, request.port, request.pod_ip)
         .await
-        .map_err(|error| Cause::Other(dial_error(&request.authority(), &error)))?;
+        .map_err(|error| GetErrorCause::Other(dial_error_message(&request.authority(), &error)))?;
     if request.tls {
-        let name = skiff_http::server_name(&request.to)
-            .map_err(|error| Cause::Other(error.to_string()))?;
+        let name = skiff_http::server_name(&request.host)
+            .map_err(|error| GetErrorCause::Other(error.to_string()))?;
         let stream = skiff_http::connect_tls(skiff_http::unchecked(), name, stream)
             .await
-            .map_err(|error| tls_error(&error))?;
-        send(request, Box::new(stream)).await
+            .map_err(|error| tls_error_cause(&error))?;
+        send_request(request, Box::new(stream)).await
     } else {
-        send(request, Box::new(stream)).await
+        send_request(request, Box::new(stream)).await
     }
 }
 
-fn tls_error(error: &std::io::Error) -> Cause {
+fn tls_error_cause(error: &std::io::Error) -> GetErrorCause {
     match HandshakeFailure::of(error) {
-        HandshakeFailure::NotTls => Cause::PlainAnswer,
-        _ => Cause::Other(error.to_string()),
+        HandshakeFailure::NotTls => GetErrorCause::PlainHttpResponse,
+        _ => GetErrorCause::Other(error.to_string()),
     }
 }
 
 /// The message for a failed request; a closed connection is `EOF`.
-fn failure_of(error: &hyper::Error) -> Cause {
+fn hyper_error_cause(error: &hyper::Error) -> GetErrorCause {
     // A connection that fails before the request is written cancels it.
     let cause = std::error::Error::source(error).filter(|_| error.is_canceled());
     let error = cause.and_then(|cause| cause.downcast_ref()).unwrap_or(error);
-    Cause::Other(if error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() })
+    GetErrorCause::Other(if error.is_incomplete_message() {
+        "EOF".to_owned()
+    } else {
+        error.to_string()
+    })
 }
 
 /// An empty reader that is pending once, so that hyper writes before it reads. It refuses a
 /// response that comes before the request, as that of `echo … | nc -l` does.
 #[derive(Default)]
-struct RequestFirst {
+struct DelayFirstRead {
     has_waited: bool,
 }
 
-impl AsyncRead for RequestFirst {
+impl AsyncRead for DelayFirstRead {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -281,37 +293,40 @@ impl AsyncRead for RequestFirst {
     }
 }
 
-async fn send(request: &Request, stream: Box<dyn Stream>) -> Result<Answer, Cause> {
+async fn send_request(request: &Request, stream: Box<dyn Stream>) -> Result<Answer, GetErrorCause> {
     let (reader, writer) = tokio::io::split(stream);
-    let stream = tokio::io::join(RequestFirst::default().chain(reader), writer);
+    let stream = tokio::io::join(DelayFirstRead::default().chain(reader), writer);
     let mut builder = http::Request::get(&request.path).header("connection", "close");
-    let has =
-        |name: &str| request.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
+    let has_header = |name: &str| {
+        request.headers.iter().any(|(header_name, _)| header_name.eq_ignore_ascii_case(name))
+    };
     for (name, value) in [
         ("host", request.authority()),
-        ("user-agent", request.purpose.agent().into()),
+        ("user-agent", request.purpose.user_agent().into()),
         ("accept", "*/*".into()),
     ] {
-        if !has(name) {
+        if !has_header(name) {
             builder = builder.header(name, value);
         }
     }
     for (name, value) in &request.headers {
         // Empty values of these two headers remove them.
-        let unsaid = ["user-agent", "accept"].iter().any(|own| name.eq_ignore_ascii_case(own));
-        if !(unsaid && value.is_empty()) {
+        let is_removable =
+            ["user-agent", "accept"].iter().any(|removable| name.eq_ignore_ascii_case(removable));
+        if !(is_removable && value.is_empty()) {
             builder = builder.header(name, value);
         }
     }
     let body = builder.body(Empty::<Bytes>::new());
-    let body = body.map_err(|error| Cause::Other(error.to_string()))?;
-    let answer = skiff_http::send_once(stream, body).await.map_err(|error| failure_of(&error))?;
+    let body = body.map_err(|error| GetErrorCause::Other(error.to_string()))?;
+    let answer =
+        skiff_http::send_once(stream, body).await.map_err(|error| hyper_error_cause(&error))?;
     let status = answer.status().as_u16();
     let location = answer.headers().get(http::header::LOCATION);
-    let location = location.and_then(|at| at.to_str().ok()).map(str::to_owned);
+    let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
     // Read the body, so that the server does not get a broken pipe. Longer ones are
     // truncated.
-    let body = Limited::new(answer.into_body(), BODY_BYTES).collect().await;
+    let body = Limited::new(answer.into_body(), MAX_BODY_BYTES).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
     let body = String::from_utf8_lossy(&body).into_owned();
     Ok(Answer { status, body, location })
@@ -347,7 +362,7 @@ mod tests {
             let container: Container = serde_json::from_value(container).unwrap();
             let host = Some(IpAddr::from([127, 0, 0, 1]));
             let request = Request::of(&action, host, &container, Purpose::Probe).unwrap();
-            let answer = fetch(&request, Duration::from_secs(5)).await.unwrap();
+            let answer = get_following_redirects(&request, Duration::from_secs(5)).await.unwrap();
             assert_eq!(answer.status, expected);
             let seen = server.await.unwrap().to_lowercase();
             assert!(
@@ -358,7 +373,7 @@ mod tests {
         }
     }
 
-    fn request(path: &str, port: u16) -> Request {
+    fn probe_request(path: &str, port: u16) -> Request {
         let action = json!({"path": path, "port": port, "host": "127.0.0.1"});
         let action: HTTPGetAction = serde_json::from_value(action).unwrap();
         Request::of(&action, None, &Container::default(), Purpose::Probe).unwrap()
@@ -368,11 +383,14 @@ mod tests {
     async fn a_response_may_come_before_the_request() {
         let (stream, mut server) = tokio::io::duplex(1024);
         server.write_all(b"HTTP/1.1 204 OK\n\n").await.unwrap();
-        assert_eq!(send(&request("/", 80), Box::new(stream)).await.unwrap().status, 204);
+        assert_eq!(
+            send_request(&probe_request("/", 80), Box::new(stream)).await.unwrap().status,
+            204
+        );
     }
 
     /// Answers each connection with the next response, then closes the port.
-    async fn serve(answers: Vec<String>) -> u16 {
+    async fn serve_responses(answers: Vec<String>) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
@@ -388,28 +406,35 @@ mod tests {
 
     #[tokio::test]
     async fn redirects_are_followed_on_the_same_host() {
-        let to = |location: &str| {
+        let redirect_to = |location: &str| {
             format!("HTTP/1.1 302 Found\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n")
         };
         let plain = |status: &str| format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
         let cases = [
-            ("to a path", vec![to("/b"), plain("500 Oops")], 500),
-            ("to an URL", vec![to("http://127.0.0.1:PORT/b"), plain("200 OK")], 200),
-            ("to another host", vec![to("http://other.example/")], 302),
+            ("to a path", vec![redirect_to("/b"), plain("500 Oops")], 500),
+            ("to an URL", vec![redirect_to("http://127.0.0.1:PORT/b"), plain("200 OK")], 200),
+            ("to another host", vec![redirect_to("http://other.example/")], 302),
         ];
         for (name, answers, expected) in cases {
-            let port = serve(answers).await;
-            let answer = fetch(&request("/a", port), Duration::from_secs(5)).await.unwrap();
+            let port = serve_responses(answers).await;
+            let answer =
+                get_following_redirects(&probe_request("/a", port), Duration::from_secs(5))
+                    .await
+                    .unwrap();
             assert_eq!(answer.status, expected, "{name}");
         }
         let elsewhere = "HTTP/1.1 302 Found\r\nlocation: http://other.example/\r\n\
                          content-length: 5\r\n\r\nFound";
-        let port = serve(vec![elsewhere.to_owned()]).await;
-        let answer = fetch(&request("/a", port), Duration::from_secs(5)).await.unwrap();
+        let port = serve_responses(vec![elsewhere.to_owned()]).await;
+        let answer = get_following_redirects(&probe_request("/a", port), Duration::from_secs(5))
+            .await
+            .unwrap();
         assert_eq!(answer.body, "Found", "what the warning shows");
-        let port = serve(vec![to("/a"); 10]).await;
-        let error =
-            fetch(&request("/a", port), Duration::from_secs(5)).await.unwrap_err().to_string();
+        let port = serve_responses(vec![redirect_to("/a"); 10]).await;
+        let error = get_following_redirects(&probe_request("/a", port), Duration::from_secs(5))
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.ends_with("stopped after 10 redirects"), "{error}");
     }
 
@@ -417,7 +442,7 @@ mod tests {
     async fn error_messages_match_the_kubelets() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let waits = silent.local_addr().unwrap().port();
-        let hangs_up = serve(vec![String::new()]).await;
+        let hangs_up = serve_responses(vec![String::new()]).await;
         let closed = skiff_test_needs::Port::reserve();
         let cases = [
             (closed.number, "dial tcp 127.0.0.1:PORT: connect: connection refused"),
@@ -426,7 +451,10 @@ mod tests {
         ];
         for (port, expected) in cases {
             let limit = Duration::from_millis(if port == waits { 300 } else { 10_000 });
-            let error = fetch(&request("/x", port), limit).await.unwrap_err().to_string();
+            let error = get_following_redirects(&probe_request("/x", port), limit)
+                .await
+                .unwrap_err()
+                .to_string();
             let expected = expected.replace("PORT", &port.to_string());
             assert_eq!(error, format!("Get \"http://127.0.0.1:{port}/x\": {expected}"));
         }
@@ -437,7 +465,7 @@ mod tests {
         for (path, expected) in
             [("?a", "/?a"), ("/a b%20ü#c", "/a%20b%20%C3%BC"), ("http://h/a", "/a")]
         {
-            assert_eq!(request(path, 80).path, expected);
+            assert_eq!(probe_request(path, 80).path, expected);
         }
         let cases = [
             ("login", "/a/login"),
@@ -447,7 +475,10 @@ mod tests {
             ("//127.0.0.1", "/"),
         ];
         for (location, expected) in cases {
-            assert_eq!(request("/a/b?x=/", 80).redirected(location).unwrap().path, expected);
+            assert_eq!(
+                probe_request("/a/b?x=/", 80).follow_redirect(location).unwrap().path,
+                expected
+            );
         }
     }
 }

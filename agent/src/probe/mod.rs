@@ -35,31 +35,31 @@ use tokio_util::sync::CancellationToken;
 use crate::events::{About, Recorder, Severity};
 use crate::metrics::probes;
 use crate::runtime::Runtime;
-use check::{Check, Outcome};
+use check::{Outcome, PreparedProbe};
 pub use health::{Health, KillRequest};
-use state::{Change, Machine};
+use state::{Change, ProbeState};
 
 /// Capacity of the command queue. Senders wait when it is full.
-const QUEUE: usize = 256;
+const COMMAND_QUEUE_CAPACITY: usize = 256;
 
 /// Age until which a container that is not ready is probed every second. The kubelet does
 /// so with the status updates that follow a start.
-const YOUNG: Duration = Duration::from_secs(2);
+const FAST_READINESS_RETRY_AGE: Duration = Duration::from_secs(2);
 
 /// Longest period for a container that is not ready. The kubelet probes it with each of
 /// its periodic passes over the pod.
-const UNREADY_PERIOD: Duration = Duration::from_secs(60);
+const MAX_PERIOD_WHILE_NOT_READY: Duration = Duration::from_secs(60);
 
 /// Type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum ProbeKind {
     Startup,
     Readiness,
     Liveness,
 }
 
-impl Kind {
-    fn word(self) -> &'static str {
+impl ProbeKind {
+    fn display_name(self) -> &'static str {
         match self {
             Self::Startup => messages::STARTUP,
             Self::Readiness => messages::READINESS,
@@ -94,10 +94,14 @@ pub struct Probes {
     commands_tx: mpsc::Sender<Command>,
 }
 
+/// A request from a [`Probes`] handle to the [`ProbeScheduler`].
 enum Command {
-    Watch(Box<Target>),
-    End(String),
-    Forget(String),
+    /// Starts the probes of a container.
+    StartProbing(Box<Target>),
+    /// Stops the startup and liveness probes of the container with this id.
+    KeepOnlyReadinessProbe(String),
+    /// Stops all probes of the container with this id.
+    StopProbing(String),
 }
 
 impl Probes {
@@ -108,42 +112,46 @@ impl Probes {
         report: Report,
         cancel: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send) {
-        let (commands_tx, commands_rx) = mpsc::channel(QUEUE);
-        let task = Task {
+        let (commands_tx, commands_rx) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+        let scheduler = ProbeScheduler {
             runtime,
             recorder,
-            report,
-            targets: HashMap::new(),
-            due: BinaryHeap::new(),
+            report_health: report,
+            containers: HashMap::new(),
+            queue: RunQueue::default(),
             running: JoinSet::new(),
-            next_token: 0,
+            last_registration: 0,
         };
-        (Self { commands_tx }, task.run(commands_rx, cancel))
+        (Self { commands_tx }, scheduler.run(commands_rx, cancel))
     }
 
     /// Starts probing a container.
     pub async fn watch(&self, target: Target) {
-        // The queue is closed while the agent stops.
-        drop(self.commands_tx.send(Command::Watch(Box::new(target))).await);
+        self.send_command(Command::StartProbing(Box::new(target))).await;
     }
 
     /// Stops the liveness probes of a container that is being stopped. Readiness probes
     /// continue.
     pub async fn end(&self, id: &str) {
-        drop(self.commands_tx.send(Command::End(id.to_owned())).await);
+        self.send_command(Command::KeepOnlyReadinessProbe(id.to_owned())).await;
     }
 
     /// Stops probing a container.
     pub async fn forget(&self, id: &str) {
-        drop(self.commands_tx.send(Command::Forget(id.to_owned())).await);
+        self.send_command(Command::StopProbing(id.to_owned())).await;
+    }
+
+    async fn send_command(&self, command: Command) {
+        // Sending fails only while the agent shuts down. The command no longer matters then.
+        drop(self.commands_tx.send(command).await);
     }
 }
 
 /// Health of a container before its first probe. `known` is its status in the API, from
 /// an earlier agent.
-pub fn initial_health(container: &Container, known: Option<&ContainerStatus>) -> Health {
-    let was_ready = known.is_some_and(|known| known.ready);
-    let was_started = known.is_some_and(|known| known.started == Some(true));
+pub fn initial_health(container: &Container, status: Option<&ContainerStatus>) -> Health {
+    let was_ready = status.is_some_and(|status| status.ready);
+    let was_started = status.is_some_and(|status| status.started == Some(true));
     Health {
         ready: container.readiness_probe.as_ref().map(|_| was_ready),
         started: container.startup_probe.as_ref().map(|_| was_started),
@@ -151,250 +159,403 @@ pub fn initial_health(container: &Container, known: Option<&ContainerStatus>) ->
     }
 }
 
-struct Task {
+/// The task that decides when each probe on the node runs, and that handles the results.
+struct ProbeScheduler {
     runtime: Arc<dyn Runtime>,
     recorder: Recorder,
-    report: Report,
-    targets: HashMap<String, Entry>,
-    due: BinaryHeap<Reverse<(Instant, u64, String, Kind)>>,
-    running: JoinSet<Finished>,
-    next_token: u64,
+    /// Tells a pod worker that the health of one of its containers has changed.
+    report_health: Report,
+    /// The containers that are being probed, by their id in the runtime.
+    containers: HashMap<String, ProbedContainer>,
+    /// The probe runs that wait until they are due.
+    queue: RunQueue,
+    /// The probe runs that are in progress, each in its own task.
+    running: JoinSet<FinishedRun>,
+    /// The number that the most recently registered container got as its `registration`.
+    last_registration: u64,
 }
 
-/// Result of one probe run.
-struct Finished {
-    id: String,
-    kind: Kind,
-    token: u64,
-    /// Its start time, from which the next period counts.
-    since: Instant,
-    outcome: Outcome,
-}
-
-struct Entry {
-    target: Target,
-    /// Time at which probing started.
-    since: Instant,
-    health: Health,
-    machines: BTreeMap<Kind, Machine>,
-    /// Distinguishes this registration from an earlier one of the same container.
-    token: u64,
-}
-
-impl Task {
+impl ProbeScheduler {
+    /// Handles commands, results and due probes until the agent shuts down.
     async fn run(mut self, mut commands_rx: mpsc::Receiver<Command>, cancel: CancellationToken) {
         loop {
-            let next = self.due.peek().map(|Reverse((at, ..))| *at);
+            let next_due_at = self.queue.next_due_at();
             tokio::select! {
                 () = cancel.cancelled() => return,
                 command = commands_rx.recv() => match command {
-                    Some(Command::Watch(target)) => self.watch(*target),
-                    Some(Command::End(id)) => {
-                        if let Some(entry) = self.targets.get_mut(&id) {
-                            entry.machines.retain(|kind, _| *kind == Kind::Readiness);
-                        }
-                    }
-                    Some(Command::Forget(id)) => {
-                        self.targets.remove(&id);
-                    }
+                    Some(command) => self.handle_command(command),
                     None => return,
                 },
-                Some(ended) = self.running.join_next(), if !self.running.is_empty() => {
-                    if let Ok(finished) = ended {
-                        self.take(finished);
+                Some(joined) = self.running.join_next(), if !self.running.is_empty() => {
+                    if let Ok(finished) = joined {
+                        self.handle_finished_run(finished);
                     }
                 }
-                () = skiff_clock::sleep_until(next) => self.start_due(),
+                () = skiff_clock::sleep_until(next_due_at) => self.start_due_runs(),
             }
         }
     }
 
-    fn watch(&mut self, target: Target) {
-        let machines =
-            [Kind::Startup, Kind::Readiness, Kind::Liveness].into_iter().filter_map(|kind| {
-                let probe = probe_of(&target.container, kind)?;
-                Some((kind, Machine::new(probe, initial(kind, &target.known))))
-            });
-        let machines: BTreeMap<_, _> = machines.collect();
-        self.next_token += 1;
-        let token = self.next_token;
-        let id = target.id.clone();
-        let health = target.known.clone();
-        let starting = machines.contains_key(&Kind::Startup) && health.started != Some(true);
-        let since = Instant::now();
-        for (kind, machine) in &machines {
-            if starting == (*kind == Kind::Startup) {
-                let wait = machine.initial_delay().saturating_sub(target.age);
-                self.schedule(&id, *kind, token, after(since, wait));
+    /// Starts or stops probes. The runs of a stopped probe stay in the queue, and are skipped when
+    /// they are due.
+    fn handle_command(&mut self, command: Command) {
+        match command {
+            Command::StartProbing(target) => self.register_container(*target),
+            Command::KeepOnlyReadinessProbe(id) => {
+                if let Some(probed) = self.containers.get_mut(&id) {
+                    probed.probe_states.retain(|kind, _| *kind == ProbeKind::Readiness);
+                }
+            }
+            Command::StopProbing(id) => {
+                self.containers.remove(&id);
             }
         }
-        self.targets.insert(id, Entry { target, since, health, machines, token });
     }
 
-    fn schedule(&mut self, id: &str, kind: Kind, token: u64, at: Instant) {
-        self.due.push(Reverse((at, token, id.to_owned(), kind)));
+    /// Starts probing a container. This replaces an earlier registration of the same container.
+    fn register_container(&mut self, target: Target) {
+        self.last_registration += 1;
+        let probed = ProbedContainer::new(target, self.last_registration);
+        probed.schedule_first_runs(&mut self.queue);
+        self.containers.insert(probed.target.id.clone(), probed);
     }
 
-    fn start_due(&mut self) {
+    /// Starts all probe runs that are due.
+    fn start_due_runs(&mut self) {
         let now = Instant::now();
-        while self.due.peek().is_some_and(|Reverse((at, ..))| *at <= now) {
-            let Some(Reverse((_, token, id, kind))) = self.due.pop() else { return };
-            let Some(entry) = self.targets.get(&id).filter(|entry| entry.token == token) else {
-                continue;
-            };
-            let probe = probe_of(&entry.target.container, kind);
-            let Some(probe) = probe.filter(|_| entry.machines.contains_key(&kind)) else {
-                continue;
-            };
-            let name = format!("probe of container {id}");
-            let check = catch(Work::Pod, || name.clone(), || Check::of(probe, &entry.target));
-            let runtime = self.runtime.clone();
-            self.running.spawn(async move {
-                let run =
-                    async { guard(Work::Pod, || name.clone(), check?.run(runtime.as_ref())).await };
-                let outcome = run.await.unwrap_or_else(|bug| Outcome::Unknown(bug.to_string()));
-                Finished { id, kind, token, since: now, outcome }
-            });
+        while let Some(scheduled) = self.queue.pop_if_due(now) {
+            self.start_run(scheduled, now);
         }
     }
 
-    /// Handles a probe's result and schedules the next run.
-    fn take(&mut self, finished: Finished) {
-        let Finished { id, kind, token, since, outcome } = finished;
-        let id = id.as_str();
-        let Some(entry) = self.targets.get_mut(id).filter(|entry| entry.token == token) else {
+    /// Spawns the task that runs one probe once.
+    fn start_run(&mut self, scheduled: ScheduledRun, now: Instant) {
+        let ScheduledRun { container_id, kind, registration, .. } = scheduled;
+
+        // Skip the run if its probe was stopped or replaced after the run was scheduled.
+        let Some(probed) = self.containers.get(&container_id) else { return };
+        if probed.registration != registration || !probed.probe_states.contains_key(&kind) {
             return;
-        };
-        let Some(machine) = entry.machines.get_mut(&kind) else { return };
-        let before = entry.health.clone();
-        let name = entry.target.container.name.clone();
-        probes::count(&entry.target.about.uid, &name, kind.word(), outcome.word());
-        if let Some((reason, text)) = event(kind, &outcome) {
-            self.recorder.about(entry.target.about.clone(), Severity::Warning, reason, text);
         }
-        let age = entry.target.age.saturating_add(since.duration_since(entry.since));
-        let mut period = machine.period();
-        // A postStart hook may have taken longer than the initial delay.
-        let is_first = age < machine.initial_delay().max(entry.target.age).saturating_add(period);
-        let mut others: Vec<Kind> = Vec::new();
-        let mut more = true;
+        let Some(probe) = probe_spec(&probed.target.container, kind) else { return };
+
+        // `catch` and `guard` turn a panic into an error, so that a bug affects only this run.
+        let name = format!("probe of container {container_id}");
+        let prepared =
+            catch(Work::Pod, || name.clone(), || PreparedProbe::new(probe, &probed.target));
+        let runtime = self.runtime.clone();
+        self.running.spawn(async move {
+            let result = match prepared {
+                Ok(probe) => guard(Work::Pod, || name.clone(), probe.run(runtime.as_ref())).await,
+                Err(panicked) => Err(panicked),
+            };
+            let outcome = result.unwrap_or_else(|panicked| Outcome::Unknown(panicked.to_string()));
+            FinishedRun { container_id, kind, registration, started_at: now, outcome }
+        });
+    }
+
+    /// Updates a container's health with the result of a probe run, and schedules the next run.
+    fn handle_finished_run(&mut self, finished: FinishedRun) {
+        let FinishedRun { container_id, kind, registration, started_at, outcome } = finished;
+
+        // Ignore the result if the probe was stopped or replaced while it ran.
+        let Some(probed) = self.containers.get_mut(&container_id) else { return };
+        if probed.registration != registration {
+            return;
+        }
+        let age = probed.age_at(started_at);
+        let Some(state) = probed.probe_states.get_mut(&kind) else { return };
+        record_metric_and_event(&self.recorder, &probed.target, kind, &outcome);
+
+        // The first run is due after the initial delay. It is later if probing began late, because
+        // the container's `postStart` hook took longer than that delay.
+        let mut period = state.period();
+        let age_at_first_run = state.initial_delay().max(probed.target.age);
+        let is_first_run = age < age_at_first_run.saturating_add(period);
+
+        // Count the result towards the probe's success or failure threshold.
         let change = match outcome {
-            Outcome::Success(_) => machine.step(true),
-            // The kubelet's first probe comes up to a period later than ours, and
-            // programs rely on that time to start.
-            Outcome::Failure(_) if is_first && kind != Kind::Readiness => None,
-            Outcome::Failure(_) if age < YOUNG && kind == Kind::Readiness => {
-                period = Duration::from_secs(1);
-                machine.step(false)
-            }
-            Outcome::Failure(_) => machine.step(false),
-            // The last result stays.
+            Outcome::Success(_) => state.step(true),
+            // The kubelet runs its first probe up to one period later than Skiff, and applications
+            // rely on that time to start. So the first failure never helps to kill a container.
+            Outcome::Failure(_) if is_first_run && kind != ProbeKind::Readiness => None,
+            Outcome::Failure(_) => state.step(false),
+            // A probe that could not run says nothing about the container.
             Outcome::Unknown(_) => None,
         };
-        match (change, kind) {
-            (None, _) => {}
-            (Some(Change::Healthy), Kind::Readiness) => entry.health.ready = Some(true),
-            (Some(Change::Unhealthy), Kind::Readiness) => entry.health.ready = Some(false),
-            (Some(Change::Healthy), Kind::Startup) => {
-                entry.health.started = Some(true);
-                // The startup probe is done; the other probes start.
-                more = false;
-                others.extend(entry.machines.keys().filter(|other| **other != Kind::Startup));
+
+        // If a threshold was reached, update the health. The pod worker hears only about changes.
+        if let Some(change) = change {
+            let old_health = probed.health.clone();
+            probed.update_health(kind, change);
+            if probed.health != old_health {
+                (self.report_health)(
+                    &probed.target.about.uid,
+                    &container_id,
+                    probed.health.clone(),
+                );
             }
-            (Some(Change::Unhealthy), Kind::Startup | Kind::Liveness) => {
-                more = false;
-                entry.health.kill_request = Some(KillRequest {
-                    message: messages::stopped_for_probe(&name, kind.word())
-                        + KillRequest::WILL_RESTART,
-                    grace_seconds: probe_of(&entry.target.container, kind)
-                        .and_then(|probe| probe.termination_grace_period_seconds),
-                });
-            }
-            (Some(Change::Healthy), Kind::Liveness) => {}
         }
-        // Only changes are reported to the pod.
-        if entry.health != before {
-            (self.report)(&entry.target.about.uid, id, entry.health.clone());
-        }
-        if kind == Kind::Readiness && entry.health.ready == Some(false) {
-            period = period.min(UNREADY_PERIOD);
+
+        // Schedule what comes next.
+        if kind == ProbeKind::Readiness {
+            period = readiness_period(period, &outcome, age, &probed.health);
         }
         let now = Instant::now();
-        if more {
-            // A probe that took longer than its period runs again at once.
-            self.schedule(id, kind, token, after(since, period).max(now));
-        }
-        for other in others {
-            let Some(entry) = self.targets.get(id) else { return };
-            let age = entry.target.age.saturating_add(entry.since.elapsed());
-            let machine = entry.machines.get(&other);
-            let wait = machine.map_or(Duration::ZERO, |machine| first_wait(machine, age));
-            self.schedule(id, other, token, after(now, wait));
+        match (kind, change) {
+            // The startup probe has done its job, so the other probes begin.
+            (ProbeKind::Startup, Some(Change::Healthy)) => {
+                probed.schedule_runs_after_startup(&mut self.queue, now);
+            }
+            // The container will be killed, so this probe does not run again.
+            (ProbeKind::Startup | ProbeKind::Liveness, Some(Change::Unhealthy)) => {}
+            // The period counts from the start of the last run. So if that run took longer than
+            // the period, the next run starts at once.
+            _ => self.queue.schedule_run(probed, kind, after(started_at, period).max(now)),
         }
     }
 }
 
-/// Reason and message of the event for a probe's result.
-fn event(kind: Kind, outcome: &Outcome) -> Option<(&'static str, String)> {
-    let word = kind.word();
+/// A container that is being probed, with the current state of its probes.
+struct ProbedContainer {
+    target: Target,
+    /// The time at which the probing of this container began.
+    registered_at: Instant,
+    /// A unique number that each run of this container's probes carries. If the same container is
+    /// registered again, it gets a new number, and runs with the old number are ignored.
+    registration: u64,
+    /// The container's health according to the probe results so far.
+    health: Health,
+    /// The state of each probe that the container has. A probe that was stopped has no entry.
+    probe_states: BTreeMap<ProbeKind, ProbeState>,
+}
+
+impl ProbedContainer {
+    fn new(target: Target, registration: u64) -> Self {
+        let mut probe_states = BTreeMap::new();
+        for kind in [ProbeKind::Startup, ProbeKind::Readiness, ProbeKind::Liveness] {
+            if let Some(probe) = probe_spec(&target.container, kind) {
+                let is_healthy = is_initially_healthy(kind, &target.known);
+                probe_states.insert(kind, ProbeState::new(probe, is_healthy));
+            }
+        }
+        let health = target.known.clone();
+        Self { target, registered_at: Instant::now(), registration, health, probe_states }
+    }
+
+    /// Returns how long the container has been running at `time`.
+    fn age_at(&self, time: Instant) -> Duration {
+        self.target.age.saturating_add(time.duration_since(self.registered_at))
+    }
+
+    /// Schedules the first run of the startup probe if the container is still starting. Otherwise,
+    /// schedules the first runs of the readiness and liveness probes.
+    fn schedule_first_runs(&self, queue: &mut RunQueue) {
+        let has_startup_probe = self.probe_states.contains_key(&ProbeKind::Startup);
+        let is_starting = has_startup_probe && self.health.started != Some(true);
+        for (&kind, state) in &self.probe_states {
+            let begins_now = match kind {
+                ProbeKind::Startup => is_starting,
+                ProbeKind::Readiness | ProbeKind::Liveness => !is_starting,
+            };
+            if begins_now {
+                let delay = state.initial_delay().saturating_sub(self.target.age);
+                queue.schedule_run(self, kind, after(self.registered_at, delay));
+            }
+        }
+    }
+
+    /// Schedules the first runs of the readiness and liveness probes, after the startup probe has
+    /// succeeded.
+    fn schedule_runs_after_startup(&self, queue: &mut RunQueue, now: Instant) {
+        for (&kind, state) in &self.probe_states {
+            if kind != ProbeKind::Startup {
+                let delay = delay_after_startup(state, self.age_at(Instant::now()));
+                queue.schedule_run(self, kind, after(now, delay));
+            }
+        }
+    }
+
+    /// Updates the container's health after a probe has reached its success or failure threshold.
+    fn update_health(&mut self, kind: ProbeKind, change: Change) {
+        match (kind, change) {
+            (ProbeKind::Readiness, Change::Healthy) => self.health.ready = Some(true),
+            (ProbeKind::Readiness, Change::Unhealthy) => self.health.ready = Some(false),
+            (ProbeKind::Startup, Change::Healthy) => self.health.started = Some(true),
+            (ProbeKind::Liveness, Change::Healthy) => {}
+            (ProbeKind::Startup | ProbeKind::Liveness, Change::Unhealthy) => {
+                self.health.kill_request = Some(kill_request_for(&self.target.container, kind));
+            }
+        }
+    }
+}
+
+/// The probe runs that wait until they are due, with the earliest run first.
+#[derive(Default)]
+struct RunQueue {
+    /// `BinaryHeap` returns its greatest item first, so `Reverse` makes it return the earliest run.
+    heap: BinaryHeap<Reverse<ScheduledRun>>,
+}
+
+impl RunQueue {
+    /// Adds a run of the container's probe of this kind.
+    fn schedule_run(&mut self, probed: &ProbedContainer, kind: ProbeKind, due_at: Instant) {
+        let container_id = probed.target.id.clone();
+        let registration = probed.registration;
+        self.heap.push(Reverse(ScheduledRun { due_at, registration, container_id, kind }));
+    }
+
+    /// Returns the time at which the earliest run is due, or `None` if the queue is empty.
+    fn next_due_at(&self) -> Option<Instant> {
+        self.heap.peek().map(|Reverse(earliest)| earliest.due_at)
+    }
+
+    /// Removes and returns the earliest run, if that run is due at `now`.
+    fn pop_if_due(&mut self, now: Instant) -> Option<ScheduledRun> {
+        if self.next_due_at()? > now {
+            return None;
+        }
+        self.heap.pop().map(|Reverse(earliest)| earliest)
+    }
+}
+
+/// One future run of a probe. Runs are ordered by `due_at`, so that field must be the first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ScheduledRun {
+    due_at: Instant,
+    /// The container's `registration` at the time when this run was scheduled.
+    registration: u64,
+    container_id: String,
+    kind: ProbeKind,
+}
+
+/// The result of one run of a probe.
+struct FinishedRun {
+    container_id: String,
+    kind: ProbeKind,
+    /// The container's `registration` at the time when this run was scheduled.
+    registration: u64,
+    /// The time at which the run started. The period until the next run counts from this time.
+    started_at: Instant,
+    outcome: Outcome,
+}
+
+/// Returns the request to kill a container whose startup or liveness probe has failed too often.
+fn kill_request_for(container: &Container, kind: ProbeKind) -> KillRequest {
+    let cause = messages::stopped_for_probe(&container.name, kind.display_name());
+    let probe = probe_spec(container, kind);
+    KillRequest {
+        message: cause + KillRequest::WILL_RESTART,
+        grace_seconds: probe.and_then(|probe| probe.termination_grace_period_seconds),
+    }
+}
+
+/// Returns the time between a run of the readiness probe and the next run. This can be shorter than
+/// the probe's `period`, so that a container is noticed soon when it becomes ready.
+fn readiness_period(
+    period: Duration,
+    outcome: &Outcome,
+    container_age: Duration,
+    health: &Health,
+) -> Duration {
+    if matches!(outcome, Outcome::Failure(_)) && container_age < FAST_READINESS_RETRY_AGE {
+        return Duration::from_secs(1);
+    }
+    if health.ready == Some(false) {
+        return period.min(MAX_PERIOD_WHILE_NOT_READY);
+    }
+    period
+}
+
+/// Counts a probe run in the metrics, and records a warning Event unless it was a plain success.
+fn record_metric_and_event(
+    recorder: &Recorder,
+    target: &Target,
+    kind: ProbeKind,
+    outcome: &Outcome,
+) {
+    let container_name = &target.container.name;
+    probes::count_result(
+        &target.about.uid,
+        container_name,
+        kind.display_name(),
+        outcome.metric_label(),
+    );
+    if let Some(event) = warning_event(kind, outcome) {
+        recorder.about(target.about.clone(), Severity::Warning, event.reason, event.message);
+    }
+}
+
+/// The content of a warning Event about a probe run.
+struct WarningEvent {
+    reason: &'static str,
+    message: String,
+}
+
+/// Returns the Event for the outcome of a probe run, or `None` for a success without a warning.
+fn warning_event(kind: ProbeKind, outcome: &Outcome) -> Option<WarningEvent> {
+    let kind = kind.display_name();
     match outcome {
-        Outcome::Failure(message) => {
-            Some((reasons::UNHEALTHY, format!("{word} probe failed: {message}")))
-        }
-        Outcome::Unknown(message) => {
-            let text = format!("{word} probe errored and resulted in unknown state: {message}");
-            Some((reasons::UNHEALTHY, text))
-        }
-        Outcome::Success(Some(warning)) => {
-            Some(("ProbeWarning", format!("{word} probe warning: {warning}")))
-        }
         Outcome::Success(None) => None,
+        Outcome::Success(Some(warning)) => Some(WarningEvent {
+            reason: "ProbeWarning",
+            message: format!("{kind} probe warning: {warning}"),
+        }),
+        Outcome::Failure(cause) => Some(WarningEvent {
+            reason: reasons::UNHEALTHY,
+            message: format!("{kind} probe failed: {cause}"),
+        }),
+        Outcome::Unknown(cause) => Some(WarningEvent {
+            reason: reasons::UNHEALTHY,
+            message: format!("{kind} probe errored and resulted in unknown state: {cause}"),
+        }),
     }
 }
 
-/// Delay of the first probe after the startup probe's success, in a container that has
-/// run for `age`. Randomized, so that pods started together are not probed together.
-fn first_wait(machine: &Machine, age: Duration) -> Duration {
-    let delay = machine.initial_delay().saturating_sub(age);
-    if delay.is_zero() {
-        (machine.period() / 10).min(Duration::from_secs(1)).mul_f64(rand::rng().random())
-    } else {
-        delay
+/// Returns the time between the success of the startup probe and the first run of another probe.
+fn delay_after_startup(state: &ProbeState, container_age: Duration) -> Duration {
+    let remaining_initial_delay = state.initial_delay().saturating_sub(container_age);
+    if !remaining_initial_delay.is_zero() {
+        return remaining_initial_delay;
     }
+
+    // Wait for a short random time, so that pods that started together are not probed together.
+    let max_delay = (state.period() / 10).min(Duration::from_secs(1));
+    max_delay.mul_f64(rand::rng().random())
 }
 
-/// The assumed result before the first run.
-fn initial(kind: Kind, known: &Health) -> bool {
+/// Whether a probe counts as successful before its first run, given the container's known health.
+fn is_initially_healthy(kind: ProbeKind, known_health: &Health) -> bool {
     match kind {
-        Kind::Startup => known.started == Some(true),
-        Kind::Readiness => known.ready == Some(true),
-        Kind::Liveness => true,
+        ProbeKind::Startup => known_health.started == Some(true),
+        ProbeKind::Readiness => known_health.ready == Some(true),
+        ProbeKind::Liveness => true,
     }
 }
 
-fn probe_of(container: &Container, kind: Kind) -> Option<&Probe> {
+/// Returns the container's probe of this kind, or `None` if its spec defines no such probe.
+fn probe_spec(container: &Container, kind: ProbeKind) -> Option<&Probe> {
     match kind {
-        Kind::Startup => container.startup_probe.as_ref(),
-        Kind::Readiness => container.readiness_probe.as_ref(),
-        Kind::Liveness => container.liveness_probe.as_ref(),
+        ProbeKind::Startup => container.startup_probe.as_ref(),
+        ProbeKind::Readiness => container.readiness_probe.as_ref(),
+        ProbeKind::Liveness => container.liveness_probe.as_ref(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use serde_json::json;
 
     use super::*;
     use crate::pod::fake_api::FakeApi;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
     use crate::runtime::ContainerSpec;
     use crate::runtime::fake::FakeRuntime;
 
     /// A runtime with a running container, and the container's id.
-    async fn running() -> (Arc<FakeRuntime>, String) {
+    async fn runtime_with_running_container() -> (Arc<FakeRuntime>, String) {
         let runtime = Arc::new(FakeRuntime::new());
         runtime.add_image("img:1");
         let spec =
@@ -406,7 +567,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stopping_containers_have_only_readiness_probes() {
-        let (runtime, id) = running().await;
+        let (runtime, id) = runtime_with_running_container().await;
         let cancel = CancellationToken::new();
         let (recorder, _events) =
             Recorder::new(FakeApi::new().client(), "n1".into(), cancel.clone());
@@ -414,8 +575,12 @@ mod tests {
         let report: Report = Arc::new(move |_: &str, _: &str, health| drop(health_tx.send(health)));
         let (probes, task) = Probes::new(runtime.clone(), recorder, report, cancel.clone());
         let task = tokio::spawn(task);
-        let probe = |command: &str| json!({"exec": {"command": [command]}, "periodSeconds": 1, "failureThreshold": 1});
-        let container: Container = typed(json!({
+        let probe = |command: &str| {
+            json!({
+                "exec": {"command": [command]}, "periodSeconds": 1, "failureThreshold": 1,
+            })
+        };
+        let container: Container = from_json(json!({
             "name": "c", "readinessProbe": probe("ready"), "livenessProbe": probe("live"),
         }));
         let known = initial_health(&container, None);
@@ -432,14 +597,14 @@ mod tests {
             .await;
         while health_rx.recv().await.unwrap().ready != Some(true) {}
         probes.end(&id).await;
-        let codes = BTreeMap::from([("ready", 1), ("live", 1)]);
-        codes.into_iter().for_each(|(program, code)| runtime.set_exec_code(program, code));
-        let mut last = health_rx.recv().await.unwrap();
-        while last.ready != Some(false) {
-            last = health_rx.recv().await.unwrap();
+        runtime.set_exec_code("live", 1);
+        runtime.set_exec_code("ready", 1);
+        let mut health = health_rx.recv().await.unwrap();
+        while health.ready != Some(false) {
+            health = health_rx.recv().await.unwrap();
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_eq!(last.kill_request, None);
+        assert_eq!(health.kill_request, None);
         assert!(health_rx.try_recv().is_err(), "nothing else is found out");
         cancel.cancel();
         task.await.unwrap();
@@ -447,7 +612,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_late_first_failure_neither_kills_nor_costs_a_long_period() {
-        let (runtime, id) = running().await;
+        let (runtime, id) = runtime_with_running_container().await;
         let (health_tx, mut health_rx) = mpsc::unbounded_channel();
         let report: Report = Arc::new(move |_: &str, _: &str, health| drop(health_tx.send(health)));
         let (probes, task) =
@@ -456,52 +621,61 @@ mod tests {
         let probe =
             json!({"exec": {"command": ["ask"]}, "periodSeconds": 600, "failureThreshold": 1});
         let container: Container =
-            typed(json!({"name": "c", "readinessProbe": probe, "livenessProbe": probe}));
+            from_json(json!({"name": "c", "readinessProbe": probe, "livenessProbe": probe}));
         let known = initial_health(&container, None);
         let about = About::default();
         let age = Duration::from_secs(900);
-        let since = Instant::now();
+        let started_at = Instant::now();
         runtime.set_exec_code("ask", 1);
         probes.watch(Target { about, container, id, host: None, known, age }).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         runtime.set_exec_code("ask", 0);
         assert_eq!(health_rx.recv().await, Some(Health { ready: Some(true), ..Health::default() }));
-        assert_eq!(since.elapsed().as_secs(), 60);
+        assert_eq!(started_at.elapsed().as_secs(), 60);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_changed_results_are_reported() {
-        let (runtime, id) = running().await;
-        let heard = Arc::new(AtomicUsize::new(0));
+        let (runtime, id) = runtime_with_running_container().await;
+        let report_count = Arc::new(AtomicUsize::new(0));
         let report: Report = {
-            let heard = heard.clone();
+            let report_count = report_count.clone();
             Arc::new(move |_, _, _| {
-                heard.fetch_add(1, Ordering::Relaxed);
+                report_count.fetch_add(1, Ordering::Relaxed);
             })
         };
         let cancel = CancellationToken::new();
         let (probes, task) =
             Probes::new(runtime.clone(), Recorder::silent(), report, cancel.clone());
         let task = tokio::spawn(task);
-        let container: Container = typed(json!({"name": "c", "readinessProbe":
+        let container: Container = from_json(json!({"name": "c", "readinessProbe":
             {"exec": {"command": ["ask"]}, "periodSeconds": 10, "failureThreshold": 2}}));
         let known = initial_health(&container, None);
         let about = About::default();
         let age = Duration::ZERO;
         probes.watch(Target { about, container, id, host: None, known, age }).await;
-        let asked = || runtime.calls().iter().filter(|call| call.starts_with("exec ")).count();
+        let probe_count =
+            || runtime.calls().iter().filter(|call| call.starts_with("exec ")).count();
         tokio::time::sleep(Duration::from_secs(95)).await;
-        assert_eq!((asked(), heard.load(Ordering::Relaxed)), (10, 1), "it became ready");
+        assert_eq!(
+            (probe_count(), report_count.load(Ordering::Relaxed)),
+            (10, 1),
+            "it became ready"
+        );
         runtime.set_exec_code("ask", 1);
         tokio::time::sleep(Duration::from_secs(50)).await;
-        assert_eq!((asked(), heard.load(Ordering::Relaxed)), (15, 2), "it is no longer ready");
+        assert_eq!(
+            (probe_count(), report_count.load(Ordering::Relaxed)),
+            (15, 2),
+            "it is no longer ready"
+        );
         cancel.cancel();
         task.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn probes_keep_their_period_and_count_their_delay_from_the_containers_start() {
-        let (runtime, id) = running().await;
+        let (runtime, id) = runtime_with_running_container().await;
         let cancel = CancellationToken::new();
         let (killed_tx, mut killed_rx) = mpsc::unbounded_channel();
         let report: Report = Arc::new(move |_: &str, _: &str, health: Health| {
@@ -513,16 +687,16 @@ mod tests {
             Probes::new(runtime.clone(), Recorder::silent(), report, cancel.clone());
         let task = tokio::spawn(task);
         // The program hangs, so each probe runs into its time-out.
-        let container: Container = typed(json!({"name": "c", "livenessProbe":
+        let container: Container = from_json(json!({"name": "c", "livenessProbe":
             {"exec": {"command": ["sleep"]}, "initialDelaySeconds": 60, "periodSeconds": 5,
              "timeoutSeconds": 5, "failureThreshold": 3}}));
         let known = initial_health(&container, None);
         let about = About::default();
         let age = Duration::from_secs(50);
-        let since = Instant::now();
+        let started_at = Instant::now();
         probes.watch(Target { about, container, id, host: None, known, age }).await;
-        let took = killed_rx.recv().await.unwrap() - since;
-        assert_eq!(took.as_secs(), 10 + (1 + 3) * 5, "the first failure does not count");
+        let time_until_kill = killed_rx.recv().await.unwrap() - started_at;
+        assert_eq!(time_until_kill.as_secs(), 10 + (1 + 3) * 5, "the first failure does not count");
         cancel.cancel();
         task.await.unwrap();
     }

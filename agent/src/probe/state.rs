@@ -6,16 +6,23 @@ use k8s_openapi::api::core::v1::Probe;
 
 /// The thresholds of one probe and its recent results.
 #[derive(Debug, Clone)]
-pub(super) struct Machine {
+pub(super) struct ProbeState {
+    /// The time between two runs of the probe.
     period: Duration,
+    /// The time between the container's start and the first run of the probe.
     initial_delay: Duration,
+    /// The number of successes in a row after which the container counts as healthy.
     success_threshold: u32,
+    /// The number of failures in a row after which the container counts as unhealthy.
     failure_threshold: u32,
-    healthy: bool,
-    decided: bool,
-    /// Number of equal results in a row.
-    run: u32,
-    last: bool,
+    /// Whether the container currently counts as healthy for this probe.
+    is_healthy: bool,
+    /// Whether `step` has returned a state yet. Until then, `is_healthy` is only an assumption.
+    has_reported_state: bool,
+    /// Whether the most recent run of the probe has succeeded.
+    last_was_success: bool,
+    /// The number of runs in a row that have had the same result as the most recent run.
+    streak_length: u32,
 }
 
 /// A change of the probe's state.
@@ -27,25 +34,20 @@ pub(super) enum Change {
     Unhealthy,
 }
 
-impl Machine {
+impl ProbeState {
     /// Starts in the given state.
-    pub(super) fn new(probe: &Probe, healthy: bool) -> Self {
-        let seconds = |value: Option<i32>, default: u64, least: u64| {
-            let value = value.map_or(default, |value| u64::try_from(value).unwrap_or_default());
-            Duration::from_secs(value.max(least))
-        };
-        let count = |value: Option<i32>, default: u32| {
-            value.map_or(default, |value| u32::try_from(value).unwrap_or_default()).max(1)
-        };
+    pub(super) fn new(probe: &Probe, is_healthy: bool) -> Self {
+        let period_seconds = non_negative_or(probe.period_seconds, 10).max(1);
+        let initial_delay_seconds = non_negative_or(probe.initial_delay_seconds, 0);
         Self {
-            period: seconds(probe.period_seconds, 10, 1),
-            initial_delay: seconds(probe.initial_delay_seconds, 0, 0),
-            success_threshold: count(probe.success_threshold, 1),
-            failure_threshold: count(probe.failure_threshold, 3),
-            healthy,
-            decided: false,
-            run: 0,
-            last: healthy,
+            period: Duration::from_secs(u64::from(period_seconds)),
+            initial_delay: Duration::from_secs(u64::from(initial_delay_seconds)),
+            success_threshold: non_negative_or(probe.success_threshold, 1).max(1),
+            failure_threshold: non_negative_or(probe.failure_threshold, 3).max(1),
+            is_healthy,
+            has_reported_state: false,
+            last_was_success: is_healthy,
+            streak_length: 0,
         }
     }
 
@@ -60,19 +62,36 @@ impl Machine {
     /// Adds a result. Returns the new state if it changed; the first state is always
     /// reported.
     pub(super) fn step(&mut self, success: bool) -> Option<Change> {
-        if self.last == success {
-            self.run = self.run.saturating_add(1);
+        // Count how often in a row the probe has had this result.
+        if self.last_was_success == success {
+            self.streak_length = self.streak_length.saturating_add(1);
         } else {
-            self.last = success;
-            self.run = 1;
+            self.last_was_success = success;
+            self.streak_length = 1;
         }
+
+        // The state does not change until the count reaches the threshold.
         let threshold = if success { self.success_threshold } else { self.failure_threshold };
-        if self.run < threshold || (self.healthy == success && self.decided) {
+        if self.streak_length < threshold {
             return None;
         }
-        self.healthy = success;
-        self.decided = true;
+
+        // Do not report the same state twice in a row.
+        if self.has_reported_state && self.is_healthy == success {
+            return None;
+        }
+        self.is_healthy = success;
+        self.has_reported_state = true;
         Some(if success { Change::Healthy } else { Change::Unhealthy })
+    }
+}
+
+/// Returns the value of a probe's field, or `default` if the field is not set. A negative value
+/// counts as 0.
+fn non_negative_or(field: Option<i32>, default: u32) -> u32 {
+    match field {
+        Some(value) => u32::try_from(value).unwrap_or(0),
+        None => default,
     }
 }
 
@@ -104,19 +123,19 @@ mod tests {
                 failure_threshold: Some(failure),
                 ..Probe::default()
             };
-            let mut machine = Machine::new(&probe, healthy);
-            let found: Vec<_> = results.chars().map(|result| machine.step(result == '+')).collect();
-            assert_eq!(found, expected, "{name}");
+            let mut state = ProbeState::new(&probe, healthy);
+            let changes: Vec<_> = results.chars().map(|result| state.step(result == '+')).collect();
+            assert_eq!(changes, expected, "{name}");
         }
     }
 
     #[test]
     fn periods_and_thresholds_have_the_kubelets_defaults() {
-        let machine = Machine::new(&Probe::default(), true);
+        let state = ProbeState::new(&Probe::default(), true);
         assert_eq!(
-            (machine.period(), machine.initial_delay()),
+            (state.period(), state.initial_delay()),
             (Duration::from_secs(10), Duration::ZERO)
         );
-        assert_eq!((machine.success_threshold, machine.failure_threshold), (1, 3));
+        assert_eq!((state.success_threshold, state.failure_threshold), (1, 3));
     }
 }

@@ -13,14 +13,14 @@ impl ApiVersion {
     /// The version of Docker 20.10.
     pub(super) const OLDEST: Self = Self(41);
     /// The version of Docker 29.0. The list of CDI devices needs at least 1.50.
-    const PINNED: Self = Self(52);
+    const PREFERRED: Self = Self(52);
 
     /// The pinned version, or the nearest one in the range that `/version` reports as
     /// `MinAPIVersion` and `ApiVersion`.
     pub fn within(oldest: Option<&str>, newest: Option<&str>) -> Self {
         let parse = |text: Option<&str>| text?.strip_prefix("1.")?.parse().ok().map(Self);
-        let [oldest, newest] = [oldest, newest].map(|text| parse(text).unwrap_or(Self::PINNED));
-        Self::PINNED.max(oldest).min(newest)
+        let [oldest, newest] = [oldest, newest].map(|text| parse(text).unwrap_or(Self::PREFERRED));
+        Self::PREFERRED.max(oldest).min(newest)
     }
 
     /// Puts the version before `path`.

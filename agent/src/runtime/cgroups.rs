@@ -4,12 +4,12 @@ use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
 /// The text of `/proc/PID/cgroup` for a process of container `id`; `None` if it has ended.
-pub(crate) fn of_process(pid: i32, id: &str) -> Option<String> {
-    of_threads(Path::new(&format!("/proc/{pid}/task")), id)
+pub(crate) fn read_process_cgroups(pid: i32, id: &str) -> Option<String> {
+    cgroups_of_first_live_thread(Path::new(&format!("/proc/{pid}/task")), id)
 }
 
 /// The container's directory for a v1 controller, or with an empty name for v2.
-pub(crate) fn directory(
+pub(crate) fn container_directory(
     mounts: &Path,
     cgroups: &str,
     controller: &str,
@@ -19,15 +19,16 @@ pub(crate) fn directory(
     let (_, path) = lines.find(|(names, _)| names.split(',').any(|name| name == controller))?;
     let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | "..")).collect();
     // The process may have moved further down, as systemd in a container does.
-    let own = parts.iter().position(|part| part.contains(id))?;
+    let container_index = parts.iter().position(|part| part.contains(id))?;
     // On a machine that is itself a container, the mount begins somewhere along the path.
-    let from = |first: usize| mounts.join(controller).join(parts[first..=own].join("/"));
-    (0..=own).map(from).find(|directory| directory.is_dir())
+    let directory_starting_at =
+        |first: usize| mounts.join(controller).join(parts[first..=container_index].join("/"));
+    (0..=container_index).map(directory_starting_at).find(|directory| directory.is_dir())
 }
 
 /// The cgroups of a process's first living thread. A main thread may end before the others;
 /// cgroup v1 then shows it in the root of every controller.
-fn of_threads(threads: &Path, id: &str) -> Option<String> {
+fn cgroups_of_first_live_thread(threads: &Path, id: &str) -> Option<String> {
     let threads = threads.read_dir().ok()?.flatten();
     let mut texts = threads.filter_map(|thread| read_to_string(thread.path().join("cgroup")).ok());
     texts.find(|text| text.lines().all(|line| !line.contains("cpuacct") || line.contains(id)))
@@ -47,7 +48,7 @@ mod tests {
             let dir = threads.path().join(thread);
             std::fs::create_dir(&dir).unwrap();
             std::fs::write(dir.join("cgroup"), text).unwrap();
-            assert_eq!(of_threads(threads.path(), "c1").as_deref(), expected);
+            assert_eq!(cgroups_of_first_live_thread(threads.path(), "c1").as_deref(), expected);
         }
     }
 }

@@ -20,15 +20,15 @@ const IMAGE: &str = "skiff/conformance:1";
 struct Fixture {
     runtime: Box<dyn Runtime>,
     labels: BTreeMap<String, String>,
-    run: String,
+    run_id: String,
 }
 
 impl Fixture {
-    async fn memory() -> Self {
+    async fn with_fake_runtime() -> Self {
         Self::new(Box::new(FakeRuntime::new())).await
     }
 
-    async fn docker() -> Option<Self> {
+    async fn with_docker() -> Option<Self> {
         if skipped(DOCKER) {
             return None;
         }
@@ -37,14 +37,14 @@ impl Fixture {
 
     async fn new(runtime: Box<dyn Runtime>) -> Self {
         sandbox_image::ensure(runtime.as_ref()).await.unwrap();
-        let run = format!("{:x}", Timestamp::now().as_nanosecond());
-        let labels = labels::of_node(&format!("test-{run}"), "conformance");
-        Self { runtime, labels, run }
+        let run_id = format!("{:x}", Timestamp::now().as_nanosecond());
+        let labels = labels::of_node(&format!("test-{run_id}"), "conformance");
+        Self { runtime, labels, run_id }
     }
 
-    fn spec(&self, name: &str) -> ContainerSpec {
+    fn container_spec(&self, name: &str) -> ContainerSpec {
         ContainerSpec {
-            name: format!("skiff-conformance-{}-{name}", self.run),
+            name: format!("skiff-conformance-{}-{name}", self.run_id),
             labels: self.labels.clone(),
             image: sandbox_image::name(),
             network: "none".into(),
@@ -53,24 +53,24 @@ impl Fixture {
         }
     }
 
-    async fn clean(&self) {
+    async fn remove_containers(&self) {
         for container in self.runtime.list(&self.labels).await.unwrap() {
             self.runtime.remove(&container.id).await.unwrap();
         }
     }
 }
 
-async fn next(events: &mut BoxStream<'static, Result<Event>>) -> Event {
+async fn next_event(events: &mut BoxStream<'static, Result<Event>>) -> Event {
     let event = tokio::time::timeout(Duration::from_secs(20), events.next()).await;
     event.expect("an event in time").expect("a stream that goes on").unwrap()
 }
 
 /// Life cycle of a container, observed by calls and events.
-async fn life(fixture: &Fixture) {
+async fn check_container_life_cycle(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let mut events = runtime.events(&fixture.labels).await.unwrap();
     let limits = Limits { cpu_quota_us: Some(50_000), pids: Some(7), ..Limits::default() };
-    let spec = ContainerSpec { limits: limits.clone(), ..fixture.spec("a") };
+    let spec = ContainerSpec { limits: limits.clone(), ..fixture.container_spec("a") };
     let id = runtime.create(&spec).await.unwrap();
     let created = runtime.inspect(&id).await.unwrap();
     assert_eq!((&created.state, created.is_running()), (&State::Created, false));
@@ -79,7 +79,7 @@ async fn life(fixture: &Fixture) {
 
     runtime.start(&id).await.unwrap();
     runtime.start(&id).await.expect("starting twice is fine");
-    assert_eq!(next(&mut events).await.kind, EventKind::Started);
+    assert_eq!(next_event(&mut events).await.kind, EventKind::Started);
     let running = runtime.inspect(&created.name).await.expect("also found by name");
     assert!(matches!(running.state, State::Running { pid, .. } if pid > 0), "{:?}", running.state);
     assert_eq!(runtime.list(&fixture.labels).await.unwrap().len(), 1);
@@ -95,7 +95,7 @@ async fn life(fixture: &Fixture) {
 
     runtime.stop(&id, Duration::from_secs(10)).await.unwrap();
     runtime.stop(&id, Duration::from_secs(10)).await.expect("stopping twice is fine");
-    let died = next(&mut events).await;
+    let died = next_event(&mut events).await;
     assert_eq!((died.kind, died.id.as_str()), (EventKind::Died, id.as_str()));
     assert_eq!(died.labels.get(labels::NODE).map(String::as_str), Some("conformance"));
     let State::Exited { started: Some(started), finished, .. } =
@@ -108,23 +108,23 @@ async fn life(fixture: &Fixture) {
     runtime.kill(&id, "SIGTERM").await.expect("killing what does not run is fine");
     runtime.remove(&id).await.unwrap();
     runtime.remove(&id).await.expect("removing twice is fine");
-    assert_eq!(next(&mut events).await.kind, EventKind::Removed);
+    assert_eq!(next_event(&mut events).await.kind, EventKind::Removed);
     assert!(matches!(runtime.inspect(&id).await, Err(RuntimeError::NotFound(_))));
     assert!(runtime.list(&fixture.labels).await.unwrap().is_empty());
 }
 
 /// `kill_now` ends a container.
-async fn killed_now(fixture: &Fixture) {
+async fn check_kill_now(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let mut events = runtime.events(&fixture.labels).await.unwrap();
-    let id = runtime.create(&fixture.spec("h")).await.unwrap();
+    let id = runtime.create(&fixture.container_spec("h")).await.unwrap();
     let created = runtime.inspect(&id).await.unwrap();
     runtime.kill_now(&created).await;
     runtime.start(&id).await.unwrap();
-    assert_eq!(next(&mut events).await.kind, EventKind::Started);
+    assert_eq!(next_event(&mut events).await.kind, EventKind::Started);
     let running = runtime.inspect(&id).await.unwrap();
     runtime.kill_now(&running).await;
-    assert_eq!(next(&mut events).await.kind, EventKind::Died);
+    assert_eq!(next_event(&mut events).await.kind, EventKind::Died);
     let ended = runtime.inspect(&id).await.unwrap();
     assert!(matches!(ended.state, State::Exited { exit_code: 137, .. }), "{:?}", ended.state);
     runtime.kill_now(&running).await;
@@ -133,14 +133,17 @@ async fn killed_now(fixture: &Fixture) {
 }
 
 /// Errors of invalid requests.
-async fn refusals(fixture: &Fixture) {
+async fn check_invalid_requests(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
-    let id = runtime.create(&fixture.spec("b")).await.unwrap();
+    let id = runtime.create(&fixture.container_spec("b")).await.unwrap();
     assert!(
-        matches!(runtime.create(&fixture.spec("b")).await, Err(RuntimeError::Conflict(_))),
+        matches!(
+            runtime.create(&fixture.container_spec("b")).await,
+            Err(RuntimeError::Conflict(_))
+        ),
         "the name is taken"
     );
-    let unknown = ContainerSpec { image: "skiff/none:1".into(), ..fixture.spec("c") };
+    let unknown = ContainerSpec { image: "skiff/none:1".into(), ..fixture.container_spec("c") };
     assert!(
         matches!(runtime.create(&unknown).await, Err(RuntimeError::NotFound(_))),
         "no such image"
@@ -155,11 +158,11 @@ async fn refusals(fixture: &Fixture) {
     assert!(matches!(runtime.lift_cpu_limit("none").await, Err(RuntimeError::NotFound(_))));
     assert!(matches!(runtime.start("none").await, Err(RuntimeError::NotFound(_))));
     runtime.stop("none", Duration::ZERO).await.expect("what is not there is stopped");
-    fixture.clean().await;
+    fixture.remove_containers().await;
 }
 
 /// Images are found by name, loaded, saved, and removed unless in use.
-async fn images(fixture: &Fixture) {
+async fn check_image_operations(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     assert_eq!(runtime.image("skiff/none:1").await.unwrap(), None);
     runtime.load(sandbox_image::image_tar(IMAGE, b"not a program").unwrap()).await.unwrap();
@@ -172,7 +175,9 @@ async fn images(fixture: &Fixture) {
     runtime.remove_image(IMAGE).await.expect("removing twice is fine");
     let names = runtime.load_stream(Box::pin(futures::stream::iter(tar))).await.unwrap();
     assert_eq!(names, [IMAGE], "what was saved can be loaded");
-    let id = runtime.create(&ContainerSpec { image: IMAGE.into(), ..fixture.spec("user") }).await;
+    let id = runtime
+        .create(&ContainerSpec { image: IMAGE.into(), ..fixture.container_spec("user") })
+        .await;
     let used = runtime.remove_image(IMAGE).await;
     assert!(matches!(used, Err(RuntimeError::Conflict(_))), "{used:?}");
     runtime.remove(&id.unwrap()).await.unwrap();
@@ -183,52 +188,57 @@ async fn images(fixture: &Fixture) {
 }
 
 /// The user of a container, set explicitly or by the image.
-async fn users(fixture: &Fixture) {
+async fn check_container_users(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let explicit = User { uid: 7, gid: 8, groups: vec![8, 9] };
     let root = User { uid: 0, gid: 0, groups: vec![0] };
     for (name, user, groups, expected) in
         [("e", Some("7:8"), vec![9], explicit), ("f", None, vec![], root)]
     {
-        let spec = ContainerSpec { user: user.map(str::to_owned), groups, ..fixture.spec(name) };
+        let spec =
+            ContainerSpec { user: user.map(str::to_owned), groups, ..fixture.container_spec(name) };
         let id = runtime.create(&spec).await.unwrap();
         assert_eq!(runtime.file(&id, "/none").await.unwrap(), None);
         runtime.start(&id).await.unwrap();
         let found = runtime.inspect(&id).await.unwrap();
         assert_eq!(runtime.user(&found).await, Some(expected), "{user:?}");
     }
-    fixture.clean().await;
+    fixture.remove_containers().await;
 }
 
 #[tokio::test]
 async fn the_fake_passes_the_contract_tests() {
-    let fixture = Fixture::memory().await;
-    life(&fixture).await;
-    killed_now(&fixture).await;
-    users(&fixture).await;
-    refusals(&fixture).await;
-    images(&fixture).await;
+    let fixture = Fixture::with_fake_runtime().await;
+    check_container_life_cycle(&fixture).await;
+    check_kill_now(&fixture).await;
+    check_container_users(&fixture).await;
+    check_invalid_requests(&fixture).await;
+    check_image_operations(&fixture).await;
 }
 
 #[tokio::test]
 async fn docker_passes_the_contract_tests() {
-    let Some(fixture) = Fixture::docker().await else { return };
-    life(&fixture).await;
-    killed_now(&fixture).await;
-    users(&fixture).await;
-    reads_files(&fixture).await;
-    refusals(&fixture).await;
-    images(&fixture).await;
-    cannot_start(&fixture).await;
-    measures_in_a_sandbox(&fixture).await;
-    tokio::join!(attach_ends(&fixture, false), attach_ends(&fixture, true));
-    fixture.clean().await;
+    let Some(fixture) = Fixture::with_docker().await else { return };
+    check_container_life_cycle(&fixture).await;
+    check_kill_now(&fixture).await;
+    check_container_users(&fixture).await;
+    check_reading_files(&fixture).await;
+    check_invalid_requests(&fixture).await;
+    check_image_operations(&fixture).await;
+    check_failed_start(&fixture).await;
+    check_stats_in_sandbox_network(&fixture).await;
+    tokio::join!(
+        check_attach_closes_on_exit(&fixture, false),
+        check_attach_closes_on_exit(&fixture, true)
+    );
+    fixture.remove_containers().await;
 }
 
 /// An attach ends whether it began before or after the container's exit.
-async fn attach_ends(fixture: &Fixture, tty: bool) {
+async fn check_attach_closes_on_exit(fixture: &Fixture, tty: bool) {
     let runtime = fixture.runtime.as_ref();
-    let spec = ContainerSpec { tty, stdin: true, ..fixture.spec(&format!("attach-{tty}")) };
+    let spec =
+        ContainerSpec { tty, stdin: true, ..fixture.container_spec(&format!("attach-{tty}")) };
     let id = runtime.create(&spec).await.unwrap();
     runtime.start(&id).await.unwrap();
     let options = AttachOptions { stdin: true, stdout: true, stderr: true };
@@ -241,11 +251,14 @@ async fn attach_ends(fixture: &Fixture, tty: bool) {
 }
 
 /// Docker itself has no statistics for a container in a sandbox's network.
-async fn measures_in_a_sandbox(fixture: &Fixture) {
+async fn check_stats_in_sandbox_network(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
-    let sandbox = runtime.create(&fixture.spec("sandbox")).await.unwrap();
+    let sandbox = runtime.create(&fixture.container_spec("sandbox")).await.unwrap();
     runtime.start(&sandbox).await.unwrap();
-    let spec = ContainerSpec { network: format!("container:{sandbox}"), ..fixture.spec("joined") };
+    let spec = ContainerSpec {
+        network: format!("container:{sandbox}"),
+        ..fixture.container_spec("joined")
+    };
     let id = runtime.create(&spec).await.unwrap();
     runtime.start(&id).await.unwrap();
     let used = runtime.stats(&id).await.unwrap();
@@ -253,19 +266,19 @@ async fn measures_in_a_sandbox(fixture: &Fixture) {
 }
 
 /// Reads a file of a container that was never started.
-async fn reads_files(fixture: &Fixture) {
+async fn check_reading_files(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
-    let id = runtime.create(&fixture.spec("g")).await.unwrap();
+    let id = runtime.create(&fixture.container_spec("g")).await.unwrap();
     let program = runtime.file(&id, sandbox_image::PAUSE_PATH).await.unwrap();
     assert!(program.is_some_and(|bytes| bytes.starts_with(b"\x7fELF")));
     assert_eq!(runtime.file(&id, "/").await.unwrap(), None, "a directory is no file");
-    fixture.clean().await;
+    fixture.remove_containers().await;
 }
 
 /// Starting a missing program fails, and the container's state has the error.
-async fn cannot_start(fixture: &Fixture) {
+async fn check_failed_start(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
-    let spec = ContainerSpec { entrypoint: vec!["/none".into()], ..fixture.spec("d") };
+    let spec = ContainerSpec { entrypoint: vec!["/none".into()], ..fixture.container_spec("d") };
     let id = runtime.create(&spec).await.unwrap();
     let error = runtime.start(&id).await.unwrap_err();
     assert!(matches!(error, RuntimeError::Refused(_)), "{error:?}");

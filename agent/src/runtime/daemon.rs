@@ -23,21 +23,24 @@ pub fn process(socket: &Path) -> Option<i32> {
 /// `hostNetwork` then join it by this path.
 pub fn foreign_netns(engine: Option<i32>) -> Option<PathBuf> {
     let inode = |path: String| std::fs::metadata(path).map(|meta| meta.ino()).ok();
-    let own = inode("/proc/self/ns/net".into())?;
-    let engines = inode(format!("/proc/{}/ns/net", engine.unwrap_or(1)))?;
-    (engines != own).then(|| PathBuf::from(format!("/proc/{}/ns/net", std::process::id())))
+    let agent_netns = inode("/proc/self/ns/net".into())?;
+    let engine_netns = inode(format!("/proc/{}/ns/net", engine.unwrap_or(1)))?;
+    (engine_netns != agent_netns)
+        .then(|| PathBuf::from(format!("/proc/{}/ns/net", std::process::id())))
 }
 
 /// The lowest out-of-memory score that the engine may set. An engine in a container
 /// often may not go below its own.
 pub fn least_oom_score(engine: Option<i32>) -> i64 {
-    let of = engine.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
-    let Ok(status) = std::fs::read_to_string(format!("/proc/{of}/status")) else { return 0 };
-    if has_sys_resource(&status) {
+    let proc_entry = engine.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
+    let Ok(status) = std::fs::read_to_string(format!("/proc/{proc_entry}/status")) else {
+        return 0;
+    };
+    if has_cap_sys_resource(&status) {
         return -1000;
     }
-    let own = std::fs::read_to_string(format!("/proc/{of}/oom_score_adj")).ok();
-    own.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+    let engine_score = std::fs::read_to_string(format!("/proc/{proc_entry}/oom_score_adj")).ok();
+    engine_score.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
 /// Whether Docker can enforce AppArmor profiles. It needs the kernel's interface for them, which
@@ -48,7 +51,7 @@ pub fn enforces_app_armor() -> bool {
         && Path::new("/sys/kernel/security/apparmor").exists()
 }
 
-pub(super) fn has_sys_resource(status: &str) -> bool {
+pub(super) fn has_cap_sys_resource(status: &str) -> bool {
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let bits =
         effective.and_then(|text| u64::from_str_radix(text.trim(), 16).ok()).unwrap_or_default();
@@ -61,8 +64,8 @@ mod tests {
 
     #[test]
     fn capabilities_are_read_from_proc() {
-        assert!(has_sys_resource("Name:\tx\nCapEff:\t000001ffffffffff\n"));
-        assert!(!has_sys_resource("Name:\tx\nCapEff:\t000001fffeffffff\n"));
-        assert!(!has_sys_resource(""));
+        assert!(has_cap_sys_resource("Name:\tx\nCapEff:\t000001ffffffffff\n"));
+        assert!(!has_cap_sys_resource("Name:\tx\nCapEff:\t000001fffeffffff\n"));
+        assert!(!has_cap_sys_resource(""));
     }
 }

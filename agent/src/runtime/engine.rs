@@ -14,10 +14,10 @@ use skiff_api::untyped::items;
 use super::ApiVersion;
 
 /// Time-out for each answer.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Places for data that a snap shares with the machine.
-const SNAP_SHARES: [&str; 7] =
+const DIRS_VISIBLE_TO_SNAP: [&str; 7] =
     ["/home", "/root", "/mnt", "/media", "/run", "/var/snap", "/var/tmp"];
 
 /// An engine that runs pods.
@@ -44,13 +44,15 @@ pub struct Unfit {
 
 /// Asks the engine at `socket` about itself, for a node with its files in `data_dir`. Blocks.
 pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
-    let ask = |path: &str| get(socket, path).map_err(|error| unanswered(socket, &error));
-    let version = ask("/version")?;
-    let info = ask(&api_version(&version).path("/info"))?;
+    let query =
+        |path: &str| get_json(socket, path).map_err(|error| explain_request_error(socket, &error));
+    let version = query("/version")?;
+    let info = query(&choose_api_version(&version).path("/info"))?;
     // The engine gets the path as it is given, so it must see both ends of a link.
     let given = std::path::absolute(data_dir).unwrap_or_default();
-    judge(socket, &given, &version, info.clone())?;
-    let mut engine = judge(socket, &given.canonicalize().unwrap_or(given), &version, info)?;
+    check_engine_suitability(socket, &given, &version, info.clone())?;
+    let mut engine =
+        check_engine_suitability(socket, &given.canonicalize().unwrap_or(given), &version, info)?;
     if super::daemon::process(socket).is_none() {
         engine.warning = Some(Unfit {
             message: format!(
@@ -65,31 +67,39 @@ pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
 
 /// The API version for requests to the engine at `socket`. Blocks.
 pub fn negotiate(socket: &Path) -> Result<ApiVersion, Unfit> {
-    Ok(api_version(&get(socket, "/version").map_err(|error| unanswered(socket, &error))?))
+    Ok(choose_api_version(
+        &get_json(socket, "/version").map_err(|error| explain_request_error(socket, &error))?,
+    ))
 }
 
-fn api_version(version: &Value) -> ApiVersion {
+fn choose_api_version(version: &Value) -> ApiVersion {
     ApiVersion::within(version["MinAPIVersion"].as_str(), version["ApiVersion"].as_str())
 }
 
-fn judge(socket: &Path, data_dir: &Path, version: &Value, info: Value) -> Result<Engine, Unfit> {
+fn check_engine_suitability(
+    socket: &Path,
+    data_dir: &Path,
+    version: &Value,
+    info: Value,
+) -> Result<Engine, Unfit> {
     let unfit = |what: &str, cure: &str| Unfit {
         message: format!("{} leads to {what}", socket.display()),
         cure: cure.to_owned(),
     };
-    let begins = |text: &Value, start| text.as_str().is_some_and(|text| text.starts_with(start));
+    let starts_with =
+        |text: &Value, start| text.as_str().is_some_and(|text| text.starts_with(start));
     let has_option =
-        |name| items(&info["SecurityOptions"]).iter().any(|option| begins(option, name));
+        |name| items(&info["SecurityOptions"]).iter().any(|option| starts_with(option, name));
     let release = version["Version"].as_str().unwrap_or("unknown").to_owned();
-    let is_snap = begins(&info["DockerRootDir"], "/var/snap/")
-        || begins(&info["OperatingSystem"], "Ubuntu Core");
+    let is_snap = starts_with(&info["DockerRootDir"], "/var/snap/")
+        || starts_with(&info["OperatingSystem"], "Ubuntu Core");
     let replace_snap = "replace it: `snap remove docker`, which also removes its images and volumes, and `apt-get install docker.io`";
-    if items(&version["Components"]).iter().any(|part| begins(&part["Name"], "Podman")) {
+    if items(&version["Components"]).iter().any(|part| starts_with(&part["Name"], "Podman")) {
         Err(unfit(
             "Podman, which reports and removes containers differently from Docker",
             "remove podman-docker, if it is installed, and use Docker Engine",
         ))
-    } else if begins(&info["OperatingSystem"], "Docker Desktop") {
+    } else if starts_with(&info["OperatingSystem"], "Docker Desktop") {
         Err(unfit(
             "Docker Desktop, which runs containers outside this system",
             "run Skiff in its own container with `docker compose up` in a checkout; or install Docker Engine here, and under WSL turn Docker Desktop's integration off",
@@ -99,11 +109,11 @@ fn judge(socket: &Path, data_dir: &Path, version: &Value, info: Value) -> Result
             "a rootless Docker, which may not read the pods' files",
             "start the system's Docker (`systemctl start docker`) and give --docker-socket its socket",
         ))
-    } else if is_snap && !SNAP_SHARES.iter().any(|shared| data_dir.starts_with(shared)) {
+    } else if is_snap && !DIRS_VISIBLE_TO_SNAP.iter().any(|shared| data_dir.starts_with(shared)) {
         let what =
             format!("Docker's snap, which cannot see the pods' files in {}", data_dir.display());
         Err(unfit(&what, &format!("use a directory below /root, or {replace_snap}")))
-    } else if api_version(version) < ApiVersion::OLDEST {
+    } else if choose_api_version(version) < ApiVersion::OLDEST {
         Err(unfit(&format!("Docker {release}, which is too old"), "install 20.10 or newer"))
     } else if is_snap {
         let what = "Docker's snap, which sees few hostPath volumes and starts no container with `allowPrivilegeEscalation: false`";
@@ -118,33 +128,34 @@ fn judge(socket: &Path, data_dir: &Path, version: &Value, info: Value) -> Result
     }
 }
 
-fn unanswered(socket: &Path, error: &io::Error) -> Unfit {
-    let mut why = error.to_string();
+fn explain_request_error(socket: &Path, error: &io::Error) -> Unfit {
+    let mut cause = error.to_string();
     let cure = match error.kind() {
         ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
             "start Docker (`systemctl start docker`), or install it with `apt-get install docker.io` or `dnf install moby-engine`"
         }
         ErrorKind::PermissionDenied => "run this command with sudo",
         ErrorKind::WouldBlock | ErrorKind::TimedOut => {
-            why = format!("it is busy or hangs, and was silent for {} s", PATIENCE.as_secs());
+            cause =
+                format!("it is busy or hangs, and was silent for {} s", RESPONSE_TIMEOUT.as_secs());
             "try again, and if it stays silent, read `journalctl -u docker`"
         }
         _ => "check that this is Docker's socket, and read `journalctl -u docker`",
     };
-    let message = format!("Docker does not answer at {}: {why}", socket.display());
+    let message = format!("Docker does not answer at {}: {cause}", socket.display());
     Unfit { message, cure: cure.to_owned() }
 }
 
 /// With HTTP/1.0 the body has no chunks and ends with the connection.
-fn get(socket: &Path, path: &str) -> io::Result<Value> {
+fn get_json(socket: &Path, path: &str) -> io::Result<Value> {
     let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes())?;
-    let answer = io::read_to_string(stream)?;
-    let status = answer.lines().next().unwrap_or_default();
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body.trim());
-    let found = serde_json::from_str(body).ok().filter(|_| status.contains(" 200"));
-    found.ok_or_else(|| io::Error::other(format!("{path} gives {status:?} {body:.200}")))
+    let response = io::read_to_string(stream)?;
+    let status = response.lines().next().unwrap_or_default();
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body.trim());
+    let parsed = serde_json::from_str(body).ok().filter(|_| status.contains(" 200"));
+    parsed.ok_or_else(|| io::Error::other(format!("{path} gives {status:?} {body:.200}")))
 }
 
 #[cfg(test)]
@@ -154,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_engine_is_named() {
+    fn each_unsuitable_engine_is_identified_in_the_message() {
         let options = |name| json!({"SecurityOptions": ["name=seccomp,profile=builtin", name]});
         let cases = [
             (json!({"ApiVersion": "1.41", "OperatingSystem": "Ubuntu 24.04 LTS"}), true, ""),
@@ -167,14 +178,18 @@ mod tests {
             (json!({"ApiVersion": "1.40", "Version": "19.03.1"}), false, "19.03.1"),
         ];
         for (answer, runs, named) in cases {
-            let judged =
-                judge(Path::new("/s"), Path::new("/var/lib/skiff"), &answer, answer.clone());
+            let judged = check_engine_suitability(
+                Path::new("/s"),
+                Path::new("/var/lib/skiff"),
+                &answer,
+                answer.clone(),
+            );
             assert_eq!(judged.is_ok(), runs, "{answer}");
-            let told = judged.map_or_else(Some, |engine| engine.warning);
-            let told = told.map(|unfit| unfit.message).unwrap_or_default();
+            let problem = judged.map_or_else(Some, |engine| engine.warning);
+            let message = problem.map(|unfit| unfit.message).unwrap_or_default();
             assert!(
-                told.contains(named) && told.is_empty() == named.is_empty(),
-                "{answer}: {told}"
+                message.contains(named) && message.is_empty() == named.is_empty(),
+                "{answer}: {message}"
             );
         }
     }
@@ -183,21 +198,26 @@ mod tests {
     fn the_snap_runs_pods_whose_files_it_sees() {
         let info = json!({"OperatingSystem": "Ubuntu Core 24"});
         for (dir, warns) in [("/home/a/skiff", Some(true)), ("/homes", None), ("/tmp/a", None)] {
-            let judged = judge(Path::new("/s"), Path::new(dir), &Value::Null, info.clone());
+            let judged = check_engine_suitability(
+                Path::new("/s"),
+                Path::new(dir),
+                &Value::Null,
+                info.clone(),
+            );
             assert_eq!(judged.ok().map(|engine| engine.warning.is_some()), warns, "{dir}");
         }
     }
 
     #[test]
     fn only_a_missing_docker_is_to_be_installed() {
-        for (kind, told) in [
+        for (kind, expected) in [
             (ErrorKind::NotFound, "install"),
             (ErrorKind::PermissionDenied, "sudo"),
             (ErrorKind::WouldBlock, "busy"),
         ] {
-            let text = unanswered(Path::new("/s"), &kind.into()).to_string();
+            let text = explain_request_error(Path::new("/s"), &kind.into()).to_string();
             assert!(
-                text.contains(told) && text.contains("install") == (told == "install"),
+                text.contains(expected) && text.contains("install") == (expected == "install"),
                 "{text}"
             );
         }

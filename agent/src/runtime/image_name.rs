@@ -8,7 +8,7 @@
 pub const DOCKER_HUB: &str = "docker.io";
 
 /// Docker Hub's host in old image names.
-const OLD_HUB: &str = "index.docker.io";
+const OLD_DOCKER_HUB_HOST: &str = "index.docker.io";
 
 /// The canonical form of a name: with registry, and with either a tag or a digest.
 /// Other text, such as an image id, is unchanged.
@@ -22,7 +22,7 @@ pub fn canonical(name: &str) -> String {
     };
     let (repository, tag) = split_tag(tagged);
     let (registry, path) = split_registry(repository);
-    let registry = registry.filter(|host| *host != OLD_HUB).unwrap_or(DOCKER_HUB);
+    let registry = registry.filter(|host| *host != OLD_DOCKER_HUB_HOST).unwrap_or(DOCKER_HUB);
     let library = if registry == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
     let version = match digest {
         Some(digest) => format!("@{digest}"),

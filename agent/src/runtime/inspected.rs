@@ -11,106 +11,113 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::labels::{ATTEMPT, CONTAINER, HANDLER, POD_NAME, POD_NAMESPACE, POD_UID, SANDBOX};
-use super::{Container, State, processes::exists};
+use super::{Container, State, processes::process_exists};
 use crate::blocking;
 use crate::layout::{Layout, logs};
 
 /// The containers of one node.
-pub(super) struct Inspected {
+pub(super) struct ContainerCache {
     /// The labels that all of them have.
-    pub(super) node: BTreeMap<String, String>,
+    pub(super) node_labels: BTreeMap<String, String>,
     layout: Layout,
-    known: Mutex<Known>,
+    state: Mutex<ContainerCacheState>,
 }
 
 #[derive(Default)]
-struct Known {
+struct ContainerCacheState {
     /// By id, with only the labels that name them, and the handler of a sandbox.
     running: BTreeMap<String, Container>,
     /// Ids of those whose logs have links.
-    linked: BTreeSet<String>,
+    ids_with_log_links: BTreeSet<String>,
     /// Whether all containers were listed once.
     is_complete: bool,
     logs_dir: Option<PathBuf>,
 }
 
-impl Inspected {
-    pub(super) fn new(node: BTreeMap<String, String>, layout: Layout) -> Self {
-        Self { node, layout, known: Mutex::default() }
+impl ContainerCache {
+    pub(super) fn new(node_labels: BTreeMap<String, String>, layout: Layout) -> Self {
+        Self { node_labels, layout, state: Mutex::default() }
     }
 
     /// Takes in an inspected container, whose log file is `log`.
-    pub(super) async fn note(&self, container: &Container, log: PathBuf) {
-        let is_ours = self.node.iter().all(|(key, value)| container.label(key) == value.as_str());
+    pub(super) async fn record_container(&self, container: &Container, log: PathBuf) {
+        let is_ours =
+            self.node_labels.iter().all(|(key, value)| container.label(key) == value.as_str());
         if !is_ours || container.label(POD_UID).is_empty() || container.state == State::Created {
             return;
         }
-        let mut one = container.clone();
-        let names = [POD_NAMESPACE, POD_NAME, POD_UID, CONTAINER, ATTEMPT];
-        one.labels = names.map(|key| (key.to_owned(), container.label(key).to_owned())).into();
+        let mut cached = container.clone();
+        let identifying_labels = [POD_NAMESPACE, POD_NAME, POD_UID, CONTAINER, ATTEMPT];
+        cached.labels =
+            identifying_labels.map(|key| (key.to_owned(), container.label(key).to_owned())).into();
         if let Some(handler) = container.labels.get(HANDLER) {
-            one.labels.insert(HANDLER.to_owned(), handler.clone());
+            cached.labels.insert(HANDLER.to_owned(), handler.clone());
         }
-        if one.is_running() {
-            self.known.lock().running.insert(one.id.clone(), one.clone());
+        if cached.is_running() {
+            self.state.lock().running.insert(cached.id.clone(), cached.clone());
         } else {
-            self.known.lock().running.remove(&one.id);
+            self.state.lock().running.remove(&cached.id);
         }
         let Some(logs_dir) = log.ancestors().nth(2).map(Path::to_owned) else { return };
-        self.known.lock().logs_dir = Some(logs_dir);
-        if one.label(CONTAINER) != SANDBOX {
-            self.known.lock().linked.insert(one.id.clone());
-            self.change_links(move |layout| {
-                let [namespace, pod, uid, container, restarts] = names.map(|key| one.label(key));
-                let name = logs::Name { namespace, pod, uid, container, restarts, id: &one.id };
-                logs::link(layout, &name, &log)
+        self.state.lock().logs_dir = Some(logs_dir);
+        if cached.label(CONTAINER) != SANDBOX {
+            self.state.lock().ids_with_log_links.insert(cached.id.clone());
+            self.update_log_links(move |layout| {
+                let [namespace, pod, uid, container, restarts] =
+                    identifying_labels.map(|key| cached.label(key));
+                let name =
+                    logs::LogLinkName { namespace, pod, uid, container, restarts, id: &cached.id };
+                logs::ensure_log_links(layout, &name, &log)
             })
             .await;
         }
     }
 
     /// Forgets a container that no longer exists.
-    pub(super) async fn forget(&self, id: &str) {
-        self.known.lock().running.remove(id);
-        let has_links = self.known.lock().linked.remove(id);
+    pub(super) async fn remove_container(&self, id: &str) {
+        self.state.lock().running.remove(id);
+        let has_links = self.state.lock().ids_with_log_links.remove(id);
         if has_links {
-            self.change_links(logs::prune).await;
+            self.update_log_links(logs::prune_log_links).await;
         }
     }
 
     /// Ends a list of all containers, and forgets those that were removed unnoticed.
-    pub(super) async fn listed(&self) {
+    pub(super) async fn finish_listing(&self) {
         {
-            let mut known = self.known.lock();
-            known.is_complete = true;
+            let mut state = self.state.lock();
+            state.is_complete = true;
             // The list itself may lack one that started meanwhile.
-            known
+            state
                 .running
-                .retain(|_, one| matches!(one.state, State::Running { pid, .. } if exists(pid)));
+                .retain(|_, container| matches!(container.state, State::Running { pid, .. } if process_exists(pid)));
         }
-        self.change_links(logs::prune).await;
+        self.update_log_links(logs::prune_log_links).await;
     }
 
     /// The running containers; `None` before the first list.
-    pub(super) fn running(&self) -> Option<Vec<Container>> {
-        let known = self.known.lock();
-        known.is_complete.then(|| known.running.values().cloned().collect())
+    pub(super) fn running_containers(&self) -> Option<Vec<Container>> {
+        let state = self.state.lock();
+        state.is_complete.then(|| state.running.values().cloned().collect())
     }
 
     /// One running container.
-    pub(super) fn get(&self, id: &str) -> Option<Container> {
-        self.known.lock().running.get(id).cloned()
+    pub(super) fn running_container(&self, id: &str) -> Option<Container> {
+        self.state.lock().running.get(id).cloned()
     }
 
     pub(super) fn logs_dir(&self) -> Option<PathBuf> {
-        self.known.lock().logs_dir.clone()
+        self.state.lock().logs_dir.clone()
     }
 
     /// A pod runs without its links too, as on a full disk.
-    async fn change_links(&self, change: impl FnOnce(&Layout) -> io::Result<()> + Send + 'static) {
+    async fn update_log_links(
+        &self,
+        change: impl FnOnce(&Layout) -> io::Result<()> + Send + 'static,
+    ) {
         let layout = self.layout.clone();
         let work = move || change(&layout);
-        let done = blocking::guarded(skiff_panics::Work::Pod, "links to logs", work);
+        let done = blocking::spawn_catching_panics(skiff_panics::Work::Pod, "links to logs", work);
         if let Ok(Err(error)) = done.await {
             warn!(%error, dir = %self.layout.log_dir().display(), "links to logs not updated");
         }
@@ -136,8 +143,8 @@ mod tests {
             user: None,
         };
         let dir = tempfile::tempdir().unwrap();
-        let inspected = Inspected::new(BTreeMap::new(), Layout::of(dir.path()));
-        inspected.note(&sandbox, PathBuf::new()).await;
-        assert_eq!(inspected.get("id").unwrap().label(HANDLER), "runsc");
+        let inspected = ContainerCache::new(BTreeMap::new(), Layout::of(dir.path()));
+        inspected.record_container(&sandbox, PathBuf::new()).await;
+        assert_eq!(inspected.running_container("id").unwrap().label(HANDLER), "runsc");
     }
 }

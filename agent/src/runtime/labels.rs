@@ -31,7 +31,7 @@ pub const SPEC_HASH: &str = "skiff.spec-hash";
 pub const DEVICES: &str = "skiff.devices";
 
 /// Prefix of the labels that the OCI runtime gets as annotations.
-pub(crate) const ANNOTATION: &str = "skiff.annotation.";
+pub(crate) const ANNOTATION_PREFIX: &str = "skiff.annotation.";
 
 /// The image reference in the container's status. The image may be retagged later.
 pub const IMAGE: &str = "skiff.image";
@@ -58,13 +58,18 @@ pub(crate) fn has_own_network_stack(handler: &str) -> bool {
 ///
 /// A copy has neither the name nor the image that the labels describe. An original may lack one:
 /// users rename containers, and released agents wrote no [`CREATED_FROM`].
-pub(super) fn is_copy(name: &str, image: &str, labels: &HashMap<String, String>) -> bool {
+pub(super) fn has_only_inherited_labels(
+    name: &str,
+    image: &str,
+    labels: &HashMap<String, String>,
+) -> bool {
     let label = |key: &str| labels.get(key).filter(|value| !value.is_empty());
     let Some(instance) = label(INSTANCE) else { return false };
-    let end = label(POD_UID).zip(label(ATTEMPT)).map(|(uid, attempt)| format!("_{uid}_{attempt}"));
-    let has_name = name.trim_start_matches('/').starts_with(&format!("skiff_{instance}_"))
-        && name.ends_with(&end.unwrap_or_default());
-    !has_name && label(CREATED_FROM).is_none_or(|original| original != image)
+    let name_suffix =
+        label(POD_UID).zip(label(ATTEMPT)).map(|(uid, attempt)| format!("_{uid}_{attempt}"));
+    let has_expected_name = name.trim_start_matches('/').starts_with(&format!("skiff_{instance}_"))
+        && name.ends_with(&name_suffix.unwrap_or_default());
+    !has_expected_name && label(CREATED_FROM).is_none_or(|original| original != image)
 }
 
 /// Labels of all containers of one agent.
@@ -104,7 +109,7 @@ mod tests {
             let labels =
                 [(INSTANCE, "i"), (POD_UID, "u"), (ATTEMPT, "0"), (CREATED_FROM, created_from)];
             let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-            assert_eq!(is_copy(name, "image", &labels), expected, "{case}");
+            assert_eq!(has_only_inherited_labels(name, "image", &labels), expected, "{case}");
         }
     }
 }

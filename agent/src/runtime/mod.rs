@@ -48,7 +48,7 @@ pub use streams::{
 pub type Result<T> = std::result::Result<T, RuntimeError>;
 
 /// Exit code of a container that SIGKILL has ended.
-pub(crate) const SIGKILLED: i32 = 137;
+pub(crate) const SIGKILL_EXIT_CODE: i32 = 137;
 
 /// Errors of the runtime.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -116,7 +116,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// The running ones among them, with at least the labels that name them. The answer may
     /// come from memory.
     async fn running(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
-        Ok(self.list(labels).await?.into_iter().filter(Container::is_running).collect())
+        let containers = self.list(labels).await?;
+        Ok(containers.into_iter().filter(Container::is_running).collect())
     }
 
     /// The directory below which containers have their log files, once one has started.
@@ -184,8 +185,9 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Loads images from a tar in memory.
     async fn load(&self, tar: Bytes) -> Result<()> {
-        let whole = futures::stream::iter([Ok(tar)]);
-        self.load_stream(Box::pin(whole)).await.map(drop)
+        let single_chunk = futures::stream::iter([Ok(tar)]);
+        self.load_stream(Box::pin(single_chunk)).await?;
+        Ok(())
     }
 
     /// An image in the format of `docker save`. `NotFound` may also be the stream's
@@ -210,7 +212,7 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Waits for the end of a session's process, whose output may still be unread.
     /// Returns early if the runtime cannot tell.
-    async fn process_ended(&self, _of: &Terminal) {}
+    async fn process_ended(&self, _terminal: &Terminal) {}
 
     /// Waits until the process of a new exec session has run for `limit`, and returns whether it
     /// still runs. The time that the runtime needs to start it does not count.
@@ -338,11 +340,13 @@ pub struct User {
 impl User {
     /// Parses `UID:GID`, with supplementary groups; `None` without both numbers,
     /// because then the image decides.
-    pub fn told(user: &str, groups: &[i64]) -> Option<Self> {
+    pub fn told(user: &str, supplementary_groups: &[i64]) -> Option<Self> {
         let (uid, gid) = user.split_once(':')?;
         let uid = uid.parse().ok()?;
         let gid = gid.parse().ok()?;
-        let mut groups: Vec<i64> = groups.iter().copied().chain([gid]).collect();
+
+        // The list of all groups includes the primary group.
+        let mut groups = [supplementary_groups, &[gid]].concat();
         groups.sort_unstable();
         groups.dedup();
         Some(Self { uid, gid, groups })

@@ -12,17 +12,22 @@ use super::User;
 
 /// Milliseconds to wait for the end of a killed process before Docker removes the
 /// container anyway.
-const GONE: u16 = 1000;
+const EXIT_TIMEOUT_MILLIS: u16 = 1000;
 
 /// Kills the process `pid` of this container and its process group. Checks that the
 /// process belongs to the container, because the id may have been reused.
-pub(super) fn kill(pid: i32, container: &str) -> io::Result<()> {
-    if pid <= 1 || !is_of(pid, container)? {
+pub(super) fn kill_process_and_group(pid: i32, container: &str) -> io::Result<()> {
+    if pid <= 1 || !belongs_to_container(pid, container)? {
         return Ok(());
     }
     let pid = Pid::from_raw(pid);
-    let leads = getpgid(Some(pid)).is_ok_and(|group| group == pid);
-    Ok(if leads { killpg(pid, Signal::SIGKILL) } else { signal(pid, Signal::SIGKILL) }?)
+    let is_group_leader = getpgid(Some(pid)).is_ok_and(|group| group == pid);
+    if is_group_leader {
+        killpg(pid, Signal::SIGKILL)?;
+    } else {
+        signal(pid, Signal::SIGKILL)?;
+    }
+    Ok(())
 }
 
 /// Kills the first process of this container and waits until it has ended. Checks that
@@ -32,64 +37,64 @@ pub(super) fn kill(pid: i32, container: &str) -> io::Result<()> {
 /// as much CPU time as everything the agent does for the end of a pod.
 ///
 /// Blocks for some milliseconds, at most a second.
-pub(super) fn kill_first(pid: i32, container: &str) -> io::Result<()> {
+pub(super) fn kill_first_process_and_wait(pid: i32, container: &str) -> io::Result<()> {
     let Some(raw) = process::Pid::from_raw(pid) else { return Ok(()) };
     // The pidfd is opened first, so that the check below applies to the same process.
     let process = pidfd_open(raw, PidfdFlags::empty())?;
-    if !is_of(pid, container)? {
+    if !belongs_to_container(pid, container)? {
         return Ok(());
     }
     pidfd_send_signal(&process, process::Signal::KILL)?;
-    let mut waits = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
-    match poll(&mut waits, PollTimeout::from(GONE))? {
+    let mut poll_fds = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
+    match poll(&mut poll_fds, PollTimeout::from(EXIT_TIMEOUT_MILLIS))? {
         0 => Err(io::Error::new(io::ErrorKind::TimedOut, "it is slow to go")),
         _ => Ok(()),
     }
 }
 
 /// Whether a process with this id exists.
-pub(crate) fn exists(pid: i32) -> bool {
+pub(crate) fn process_exists(pid: i32) -> bool {
     std::path::Path::new(&format!("/proc/{pid}")).exists()
 }
 
 /// Waits for the end of a process.
-pub(super) async fn ended(pid: i32) -> io::Result<()> {
+pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
     let Some(raw) = process::Pid::from_raw(pid) else { return Ok(()) };
     let process = pidfd_open(raw, PidfdFlags::empty())?;
     // Dropping this future closes the pipe, which ends the thread.
     let (cancelled, _waiting) = io::pipe()?;
     let (ended_tx, ended_rx) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("skiff-exec".to_owned()).spawn(move || {
-        let mut waits =
+        let mut poll_fds =
             [process.as_fd(), cancelled.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        ended_tx.send(poll(&mut waits, PollTimeout::NONE))
+        ended_tx.send(poll(&mut poll_fds, PollTimeout::NONE))
     })?;
     ended_rx.await.map_err(io::Error::other)??;
     Ok(())
 }
 
 /// User and group ids of the process `pid` of this container.
-pub(super) fn user(pid: i32, container: &str) -> Option<User> {
+pub(super) fn user_of_process(pid: i32, container: &str) -> Option<User> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     // Checked afterwards: if the process belongs to the container now, it did before.
-    is_of(pid, container).ok()?.then(|| parse_user(&status)).flatten()
+    belongs_to_container(pid, container).ok()?.then(|| parse_user(&status)).flatten()
 }
 
 /// Parses the real ids, which come first, from a process's `status`.
 fn parse_user(status: &str) -> Option<User> {
-    let field = |name: &str| {
+    let ids_on_line = |name: &str| {
         let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
         rest.split_whitespace().map(|id| id.parse().ok()).collect::<Option<Vec<i64>>>()
     };
     Some(User {
-        uid: *field("Uid:")?.first()?,
-        gid: *field("Gid:")?.first()?,
-        groups: field("Groups:")?,
+        uid: *ids_on_line("Uid:")?.first()?,
+        gid: *ids_on_line("Gid:")?.first()?,
+        groups: ids_on_line("Groups:")?,
     })
 }
 
 /// Whether the process is in a cgroup of the container.
-fn is_of(pid: i32, container: &str) -> io::Result<bool> {
+fn belongs_to_container(pid: i32, container: &str) -> io::Result<bool> {
     match std::fs::read_to_string(format!("/proc/{pid}/cgroup")) {
         Ok(groups) => Ok(!container.is_empty() && groups.contains(container)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -113,38 +118,38 @@ mod tests {
         let alone = parse_user("Uid:\t0\t0\t0\t0\nGid:\t0\t0\t0\t0\nGroups:\t \n").unwrap();
         assert_eq!(alone, User::default());
         assert_eq!(parse_user("Name:\tsleep\n"), None);
-        assert_eq!(user(1, "0123456789abcdef"), None, "another's process");
+        assert_eq!(user_of_process(1, "0123456789abcdef"), None, "another's process");
     }
 
     #[test]
     fn only_processes_of_the_container_are_killed() {
         let mut other = Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(other.id()).unwrap();
-        kill_first(pid, "0123456789abcdef").unwrap();
-        kill_first(pid, "").unwrap();
-        kill_first(0, "0123456789abcdef").unwrap();
+        kill_first_process_and_wait(pid, "0123456789abcdef").unwrap();
+        kill_first_process_and_wait(pid, "").unwrap();
+        kill_first_process_and_wait(0, "0123456789abcdef").unwrap();
         assert!(other.try_wait().unwrap().is_none());
         other.kill().unwrap();
         other.wait().unwrap();
-        assert!(kill_first(pid, "0123456789abcdef").is_err());
+        assert!(kill_first_process_and_wait(pid, "0123456789abcdef").is_err());
     }
 
     #[test]
     fn only_processes_of_the_container_are_signalled() {
         let mut other = Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(other.id()).unwrap();
-        kill(pid, "0123456789abcdef").unwrap();
-        kill(pid, "").unwrap();
+        kill_process_and_group(pid, "0123456789abcdef").unwrap();
+        kill_process_and_group(pid, "").unwrap();
         assert!(other.try_wait().unwrap().is_none());
         other.kill().unwrap();
         other.wait().unwrap();
-        kill(pid, "0123456789abcdef").unwrap();
+        kill_process_and_group(pid, "0123456789abcdef").unwrap();
     }
 
     #[tokio::test]
     async fn the_end_of_a_process_is_noticed() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let mut end = Box::pin(ended(i32::try_from(child.id()).unwrap()));
+        let mut end = Box::pin(wait_for_exit(i32::try_from(child.id()).unwrap()));
         let early =
             tokio::time::timeout(scaled(std::time::Duration::from_millis(20)), &mut end).await;
         child.kill().unwrap();

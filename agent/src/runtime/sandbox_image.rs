@@ -15,7 +15,8 @@ const PAUSE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 
 /// Security option for a seccomp filter that suffices for the program. It is a subset of Docker's
 /// filter, and runc compiles it in a fraction of the time.
-pub(crate) const SECCOMP: &str = concat!("seccomp=", include_str!("../../sandbox/seccomp.json"));
+pub(crate) const SECCOMP_OPTION: &str =
+    concat!("seccomp=", include_str!("../../sandbox/seccomp.json"));
 
 /// The program's path in the image.
 pub const PAUSE_PATH: &str = "/pause";
@@ -25,18 +26,21 @@ const REPOSITORY: &str = "skiff/pause:";
 
 /// The image's name and tag.
 pub fn name() -> String {
-    format!("{REPOSITORY}{}", &hex(&Sha256::digest(PAUSE))[..12])
+    format!("{REPOSITORY}{}", &to_hex_string(&Sha256::digest(PAUSE))[..12])
 }
 
 /// Removes unused sandbox and gateway images of this and earlier versions. Returns their
 /// number. Another installation that needs one loads it again.
 pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
     let repositories = [REPOSITORY, super::program_image::REPOSITORY];
-    remove_unused_of(runtime, |name| repositories.iter().any(|own| name.starts_with(own))).await
+    remove_unused_matching(runtime, |name| {
+        repositories.iter().any(|repository| name.starts_with(repository))
+    })
+    .await
 }
 
 /// Removes the unused images whose names are `selected`.
-pub(super) async fn remove_unused_of(
+pub(super) async fn remove_unused_matching(
     runtime: &dyn Runtime,
     selected: impl Fn(&str) -> bool,
 ) -> Result<usize> {
@@ -70,7 +74,7 @@ pub async fn ensure(runtime: &dyn Runtime) -> Result<String> {
 pub fn image_tar(name: &str, program: &[u8]) -> std::io::Result<Bytes> {
     let layer = {
         let mut layer = tar::Builder::new(Vec::new());
-        append(&mut layer, PAUSE_PATH.trim_start_matches('/'), 0o755, program)?;
+        append_file_to_tar(&mut layer, PAUSE_PATH.trim_start_matches('/'), 0o755, program)?;
         layer.into_inner()?
     };
     let config = json!({
@@ -79,21 +83,21 @@ pub fn image_tar(name: &str, program: &[u8]) -> std::io::Result<Bytes> {
         // A fixed date gives the image the same id on every machine.
         "created": "2026-01-01T00:00:00Z",
         "config": { "Entrypoint": [PAUSE_PATH], "StopSignal": "SIGTERM" },
-        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", hex(&Sha256::digest(&layer)))] },
+        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", to_hex_string(&Sha256::digest(&layer)))] },
     })
     .to_string();
-    let config_name = format!("{}.json", hex(&Sha256::digest(config.as_bytes())));
+    let config_name = format!("{}.json", to_hex_string(&Sha256::digest(config.as_bytes())));
     let manifest =
         json!([{ "Config": config_name, "RepoTags": [name], "Layers": ["layer.tar"] }]).to_string();
 
     let mut image = tar::Builder::new(Vec::new());
-    append(&mut image, &config_name, 0o644, config.as_bytes())?;
-    append(&mut image, "layer.tar", 0o644, &layer)?;
-    append(&mut image, "manifest.json", 0o644, manifest.as_bytes())?;
+    append_file_to_tar(&mut image, &config_name, 0o644, config.as_bytes())?;
+    append_file_to_tar(&mut image, "layer.tar", 0o644, &layer)?;
+    append_file_to_tar(&mut image, "manifest.json", 0o644, manifest.as_bytes())?;
     Ok(Bytes::from(image.into_inner()?))
 }
 
-pub(super) fn append(
+pub(super) fn append_file_to_tar(
     tar: &mut tar::Builder<Vec<u8>>,
     path: &str,
     mode: u32,
@@ -116,7 +120,7 @@ pub fn architecture() -> &'static str {
     }
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
+pub(super) fn to_hex_string(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -138,18 +142,18 @@ mod tests {
 
     #[tokio::test]
     async fn unused_sandbox_images_are_removed() {
-        let memory = crate::runtime::fake::FakeRuntime::new();
-        let name = ensure(&memory).await.unwrap();
-        memory.add_image("theirs/pause:1");
+        let fake = crate::runtime::fake::FakeRuntime::new();
+        let name = ensure(&fake).await.unwrap();
+        fake.add_image("theirs/pause:1");
         let spec = crate::runtime::ContainerSpec {
             name: "c".into(),
             image: name.clone(),
             ..Default::default()
         };
-        let id = memory.create(&spec).await.unwrap();
-        assert_eq!(remove_unused(&memory).await.unwrap(), 0);
-        memory.remove(&id).await.unwrap();
-        assert_eq!(remove_unused(&memory).await.unwrap(), 1);
-        assert_eq!(memory.images().await.unwrap().len(), 1, "what is not ours stays");
+        let id = fake.create(&spec).await.unwrap();
+        assert_eq!(remove_unused(&fake).await.unwrap(), 0);
+        fake.remove(&id).await.unwrap();
+        assert_eq!(remove_unused(&fake).await.unwrap(), 1);
+        assert_eq!(fake.images().await.unwrap().len(), 1, "what is not ours stays");
     }
 }

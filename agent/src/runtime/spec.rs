@@ -99,12 +99,12 @@ pub struct DeviceRequest {
 
 impl DeviceRequest {
     /// A device node of the host at `target`, with `permissions` out of `rwm`.
-    pub(crate) fn node(source: &str, target: &str, permissions: &str) -> Self {
+    pub(crate) fn for_device_file(source: &str, target: &str, permissions: &str) -> Self {
         Self { driver: "node".into(), ids: [source, target, permissions].map(String::from).into() }
     }
 
     /// The arguments of [`Self::node`].
-    pub(super) fn as_node(&self) -> Option<&[String; 3]> {
+    pub(super) fn as_device_file(&self) -> Option<&[String; 3]> {
         self.ids.first_chunk().filter(|_| self.driver == "node")
     }
 }
@@ -124,7 +124,7 @@ pub struct Mount {
 
 impl Mount {
     /// A mount without propagation.
-    pub(crate) fn private(source: &Path, target: String, read_only: bool) -> Self {
+    pub(crate) fn without_propagation(source: &Path, target: String, read_only: bool) -> Self {
         let source = source.to_string_lossy().into_owned();
         Self { source, target, read_only, propagation: Propagation::Private }
     }

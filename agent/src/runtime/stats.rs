@@ -36,47 +36,60 @@ pub(crate) struct DiskIo {
 }
 
 /// Reads counters, given the cgroup mounts, the text of `/proc/PID/cgroup` and a container's id.
-pub(super) type Reader<T> = fn(&Path, &str, &str) -> Option<T>;
+pub(super) type CounterReader<T> = fn(&Path, &str, &str) -> Option<T>;
 
 /// Counters of container `id`, whose first process is `pid`; `None` if it has ended. Blocks.
-pub(super) fn of_container<T>(socket: &Path, pid: i32, id: &str, read: Reader<T>) -> Option<T> {
-    let cgroups = cgroups::of_process(pid, id)?;
-    let below = |root: &str| read(Path::new(&format!("{root}/sys/fs/cgroup")), &cgroups, id);
+pub(super) fn read_container_counters<T>(
+    socket: &Path,
+    pid: i32,
+    id: &str,
+    read: CounterReader<T>,
+) -> Option<T> {
+    let cgroups = cgroups::read_process_cgroups(pid, id)?;
+    let read_under_root =
+        |root: &str| read(Path::new(&format!("{root}/sys/fs/cgroup")), &cgroups, id);
     // An agent with a `/sys` of its own, as under `ip netns exec`, sees no cgroups there.
-    below("").or_else(|| below(&format!("/proc/{}/root", daemon::process(socket)?)))
+    read_under_root("")
+        .or_else(|| read_under_root(&format!("/proc/{}/root", daemon::process(socket)?)))
 }
 
 /// `cgroups` is the text of `/proc/PID/cgroup`. Without the memory or pids controller the
 /// processes are asked, or eviction would pick pods by name. Their memory leaves out tmpfs
 /// files and the page cache.
-pub(super) fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
-    let text = |controller: &str, file: &str| text_of(mounts, cgroups, id, controller, file);
+pub(super) fn read_usage(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
+    let text =
+        |controller: &str, file: &str| read_cgroup_file(mounts, cgroups, id, controller, file);
     let number = |controller, file| text(controller, file)?.trim().parse::<u64>().ok();
-    let sum = |file, key| sum_of(&text("cpuacct", "cgroup.procs").unwrap_or_default(), file, key);
+    let sum = |file, key| {
+        sum_over_processes(&text("cpuacct", "cgroup.procs").unwrap_or_default(), file, key)
+    };
     let usage = number("memory", "memory.current")
         .or_else(|| number("memory", "memory.usage_in_bytes"))
         // The proportional set size counts shared pages once.
         .unwrap_or_else(|| sum("smaps_rollup", "Pss:") << 10);
     let memory = text("memory", "memory.stat").unwrap_or_default();
-    let detail = |v1, v2| field(&memory, v1).or_else(|| field(&memory, v2)).unwrap_or_default();
+    let memory_stat = |v1, v2| {
+        parse_counter(&memory, v1).or_else(|| parse_counter(&memory, v2)).unwrap_or_default()
+    };
     Some(Stats {
         // The working set: memory that cannot be reclaimed without writing to disk.
-        memory_bytes: usage.saturating_sub(detail("total_inactive_file", "inactive_file")),
+        memory_bytes: usage.saturating_sub(memory_stat("total_inactive_file", "inactive_file")),
         memory_usage_bytes: usage,
-        memory_rss_bytes: detail("total_rss", "anon"),
-        memory_cache_bytes: detail("total_cache", "file"),
+        memory_rss_bytes: memory_stat("total_rss", "anon"),
+        memory_cache_bytes: memory_stat("total_cache", "file"),
         processes: number("pids", "pids.current").unwrap_or_else(|| sum("status", "Threads:")),
         // Read last: it also shows that the cgroup existed for the other counters.
         cpu_nanos: number("cpuacct", "cpuacct.usage")
-            .or_else(|| field(&text("", "cpu.stat")?, "usage_usec")?.checked_mul(1000))?,
+            .or_else(|| parse_counter(&text("", "cpu.stat")?, "usage_usec")?.checked_mul(1000))?,
         at: Timestamp::now(),
     })
 }
 
 /// Counters that a controller lacks are zero.
 pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Details> {
-    let text = |controller: &str, file: &str| text_of(mounts, cgroups, id, controller, file);
-    let memory = |file: &str, name: &str| field(&text("memory", file)?, name);
+    let text =
+        |controller: &str, file: &str| read_cgroup_file(mounts, cgroups, id, controller, file);
+    let memory = |file: &str, name: &str| parse_counter(&text("memory", file)?, name);
     let mut disks = BTreeMap::<String, DiskIo>::new();
     let v1_bytes = "blkio.throttle.io_service_bytes";
     let v1_calls = "blkio.throttle.io_serviced";
@@ -101,10 +114,10 @@ pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Det
     let swap = || text("memory", "memory.swap.current")?.trim().parse::<u64>().ok();
     let cpu = text("cpu", "cpu.stat")?;
     Some(Details {
-        periods: field(&cpu, "nr_periods").unwrap_or_default(),
-        throttled_periods: field(&cpu, "nr_throttled").unwrap_or_default(),
-        throttled_nanos: field(&cpu, "throttled_time")
-            .or_else(|| field(&cpu, "throttled_usec")?.checked_mul(1000))
+        periods: parse_counter(&cpu, "nr_periods").unwrap_or_default(),
+        throttled_periods: parse_counter(&cpu, "nr_throttled").unwrap_or_default(),
+        throttled_nanos: parse_counter(&cpu, "throttled_time")
+            .or_else(|| parse_counter(&cpu, "throttled_usec")?.checked_mul(1000))
             .unwrap_or_default(),
         swap_bytes: swap().or_else(|| memory("memory.stat", "total_swap")).unwrap_or_default(),
         oom_kills: memory("memory.events", "oom_kill")
@@ -116,13 +129,19 @@ pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Det
 }
 
 /// A file in the container's cgroup of a v1 controller, or else of v2.
-fn text_of(mounts: &Path, cgroups: &str, id: &str, controller: &str, file: &str) -> Option<String> {
-    let of = |controller| cgroups::directory(mounts, cgroups, controller, id);
-    read_to_string(of(controller).or_else(|| of(""))?.join(file)).ok()
+fn read_cgroup_file(
+    mounts: &Path,
+    cgroups: &str,
+    id: &str,
+    controller: &str,
+    file: &str,
+) -> Option<String> {
+    let directory_for = |controller| cgroups::container_directory(mounts, cgroups, controller, id);
+    read_to_string(directory_for(controller).or_else(|| directory_for(""))?.join(file)).ok()
 }
 
 /// Adds up one value of `/proc/PID/FILE` for the processes that still exist.
-fn sum_of(pids: &str, file: &str, key: &str) -> u64 {
+fn sum_over_processes(pids: &str, file: &str, key: &str) -> u64 {
     let number = |pid| {
         let text = read_to_string(format!("/proc/{pid}/{file}")).ok()?;
         let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
@@ -131,7 +150,7 @@ fn sum_of(pids: &str, file: &str, key: &str) -> u64 {
     pids.lines().filter_map(number).sum()
 }
 
-fn field(text: &str, name: &str) -> Option<u64> {
+fn parse_counter(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
@@ -146,7 +165,7 @@ mod tests {
         std::fs::create_dir(&dir).unwrap();
         std::fs::write(dir.join("cpu.stat"), "usage_usec 7").unwrap();
         std::fs::write(dir.join("cgroup.procs"), format!("0\n{}\n", std::process::id())).unwrap();
-        let found = read(mounts.path(), "0::/c1", "c1").unwrap();
+        let found = read_usage(mounts.path(), "0::/c1", "c1").unwrap();
         assert!(found.memory_bytes > 1 << 18 && found.processes > 0, "{found:?}");
     }
 
@@ -211,7 +230,7 @@ mod tests {
             ("0::/pod/docker-c2.scope\n", None),
             ("0::/removed/c1\n", None),
         ] {
-            let found = read(mounts.path(), cgroups, "c1").map(|read| {
+            let found = read_usage(mounts.path(), cgroups, "c1").map(|read| {
                 let rss = read.memory_rss_bytes;
                 let cache = read.memory_cache_bytes;
                 [read.cpu_nanos, read.memory_bytes, rss, cache, read.processes]

@@ -20,43 +20,49 @@ pub(crate) const SHARED: &str = "s0";
 pub(crate) const LABEL: &str = "skiff.selinux-level";
 
 /// Gives a sandbox, and with it `/dev/shm`, its pod's level.
-pub(crate) fn assign(pod: &Pod, sandbox: &mut ContainerSpec) {
-    let level = of_pod(pod);
+pub(crate) fn assign_to_sandbox(pod: &Pod, sandbox: &mut ContainerSpec) {
+    let level = level_for_pod(pod);
     sandbox.security_opt.push(format!("label=level:{level}"));
     sandbox.labels.insert(LABEL.into(), level);
 }
 
 /// Gives a container its sandbox's `level`, unless it has its own. An empty one stands for
 /// an adopted sandbox with a random level, which Docker passes on by itself.
-pub(crate) fn inherit(level: &str, container: &mut ContainerSpec) {
-    let has = |prefix: &str| container.security_opt.iter().any(|one| one.starts_with(prefix));
+pub(crate) fn inherit_from_sandbox(level: &str, container: &mut ContainerSpec) {
+    let has_option =
+        |prefix: &str| container.security_opt.iter().any(|option| option.starts_with(prefix));
     // Docker leaves these unconfined, but only without a label option. A privileged container
     // stays unconfined with one, and needs it: each start relabels the pod's `/dev/mqueue`.
     let needs_host = container.ipc == "host" || container.pid == "host";
-    if !level.is_empty() && !has("label=level:") && (has("label=") || !needs_host) {
+    if !level.is_empty() && !has_option("label=level:") && (has_option("label=") || !needs_host) {
         container.security_opt.push(format!("label=level:{level}"));
     }
 }
 
 /// The level of the pod's files: its sandbox's `level`, if all its containers have that.
-pub(crate) fn of_files(pod: &Pod, level: &str) -> String {
-    let differs = all_containers(pod).iter().any(|one| {
-        let own = one.security_context.as_ref().and_then(|own| asked(&own.se_linux_options));
-        own.is_some_and(|own| own != level)
+pub(crate) fn level_for_files(pod: &Pod, level: &str) -> String {
+    let has_other_level = all_containers(pod).iter().any(|container| {
+        let context = container.security_context.as_ref();
+        let requested = context.and_then(|context| requested_level(&context.se_linux_options));
+        requested.is_some_and(|requested| requested != level)
     });
-    if differs || level.is_empty() { SHARED } else { level }.to_owned()
+    let file_level = if has_other_level || level.is_empty() { SHARED } else { level };
+    file_level.to_owned()
 }
 
 /// The `paths` that belong to the pod alone. A `subPath` may be part of a `hostPath`; other
 /// ones get their label with their volume.
-pub(crate) fn own_files(pod_dir: &Path, paths: impl Iterator<Item = PathBuf>) -> BTreeSet<PathBuf> {
-    let parts = pod_dir.join("subpaths");
-    paths.filter(|path| path.starts_with(pod_dir) && !path.starts_with(&parts)).collect()
+pub(crate) fn paths_private_to_pod(
+    pod_dir: &Path,
+    paths: impl Iterator<Item = PathBuf>,
+) -> BTreeSet<PathBuf> {
+    let subpaths_dir = pod_dir.join("subpaths");
+    paths.filter(|path| path.starts_with(pod_dir) && !path.starts_with(&subpaths_dir)).collect()
 }
 
-fn of_pod(pod: &Pod) -> String {
+fn level_for_pod(pod: &Pod) -> String {
     let context = spec(pod).security_context.as_ref();
-    context.and_then(|context| asked(&context.se_linux_options)).unwrap_or_else(|| {
+    context.and_then(|context| requested_level(&context.se_linux_options)).unwrap_or_else(|| {
         // Two different categories. Docker reserves the last two of the 1,024.
         let hash = Sha256::digest(uid(pod));
         let first = u16::from_be_bytes([hash[0], hash[1]]) % 1022;
@@ -65,7 +71,7 @@ fn of_pod(pod: &Pod) -> String {
     })
 }
 
-fn asked(options: &Option<SELinuxOptions>) -> Option<String> {
+fn requested_level(options: &Option<SELinuxOptions>) -> Option<String> {
     options.as_ref()?.level.clone().filter(|level| !level.is_empty())
 }
 
@@ -77,7 +83,7 @@ mod tests {
 
     fn pod(uid: &str, of_pod: &str, of_container: &str) -> Pod {
         let context = |level| json!({"seLinuxOptions": {"level": level}});
-        crate::pod::testing::typed(json!({"metadata": {"uid": uid}, "spec": {
+        crate::pod::testing::from_json(json!({"metadata": {"uid": uid}, "spec": {
             "securityContext": context(of_pod),
             "containers": [{"name": "a", "securityContext": context(of_container)}]}}))
     }
@@ -86,15 +92,15 @@ mod tests {
     fn files_have_a_level_that_all_containers_may_use() {
         let of_new = |pod: Pod| {
             let mut sandbox = ContainerSpec { pid: "host".into(), ..Default::default() };
-            assign(&pod, &mut sandbox);
+            assign_to_sandbox(&pod, &mut sandbox);
             assert_eq!(sandbox.security_opt, [format!("label=level:{}", sandbox.labels[LABEL])]);
-            of_files(&pod, &sandbox.labels[LABEL])
+            level_for_files(&pod, &sandbox.labels[LABEL])
         };
         assert_eq!(of_new(pod("u", "", "")), "s0:c4,c975");
         assert_ne!(of_new(pod("v", "", "")), of_new(pod("u", "", "")));
         assert_eq!(of_new(pod("u", "s0:c1,c2", "s0:c1,c2")), "s0:c1,c2");
         assert_eq!(of_new(pod("u", "s0:c1,c2", "s0:c3,c4")), SHARED);
-        assert_eq!(of_files(&pod("u", "", ""), ""), SHARED, "adopted");
+        assert_eq!(level_for_files(&pod("u", "", ""), ""), SHARED, "adopted");
     }
 
     #[test]
@@ -109,7 +115,7 @@ mod tests {
             for privileged in [false, true] {
                 let mut made = ContainerSpec { ipc: ipc.into(), privileged, ..Default::default() };
                 made.security_opt.extend(options.split_whitespace().map(str::to_owned));
-                inherit(level, &mut made);
+                inherit_from_sandbox(level, &mut made);
                 assert_eq!(made.security_opt.join(" "), expected);
             }
         }
@@ -119,7 +125,7 @@ mod tests {
     fn host_paths_are_not_the_pods_own() {
         let paths =
             ["/p/etc-hosts", "/p/volumes/v", "/p/subpaths/host/a/0", "/srv"].map(PathBuf::from);
-        let own = own_files(Path::new("/p"), paths.iter().cloned());
-        assert_eq!(Vec::from_iter(own), paths[..2]);
+        let private = paths_private_to_pod(Path::new("/p"), paths.iter().cloned());
+        assert_eq!(Vec::from_iter(private), paths[..2]);
     }
 }

@@ -25,13 +25,13 @@ use crate::runtime::Runtime;
 
 const ATTRIBUTE: &str = "security.selinux";
 /// Directories whose labels the machine needs. A `local` volume may name one by mistake.
-const SYSTEM: &str = "/ /dev /home /media /mnt /opt /root /run /srv /tmp /usr /usr/local /usr/share \
+const SYSTEM_DIRS: &str = "/ /dev /home /media /mnt /opt /root /run /srv /tmp /usr /usr/local /usr/share \
                       /var /var/home /var/lib /var/lib/docker /var/log /var/roothome /var/tmp";
 /// The same, with everything below them.
 const SYSTEM_TREES: &str =
     "/boot /etc /proc /sys /usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/sbin";
 /// Parents of home directories. sshd needs the label of `~/.ssh`.
-const HOMES: &str = "/home /var/home";
+const HOME_PARENT_DIRS: &str = "/home /var/home";
 
 /// The state of SELinux in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub fn mode() -> Mode {
 }
 
 /// Whether containers are confined. Costs no call on a machine without SELinux.
-pub(crate) async fn confines(runtime: &dyn Runtime) -> crate::runtime::Result<bool> {
+pub(crate) async fn confines_containers(runtime: &dyn Runtime) -> crate::runtime::Result<bool> {
     Ok(mode() != Mode::Disabled && runtime.uses_selinux().await?)
 }
 
@@ -64,14 +64,14 @@ pub(crate) async fn confines(runtime: &dyn Runtime) -> crate::runtime::Result<bo
 pub fn can_label(dir: &Path) -> io::Result<()> {
     let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     let dir = &dir.canonicalize()?;
-    if is_in_system_tree(dir) && !is_labelled(dir) {
+    if is_in_system_tree(dir) && !has_container_file_type(dir) {
         return Err(io::Error::other(format!(
             "files below {} keep their SELinux labels; choose a --data-dir below /var/lib",
             dir.display()
         )));
     }
     let label = label_of(dir);
-    let is_fine = label.is_empty() || is_labelled(dir);
+    let is_fine = label.is_empty() || has_container_file_type(dir);
     if is_fine
         || setxattr(dir, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) != Err(Errno::NOTSUP)
     {
@@ -84,7 +84,7 @@ pub fn can_label(dir: &Path) -> io::Result<()> {
 }
 
 /// Whether `dir` has the type of containers' files.
-pub(crate) fn is_labelled(dir: &Path) -> bool {
+pub(crate) fn has_container_file_type(dir: &Path) -> bool {
     label_of(&dir.join(".")).contains(":container_file_t:")
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn is_labelled(dir: &Path) -> bool {
 /// the policy may allow the access anyway, as for NFS, and otherwise denies it.
 pub(crate) fn relabel(root: &Path, level: &str) {
     let label = format!("system_u:object_r:container_file_t:{level}");
-    let set = |path: &Path| {
+    let set_label = |path: &Path| {
         // A write changes the file's ctime, and wakes programs that watch it.
         if label_of(path) == label {
             return Ok(());
@@ -100,10 +100,10 @@ pub(crate) fn relabel(root: &Path, level: &str) {
         match lsetxattr(path, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) {
             // Removed meanwhile, or immutable.
             Err(Errno::NOENT | Errno::PERM) => Ok(()),
-            done => done.map_err(io::Error::from),
+            result => result.map_err(io::Error::from),
         }
     };
-    if let Err(error) = for_each_file(root, set) {
+    if let Err(error) = for_each_file(root, set_label) {
         let path = root.display();
         tracing::warn!(%error, %path, label, "SELinux label not set; the pod may be denied access");
     }
@@ -120,18 +120,18 @@ fn label_of(path: &Path) -> String {
 /// they are not followed.
 fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let root = root.canonicalize()?;
-    if is_system(&root) {
+    if is_system_or_home_dir(&root) {
         let why =
             "system and home directories keep their labels; give the volume its own directory";
         return Err(io::Error::other(why));
     }
     // First, so that files that are created meanwhile inherit the label.
     visit(&root)?;
-    let found = root.metadata()?;
+    let root_metadata = root.metadata()?;
     let enter = |entry: &Entry<'_>| {
         let flags = statx(entry.parent, entry.name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
         if flags.is_ok_and(|flags| flags.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-            || (entry.is_dir() && entry.stat.st_dev != found.dev())
+            || (entry.is_dir() && entry.stat.st_dev != root_metadata.dev())
         {
             return Ok(false);
         }
@@ -139,13 +139,13 @@ fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) ->
         visit(&Path::new(&parent).join(OsStr::from_bytes(entry.name.to_bytes())))?;
         Ok(entry.is_dir())
     };
-    if found.is_dir() { tree::walk(&root, enter, |_, _| Ok(())) } else { Ok(()) }
+    if root_metadata.is_dir() { tree::walk(&root, enter, |_, _| Ok(())) } else { Ok(()) }
 }
 
-fn is_system(dir: &Path) -> bool {
-    let is_in = |list: &str, dir: &Path| list.split(' ').any(|one| dir == Path::new(one));
-    is_in(SYSTEM, dir)
-        || dir.parent().is_some_and(|parent| is_in(HOMES, parent))
+fn is_system_or_home_dir(dir: &Path) -> bool {
+    let is_in = |list: &str, dir: &Path| list.split(' ').any(|listed| dir == Path::new(listed));
+    is_in(SYSTEM_DIRS, dir)
+        || dir.parent().is_some_and(|parent| is_in(HOME_PARENT_DIRS, parent))
         || is_in_system_tree(dir)
 }
 
@@ -160,17 +160,17 @@ mod tests {
     #[test]
     fn labels_stay_within_the_volume() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |path| dir.path().join(path);
-        std::fs::create_dir_all(at("volume/sub")).unwrap();
-        std::fs::write(at("hosts"), "").unwrap();
-        std::os::unix::fs::symlink(dir.path(), at("volume/sub/out")).unwrap();
+        let path_of = |path| dir.path().join(path);
+        std::fs::create_dir_all(path_of("volume/sub")).unwrap();
+        std::fs::write(path_of("hosts"), "").unwrap();
+        std::os::unix::fs::symlink(dir.path(), path_of("volume/sub/out")).unwrap();
         for (root, expected) in [("volume", "volume sub out"), ("hosts", "hosts")] {
             let mut names = Vec::new();
             let visit = |path: &Path| {
                 names.push(path.file_name().unwrap().to_string_lossy().into_owned());
                 path.symlink_metadata().map(drop)
             };
-            for_each_file(&at(root), visit).unwrap();
+            for_each_file(&path_of(root), visit).unwrap();
             assert_eq!(names.join(" "), expected);
         }
         let refused = for_each_file(Path::new("/usr/../etc"), |_| panic!("visited")).unwrap_err();
@@ -180,10 +180,10 @@ mod tests {
     #[test]
     fn system_and_home_directories_keep_their_labels() {
         for dir in ["/", "/var", "/home/ann", "/var/home/ann", "/etc/pki", "/usr/lib/systemd"] {
-            assert!(is_system(Path::new(dir)), "{dir}");
+            assert!(is_system_or_home_dir(Path::new(dir)), "{dir}");
         }
         for dir in ["/home/ann/data", "/mnt/disk", "/etcd", "/var/lib/skiff/volumes/v"] {
-            assert!(!is_system(Path::new(dir)), "{dir}");
+            assert!(!is_system_or_home_dir(Path::new(dir)), "{dir}");
         }
         let refused = can_label(Path::new("/proc/skiff/data")).unwrap_err();
         assert!(refused.to_string().contains("below /proc keep"), "{refused}");

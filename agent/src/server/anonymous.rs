@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// Maximum number of connections per address that are in their handshake or have no
 /// certificate.
-const MOST: usize = 64;
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
 
 /// Number of such connections by address.
 #[derive(Debug, Clone, Default)]
@@ -27,10 +27,10 @@ pub(super) struct AnonymousConnection {
 
 impl AnonymousConnections {
     /// Counts a new connection; `None` if its address has reached the limit.
-    pub(super) fn admit(&self, address: IpAddr) -> Option<AnonymousConnection> {
+    pub(super) fn try_add_connection(&self, address: IpAddr) -> Option<AnonymousConnection> {
         let mut counts = self.0.lock();
         let count = counts.entry(address).or_default();
-        if *count >= MOST {
+        if *count >= MAX_CONNECTIONS_PER_ADDRESS {
             return None;
         }
         *count += 1;
@@ -58,11 +58,13 @@ mod tests {
     fn the_limit_applies_per_address() {
         let anonymous = AnonymousConnections::default();
         let [greedy, other] = ["10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
-        let mut open: Vec<_> = (0..MOST).map(|_| anonymous.admit(greedy).unwrap()).collect();
-        assert!(anonymous.admit(greedy).is_none());
-        assert!(anonymous.admit(other).is_some());
+        let mut open: Vec<_> = (0..MAX_CONNECTIONS_PER_ADDRESS)
+            .map(|_| anonymous.try_add_connection(greedy).unwrap())
+            .collect();
+        assert!(anonymous.try_add_connection(greedy).is_none());
+        assert!(anonymous.try_add_connection(other).is_some());
         open.pop();
-        assert!(anonymous.admit(greedy).is_some(), "one has left");
+        assert!(anonymous.try_add_connection(greedy).is_some(), "one has left");
         drop(open);
         assert!(anonymous.0.lock().is_empty());
     }

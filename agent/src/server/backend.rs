@@ -69,7 +69,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The address that a pod holds now. By default, that in the status of an unfinished pod.
     fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
-        reported_address(&self.pods(), namespace, pod)
+        pod_ip_from_status(&self.pods(), namespace, pod)
     }
 
     /// The agent's pods, as a PodList.
@@ -77,7 +77,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The agent's pods that have one of these UIDs.
     fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
-        listed_with(&self.pods(), uids)
+        filter_pods_by_uid(&self.pods(), uids)
     }
 
     /// Pods with running containers in the runtime, as a PodList with only names and
@@ -178,7 +178,7 @@ impl Node {
     }
 
     /// Adds the options for containers to the settings of a configured node.
-    pub(crate) fn with_options(mut self, options: ContainerOptions) -> Self {
+    pub(crate) fn with_container_options(mut self, options: ContainerOptions) -> Self {
         self.settings.put(&["seccompDefault"], Value::from(options.seccomp_default));
         self.settings.put(&["singleProcessOOMKill"], Value::from(options.single_process_oom_kill));
         if let allowed @ [_, ..] = options.allowed_unsafe_sysctls {
@@ -189,19 +189,24 @@ impl Node {
 
     /// Finds a running container without Docker's list, whose cost grows with all containers of
     /// the machine. No other attempt is newer, unless two pods have the name.
-    async fn running_container(&self, namespace: &str, pod: &str, name: &str) -> Option<Container> {
-        let mut named = self.workers.as_ref()?.0.pods();
-        named.retain(|one| {
-            one.metadata.namespace.as_deref() == Some(namespace)
-                && one.metadata.name.as_deref() == Some(pod)
+    async fn find_running_container(
+        &self,
+        namespace: &str,
+        pod: &str,
+        name: &str,
+    ) -> Option<Container> {
+        let mut matching_pods = self.workers.as_ref()?.0.pods();
+        matching_pods.retain(|candidate| {
+            candidate.metadata.namespace.as_deref() == Some(namespace)
+                && candidate.metadata.name.as_deref() == Some(pod)
         });
-        let [only] = &named[..] else { return None };
-        let known = self.running().await.ok()?.into_iter().filter(|one| {
-            one.label(labels::POD_UID) == skiff_api::pod::uid(only)
-                && one.label(labels::CONTAINER) == name
+        let [only_pod] = &matching_pods[..] else { return None };
+        let candidates = self.running().await.ok()?.into_iter().filter(|container| {
+            container.label(labels::POD_UID) == skiff_api::pod::uid(only_pod)
+                && container.label(labels::CONTAINER) == name
         });
-        let known = pick(known.collect(), false)?;
-        self.runtime.inspect(&known.id).await.ok().filter(Container::is_running)
+        let newest = pick_newest_or_previous(candidates.collect(), false)?;
+        self.runtime.inspect(&newest.id).await.ok().filter(Container::is_running)
     }
 }
 
@@ -218,16 +223,22 @@ impl Backend for Node {
         container: &str,
         previous: bool,
     ) -> Result<Container, BackendError> {
-        if !previous && let Some(found) = self.running_container(namespace, pod, container).await {
+        if !previous
+            && let Some(found) = self.find_running_container(namespace, pod, container).await
+        {
             return Ok(found);
         }
         let wanted = labels::of_container(&self.instance, &self.node, namespace, pod, container);
         let found = self.runtime.list(&wanted).await?;
         // During a restart back-off, the container that ended last is the newest.
-        let last =
-            if previous { last_ended(&self.pods(), namespace, pod, container) } else { None };
-        let reported = last.and_then(|id| found.iter().find(|one| one.id == id).cloned());
-        reported.or_else(|| pick(found, previous)).ok_or_else(|| {
+        let last_terminated_id = if previous {
+            last_terminated_container_id(&self.pods(), namespace, pod, container)
+        } else {
+            None
+        };
+        let reported = last_terminated_id
+            .and_then(|id| found.iter().find(|candidate| candidate.id == id).cloned());
+        reported.or_else(|| pick_newest_or_previous(found, previous)).ok_or_else(|| {
             let what = if previous { "previous terminated container" } else { "container" };
             BackendError::NotFound(format!(
                 "{what} {container:?} in pod {pod:?} of namespace {namespace:?} not found"
@@ -244,7 +255,7 @@ impl Backend for Node {
         // Needs its own thread: it enters the pod's network namespace and stays there.
         std::thread::Builder::new().name("skiff-dial".to_owned()).spawn(move || {
             // Fails only if the request was cancelled.
-            let _ = reply_tx.send(dial_inside(pid, port));
+            let _ = reply_tx.send(connect_in_pod_netns(pid, port));
         })?;
         let stream = reply_rx.await.map_err(io::Error::other)??;
         Ok(TcpStream::from_std(stream)?)
@@ -252,8 +263,8 @@ impl Backend for Node {
 
     fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
         match &self.workers {
-            Some((workers, node_ip)) => workers.address(namespace, pod, *node_ip),
-            None => reported_address(&self.pods(), namespace, pod),
+            Some((workers, node_ip)) => workers.pod_address(namespace, pod, *node_ip),
+            None => pod_ip_from_status(&self.pods(), namespace, pod),
         }
     }
 
@@ -262,14 +273,16 @@ impl Backend for Node {
     }
 
     fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
-        let Some((workers, _)) = &self.workers else { return listed_with(&self.pods(), uids) };
+        let Some((workers, _)) = &self.workers else {
+            return filter_pods_by_uid(&self.pods(), uids);
+        };
         let pods = workers.pods().into_iter().filter(|pod| uids.contains(skiff_api::pod::uid(pod)));
         pods.map(|pod| json!(*pod)).collect()
     }
 
     async fn running_pods(&self) -> Result<Value, BackendError> {
         let found = self.runtime.list(&labels::of_node(&self.instance, &self.node)).await?;
-        Ok(running_pods(&found))
+        Ok(to_running_pod_list(&found))
     }
 
     async fn running(&self) -> Result<Vec<Container>, BackendError> {
@@ -305,14 +318,16 @@ impl Backend for Node {
     }
 }
 
-fn running_pods(found: &[Container]) -> Value {
+fn to_running_pod_list(all_containers: &[Container]) -> Value {
     let mut pods = BTreeMap::<[&str; 3], Vec<Value>>::new();
-    for one in found.iter().filter(|one| matches!(one.state, State::Running { .. })) {
+    for container in
+        all_containers.iter().filter(|container| matches!(container.state, State::Running { .. }))
+    {
         let pod = [labels::POD_NAMESPACE, labels::POD_NAME, labels::POD_UID];
-        let containers = pods.entry(pod.map(|label| one.label(label))).or_default();
-        let name = one.label(labels::CONTAINER);
+        let containers = pods.entry(pod.map(|label| container.label(label))).or_default();
+        let name = container.label(labels::CONTAINER);
         if name != labels::SANDBOX {
-            containers.push(json!({"name": name, "image": one.image, "resources": {}}));
+            containers.push(json!({"name": name, "image": container.image, "resources": {}}));
         }
     }
     let items = pods.into_iter().map(|([namespace, name, uid], containers)| {
@@ -326,49 +341,55 @@ fn running_pods(found: &[Container]) -> Value {
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
-fn dial_inside(pid: i32, port: u16) -> io::Result<StdTcpStream> {
+fn connect_in_pod_netns(pid: i32, port: u16) -> io::Result<StdTcpStream> {
     let namespace = std::fs::File::open(format!("/proc/{pid}/ns/net"))?;
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
-    let local = |address| StdTcpStream::connect_timeout(&address, DIAL_TIMEOUT);
-    let stream = local(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
-        .or_else(|v4| local(SocketAddr::from((Ipv6Addr::LOCALHOST, port))).map_err(|_| v4))?;
+    let connect = |address| StdTcpStream::connect_timeout(&address, DIAL_TIMEOUT);
+    let stream = connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).or_else(|ipv4_error| {
+        connect(SocketAddr::from((Ipv6Addr::LOCALHOST, port))).map_err(|_| ipv4_error)
+    })?;
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
 /// The pods in a PodList that have one of these UIDs.
-fn listed_with(pods: &Value, uids: &BTreeSet<&str>) -> Vec<Value> {
+fn filter_pods_by_uid(pods: &Value, uids: &BTreeSet<&str>) -> Vec<Value> {
     let all = items(&pods["items"]).iter();
     all.filter(|pod| uids.contains(skiff_api::meta::uid(pod))).cloned().collect()
 }
 
 /// The status of a pod in a PodList.
-fn status_of<'a>(pods: &'a Value, namespace: &str, pod: &str) -> Option<&'a Value> {
-    let is_meant = |found: &&Value| {
-        found["metadata"]["namespace"] == namespace && found["metadata"]["name"] == pod
+fn find_pod_status<'a>(pods: &'a Value, namespace: &str, pod: &str) -> Option<&'a Value> {
+    let is_wanted = |item: &&Value| {
+        item["metadata"]["namespace"] == namespace && item["metadata"]["name"] == pod
     };
-    Some(&pods["items"].as_array()?.iter().find(is_meant)?["status"])
+    Some(&pods["items"].as_array()?.iter().find(is_wanted)?["status"])
 }
 
-fn reported_address(pods: &Value, namespace: &str, pod: &str) -> Option<IpAddr> {
-    let status = status_of(pods, namespace, pod)?;
+fn pod_ip_from_status(pods: &Value, namespace: &str, pod: &str) -> Option<IpAddr> {
+    let status = find_pod_status(pods, namespace, pod)?;
     let is_finished = status["phase"].as_str().is_some_and(skiff_api::pod::is_terminal_phase);
     status["podIP"].as_str().filter(|_| !is_finished)?.parse().ok()
 }
 
 /// Id of the container in `lastState` of the pod's status.
-fn last_ended(pods: &Value, namespace: &str, pod: &str, container: &str) -> Option<String> {
-    let status = status_of(pods, namespace, pod)?;
+fn last_terminated_container_id(
+    pods: &Value,
+    namespace: &str,
+    pod: &str,
+    container: &str,
+) -> Option<String> {
+    let status = find_pod_status(pods, namespace, pod)?;
     let lists = ["containerStatuses", "initContainerStatuses"];
-    let mut all = lists.iter().filter_map(|list| status[*list].as_array()).flatten();
-    let known = all.find(|known| known["name"] == container)?;
-    let id = known["lastState"]["terminated"]["containerID"].as_str()?;
+    let mut statuses = lists.iter().filter_map(|list| status[*list].as_array()).flatten();
+    let container_status = statuses.find(|entry| entry["name"] == container)?;
+    let id = container_status["lastState"]["terminated"]["containerID"].as_str()?;
     id.strip_prefix("docker://").map(str::to_owned)
 }
 
 /// The newest attempt, or the one before it.
-fn pick(mut containers: Vec<Container>, previous: bool) -> Option<Container> {
+fn pick_newest_or_previous(mut containers: Vec<Container>, previous: bool) -> Option<Container> {
     let attempt =
         |container: &Container| container.label(labels::ATTEMPT).parse::<u64>().unwrap_or(0);
     // A new pod of the same name may exist while the old one is cleaned up.
@@ -384,7 +405,7 @@ fn pick(mut containers: Vec<Container>, previous: bool) -> Option<Container> {
 mod tests {
     use super::*;
 
-    fn container(id: &str, uid: &str, attempt: &str, created: i64) -> Container {
+    fn test_container(id: &str, uid: &str, attempt: &str, created: i64) -> Container {
         Container {
             id: id.to_owned(),
             name: String::new(),
@@ -407,9 +428,9 @@ mod tests {
                 {"name": "a", "lastState": {"terminated": {"containerID": "docker://c2"}}},
                 {"name": "b", "lastState": {}}]}},
         ]});
-        assert_eq!(last_ended(&pods, "ns", "p", "a").as_deref(), Some("c2"));
-        assert_eq!(last_ended(&pods, "ns", "p", "b"), None, "it never ended");
-        assert_eq!(last_ended(&pods, "other", "p", "a"), None);
+        assert_eq!(last_terminated_container_id(&pods, "ns", "p", "a").as_deref(), Some("c2"));
+        assert_eq!(last_terminated_container_id(&pods, "ns", "p", "b"), None, "it never ended");
+        assert_eq!(last_terminated_container_id(&pods, "other", "p", "a"), None);
     }
 
     #[test]
@@ -419,52 +440,61 @@ mod tests {
             json!({"metadata": {"namespace": "a", "name": phase}, "status": status})
         };
         let pods = json!({"items": [pod("Running"), pod("Failed")]});
-        assert_eq!(reported_address(&pods, "a", "Running"), Some([10, 244, 1, 2].into()));
-        assert_eq!(reported_address(&pods, "b", "Running"), None);
-        assert_eq!(reported_address(&pods, "a", "Failed"), None);
+        assert_eq!(pod_ip_from_status(&pods, "a", "Running"), Some([10, 244, 1, 2].into()));
+        assert_eq!(pod_ip_from_status(&pods, "b", "Running"), None);
+        assert_eq!(pod_ip_from_status(&pods, "a", "Failed"), None);
     }
 
     #[test]
     fn running_pods_have_running_containers() {
         let named = |uid: &str, name: &str, state: State| {
-            let mut found = Container { state, ..container(name, uid, "0", 0) };
+            let mut found = Container { state, ..test_container(name, uid, "0", 0) };
             let more = [(labels::POD_NAMESPACE, "ns"), (labels::POD_NAME, "p")];
             found.labels.extend(more.map(|(key, value)| (key.to_owned(), value.to_owned())));
             found.labels.insert(labels::CONTAINER.to_owned(), name.to_owned());
             found
         };
         let running = || State::Running { pid: 1, started: jiff::Timestamp::UNIX_EPOCH };
-        let pods = running_pods(&[
+        let pods = to_running_pod_list(&[
             named("u1", "a", running()),
             named("u1", "b", State::Created),
             named("u1", labels::SANDBOX, running()),
             named("u2", "a", State::Created),
             named("u3", labels::SANDBOX, running()),
         ]);
-        let told = pods["items"].as_array().unwrap().iter().map(|pod| {
+        let summaries = pods["items"].as_array().unwrap().iter().map(|pod| {
             let names = pod["spec"]["containers"].as_array().unwrap();
-            let names = names.iter().map(|one| one["name"].as_str().unwrap()).collect::<Vec<_>>();
+            let names = names
+                .iter()
+                .map(|container| container["name"].as_str().unwrap())
+                .collect::<Vec<_>>();
             format!("{} {}", pod["metadata"]["uid"].as_str().unwrap(), names.join(","))
         });
-        assert_eq!(told.collect::<Vec<_>>(), ["u1 a", "u3 "]);
+        assert_eq!(summaries.collect::<Vec<_>>(), ["u1 a", "u3 "]);
     }
 
     #[test]
     fn previous_containers_belong_to_the_same_pod() {
         let all = || {
             vec![
-                container("c2", "new", "1", 30),
-                container("old", "old", "5", 10),
-                container("c1", "new", "0", 20),
+                test_container("c2", "new", "1", 30),
+                test_container("old", "old", "5", 10),
+                test_container("c1", "new", "0", 20),
             ]
         };
         let id = |found: Option<Container>| found.map(|found| found.id);
-        assert_eq!(id(pick(all(), false)).as_deref(), Some("c2"));
-        assert_eq!(id(pick(all(), true)).as_deref(), Some("c1"));
-        assert_eq!(id(pick(vec![], false)), None);
-        let set_back = vec![container("c1", "new", "0", 20), container("c2", "new", "1", 5)];
-        assert_eq!(id(pick(set_back, false)).as_deref(), Some("c2"));
-        let fresh = vec![container("c1", "new", "0", 20), container("old", "old", "5", 10)];
-        assert_eq!(id(pick(fresh, true)), None, "another pod's container is no previous one");
+        assert_eq!(id(pick_newest_or_previous(all(), false)).as_deref(), Some("c2"));
+        assert_eq!(id(pick_newest_or_previous(all(), true)).as_deref(), Some("c1"));
+        assert_eq!(id(pick_newest_or_previous(vec![], false)), None);
+        let set_back =
+            vec![test_container("c1", "new", "0", 20), test_container("c2", "new", "1", 5)];
+        assert_eq!(id(pick_newest_or_previous(set_back, false)).as_deref(), Some("c2"));
+        let fresh =
+            vec![test_container("c1", "new", "0", 20), test_container("old", "old", "5", 10)];
+        assert_eq!(
+            id(pick_newest_or_previous(fresh, true)),
+            None,
+            "another pod's container is no previous one"
+        );
     }
 }

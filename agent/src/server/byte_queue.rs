@@ -9,16 +9,16 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Additional size of each item, for its place in the queue.
-const OVERHEAD: usize = 256;
+const ITEM_OVERHEAD_BYTES: usize = 256;
 
 /// Items with a size.
-pub(super) trait Weigh {
+pub(super) trait PayloadSize {
     /// Bytes of payload.
-    fn bytes(&self) -> usize;
+    fn payload_bytes(&self) -> usize;
 }
 
-impl Weigh for Bytes {
-    fn bytes(&self) -> usize {
+impl PayloadSize for Bytes {
+    fn payload_bytes(&self) -> usize {
         self.len()
     }
 }
@@ -27,7 +27,7 @@ impl Weigh for Bytes {
 #[derive(Debug, Clone)]
 pub(super) struct Sender<T> {
     items: mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>,
-    room: Arc<Semaphore>,
+    free_bytes: Arc<Semaphore>,
     capacity: u32,
 }
 
@@ -35,29 +35,30 @@ pub(super) struct Sender<T> {
 #[derive(Debug)]
 pub struct Receiver<T> {
     items: mpsc::UnboundedReceiver<(T, OwnedSemaphorePermit)>,
-    room: Arc<Semaphore>,
+    free_bytes: Arc<Semaphore>,
 }
 
 /// The receiver was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Closed;
+pub(super) struct QueueClosed;
 
 /// A queue for `capacity` bytes. A larger item waits until the queue is empty and then
 /// fills it.
-pub(super) fn channel<T: Weigh>(capacity: u32) -> (Sender<T>, Receiver<T>) {
+pub(super) fn channel<T: PayloadSize>(capacity: u32) -> (Sender<T>, Receiver<T>) {
     let (items_tx, items_rx) = mpsc::unbounded_channel();
-    let room = Arc::new(Semaphore::new(capacity as usize));
-    let sender = Sender { items: items_tx, room: Arc::clone(&room), capacity };
-    (sender, Receiver { items: items_rx, room })
+    let free_bytes = Arc::new(Semaphore::new(capacity as usize));
+    let sender = Sender { items: items_tx, free_bytes: Arc::clone(&free_bytes), capacity };
+    (sender, Receiver { items: items_rx, free_bytes })
 }
 
-impl<T: Weigh> Sender<T> {
+impl<T: PayloadSize> Sender<T> {
     /// Sends an item; waits for free capacity.
-    pub(super) async fn send(&self, item: T) -> Result<(), Closed> {
-        let size = u32::try_from(item.bytes().saturating_add(OVERHEAD)).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).acquire_many_owned(size.min(self.capacity));
-        let permit = room.await.map_err(|_| Closed)?;
-        self.items.send((item, permit)).map_err(|_| Closed)
+    pub(super) async fn send(&self, item: T) -> Result<(), QueueClosed> {
+        let size = u32::try_from(item.payload_bytes().saturating_add(ITEM_OVERHEAD_BYTES))
+            .unwrap_or(u32::MAX);
+        let acquire = Arc::clone(&self.free_bytes).acquire_many_owned(size.min(self.capacity));
+        let permit = acquire.await.map_err(|_| QueueClosed)?;
+        self.items.send((item, permit)).map_err(|_| QueueClosed)
     }
 }
 
@@ -71,7 +72,7 @@ impl<T> Receiver<T> {
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         // Wakes senders that wait for capacity.
-        self.room.close();
+        self.free_bytes.close();
     }
 }
 
@@ -109,7 +110,7 @@ mod tests {
         let waiting = tokio::spawn(async move { sender.send(Bytes::new()).await });
         tokio::task::yield_now().await;
         drop(receiver);
-        let told = tokio::time::timeout(scaled(Duration::from_secs(5)), waiting).await.unwrap();
-        assert_eq!(told.unwrap(), Err(Closed));
+        let result = tokio::time::timeout(scaled(Duration::from_secs(5)), waiting).await.unwrap();
+        assert_eq!(result.unwrap(), Err(QueueClosed));
     }
 }

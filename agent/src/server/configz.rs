@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::config::thresholds::{Bound, Bounds};
 use crate::node::parse_taint;
 
-pub(super) async fn serve(State(node): State<Arc<dyn Backend>>) -> Json<Value> {
+pub(super) async fn serve_configz(State(node): State<Arc<dyn Backend>>) -> Json<Value> {
     Json(json!({"kubeletconfig": node.settings()}))
 }
 
@@ -23,7 +23,7 @@ pub(super) async fn serve(State(node): State<Arc<dyn Backend>>) -> Json<Value> {
 pub fn kubelet_configuration(config: &Config) -> Value {
     let thresholds = &config.thresholds;
     let graces: Map<String, Value> = (thresholds.soft_grace.iter())
-        .map(|(signal, grace)| (signal.name().to_owned(), json!(go_duration(*grace))))
+        .map(|(signal, grace)| (signal.name().to_owned(), json!(format_go_duration(*grace))))
         .collect();
     let ranks = config.shutdown.ranks().iter().filter(|_| !config.shutdown.is_off());
     let ranks: Vec<Value> = ranks
@@ -41,15 +41,15 @@ pub fn kubelet_configuration(config: &Config) -> Value {
         "containerRuntimeEndpoint": format!("unix://{}", config.docker_socket.display()),
         "enableServer": true,
         "enableSystemLogHandler": true,
-        "evictionHard": bounds(&thresholds.hard),
+        "evictionHard": eviction_thresholds_json(&thresholds.hard),
         "evictionMaxPodGracePeriod": thresholds.soft_pod_grace,
-        "evictionMinimumReclaim": bounds(&thresholds.reclaim),
-        "evictionPressureTransitionPeriod": go_duration(thresholds.transition),
-        "evictionSoft": bounds(&thresholds.soft),
+        "evictionMinimumReclaim": eviction_thresholds_json(&thresholds.reclaim),
+        "evictionPressureTransitionPeriod": format_go_duration(thresholds.transition),
+        "evictionSoft": eviction_thresholds_json(&thresholds.soft),
         "evictionSoftGracePeriod": graces,
         "imageGCHighThresholdPercent": config.image_gc.high_percent,
         "imageGCLowThresholdPercent": config.image_gc.low_percent,
-        "imageMinimumGCAge": go_duration(config.image_gc.least_age),
+        "imageMinimumGCAge": format_go_duration(config.image_gc.least_age),
         "maxPods": config.max_pods,
         "nodeLeaseDurationSeconds": config.lease_duration.as_secs(),
         "podPidsLimit": config.pod_pids.unwrap_or(-1),
@@ -68,21 +68,24 @@ pub fn kubelet_configuration(config: &Config) -> Value {
     document
 }
 
-fn bounds(all: &Bounds) -> Map<String, Value> {
+fn eviction_thresholds_json(thresholds: &Bounds) -> Map<String, Value> {
     let text = |bound: &Bound| match bound {
         Bound::Amount(amount) => amount.to_string(),
         // The kubelet has no syntax for the smaller of two values.
         Bound::Percent(share) | Bound::PercentUpTo(share, _) => format!("{share}%"),
     };
-    all.iter().map(|(signal, bound)| (signal.name().to_owned(), json!(text(bound)))).collect()
+    thresholds
+        .iter()
+        .map(|(signal, bound)| (signal.name().to_owned(), json!(text(bound))))
+        .collect()
 }
 
 /// Formats a duration as Go does: `1h0m5s`.
-fn go_duration(duration: Duration) -> String {
-    let all = duration.as_secs();
-    let hours = all / 3600;
-    let minutes = all / 60 % 60;
-    let seconds = all % 60;
+fn format_go_duration(duration: Duration) -> String {
+    let total_seconds = duration.as_secs();
+    let hours = total_seconds / 3600;
+    let minutes = total_seconds / 60 % 60;
+    let seconds = total_seconds % 60;
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
         (0, _) => format!("{minutes}m{seconds}s"),
@@ -103,7 +106,7 @@ mod tests {
         config.thresholds.soft_grace = read_graces("nodefs.available=90s").unwrap();
         config.register_taints = vec!["own=x:NoExecute".into()];
         config.pod_pids = Some(512);
-        let told = kubelet_configuration(&config);
+        let document = kubelet_configuration(&config);
         let cases = [
             ("evictionHard", json!({"memory.available": "10%"})),
             ("evictionSoft", json!({"nodefs.available": "1073741824"})),
@@ -116,8 +119,8 @@ mod tests {
             ("staticPodPath", Value::Null),
         ];
         for (name, expected) in cases {
-            assert_eq!(told[name], expected, "{name}");
+            assert_eq!(document[name], expected, "{name}");
         }
-        assert_eq!(go_duration(Duration::from_secs(3605)), "1h0m5s");
+        assert_eq!(format_go_duration(Duration::from_secs(3605)), "1h0m5s");
     }
 }

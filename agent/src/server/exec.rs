@@ -16,21 +16,21 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::{
-    Node,
+    SharedBackend,
     backend::{Backend, BackendError},
-    byte_queue::{self, Weigh},
-    exec_session::{failure, pump},
-    upgrade::{self, Asked, InvalidQuery},
-    websocket::Channels,
+    byte_queue::{self, PayloadSize},
+    exec_session::{copy_session_streams, internal_error_status},
+    upgrade::{self, InvalidQuery, RequestedUpgrade},
+    websocket::ExecSubprotocol,
 };
 use crate::runtime::{AttachOptions, ExecOptions, Session, Terminal, TerminalSize};
 
 /// Number of output messages that wait for the client; then the process blocks.
-pub(super) const QUEUE: usize = 32;
+pub(super) const OUTPUT_QUEUE_LEN: usize = 32;
 /// Bytes of input that wait for the process; then the client blocks.
-pub(super) const INCOMING_BYTES: u32 = 1 << 20;
+pub(super) const INPUT_QUEUE_BYTES: u32 = 1 << 20;
 
-const SPDY: [&str; 1] = ["v4.channel.k8s.io"];
+const SPDY_PROTOCOLS: [&str; 1] = ["v4.channel.k8s.io"];
 
 /// A message from the client.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,8 +43,8 @@ pub(super) enum Incoming {
     Resize(TerminalSize),
 }
 
-impl Weigh for Incoming {
-    fn bytes(&self) -> usize {
+impl PayloadSize for Incoming {
+    fn payload_bytes(&self) -> usize {
         match self {
             Self::Stdin(bytes) => bytes.len(),
             Self::StdinClosed | Self::Resize(_) => 0,
@@ -65,7 +65,7 @@ pub(super) enum Outgoing {
 
 /// The streams that a client requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct SessionOptions {
     pub(super) command: Vec<String>,
     pub(super) stdin: bool,
     pub(super) stdout: bool,
@@ -73,19 +73,19 @@ pub(super) struct Wanted {
     pub(super) tty: bool,
 }
 
-impl Wanted {
+impl SessionOptions {
     /// Parses the query. Accepts the kubelet's names (input, output, error) and the
     /// API's (stdin, stdout, stderr).
-    fn read(query: &str) -> Result<Self, InvalidQuery> {
+    fn from_query(query: &str) -> Result<Self, InvalidQuery> {
         let mut wanted = Self::default();
         for (key, value) in form_urlencoded::parse(query.as_bytes()) {
-            let on = skiff_api::untyped::truthy(&value);
+            let is_enabled = skiff_api::untyped::truthy(&value);
             match &*key {
                 "command" => wanted.command.push(value.into_owned()),
-                "stdin" | "input" => wanted.stdin |= on,
-                "stdout" | "output" => wanted.stdout |= on,
-                "stderr" | "error" => wanted.stderr |= on,
-                "tty" => wanted.tty |= on,
+                "stdin" | "input" => wanted.stdin |= is_enabled,
+                "stdout" | "output" => wanted.stdout |= is_enabled,
+                "stderr" | "error" => wanted.stderr |= is_enabled,
+                "tty" => wanted.tty |= is_enabled,
                 _ => {}
             }
         }
@@ -100,50 +100,50 @@ impl Wanted {
 }
 
 /// The request to run once the client's streams are open.
-struct Job {
-    kind: Kind,
+struct SessionRequest {
+    kind: SessionKind,
     /// The container's id.
     container: String,
-    wanted: Wanted,
+    wanted: SessionOptions,
 }
 
 #[derive(PartialEq)]
-enum Kind {
+enum SessionKind {
     Exec,
     Attach,
 }
 
 /// Namespace, pod and container.
-type Target = (String, String, String);
+type ContainerPath = (String, String, String);
 
-pub(super) async fn exec(
-    State(node): State<Node>,
-    Path(at): Path<Target>,
+pub(super) async fn serve_exec(
+    State(node): State<SharedBackend>,
+    Path(path): Path<ContainerPath>,
     request: Request,
 ) -> Response {
-    serve(node, Kind::Exec, at, request).await
+    serve_exec_or_attach(node, SessionKind::Exec, path, request).await
 }
 
-pub(super) async fn attach(
-    State(node): State<Node>,
-    Path(at): Path<Target>,
+pub(super) async fn serve_attach(
+    State(node): State<SharedBackend>,
+    Path(path): Path<ContainerPath>,
     request: Request,
 ) -> Response {
-    serve(node, Kind::Attach, at, request).await
+    serve_exec_or_attach(node, SessionKind::Attach, path, request).await
 }
 
-async fn serve(
-    node: Node,
-    kind: Kind,
-    (namespace, pod, name): Target,
+async fn serve_exec_or_attach(
+    node: SharedBackend,
+    kind: SessionKind,
+    (namespace, pod, name): ContainerPath,
     request: Request,
 ) -> Response {
-    let wanted = match Wanted::read(request.uri().query().unwrap_or_default()) {
-        Ok(wanted) if kind == Kind::Exec && wanted.command.is_empty() => {
+    let wanted = match SessionOptions::from_query(request.uri().query().unwrap_or_default()) {
+        Ok(wanted) if kind == SessionKind::Exec && wanted.command.is_empty() => {
             return (StatusCode::BAD_REQUEST, "you must specify a command").into_response();
         }
         Ok(wanted) => wanted,
-        Err(why) => return (StatusCode::BAD_REQUEST, why.to_string()).into_response(),
+        Err(error) => return (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
     };
     let container = match node.container(&namespace, &pod, &name, false).await {
         Ok(container) if container.is_running() => container.id,
@@ -153,53 +153,71 @@ async fn serve(
         }
         Err(error) => return error.into_response(),
     };
-    answer(node, Job { kind, container, wanted }, request)
+    upgrade_and_run_session(node, SessionRequest { kind, container, wanted }, request)
 }
 
-fn answer(node: Node, job: Job, request: Request) -> Response {
-    let asked: Asked = match upgrade::asked(request, &Channels::NAMES, &SPDY) {
-        Ok(asked) => asked,
-        Err(refusal) => return *refusal,
-    };
+fn upgrade_and_run_session(node: SharedBackend, job: SessionRequest, request: Request) -> Response {
+    let requested_upgrade: RequestedUpgrade =
+        match upgrade::negotiate_upgrade(request, &ExecSubprotocol::NAMES, &SPDY_PROTOCOLS) {
+            Ok(requested_upgrade) => requested_upgrade,
+            Err(refusal) => return *refusal,
+        };
     let job = Arc::new(job);
     let spdy_job = Arc::clone(&job);
     let spdy_node = Arc::clone(&node);
-    asked.answer(
+    requested_upgrade.accept_with_handlers(
         async move |socket, protocol| {
-            let (incoming_tx, incoming_rx) = byte_queue::channel(INCOMING_BYTES);
-            let (outgoing_tx, outgoing_rx) = mpsc::channel(QUEUE);
+            let (incoming_tx, incoming_rx) = byte_queue::channel(INPUT_QUEUE_BYTES);
+            let (outgoing_tx, outgoing_rx) = mpsc::channel(OUTPUT_QUEUE_LEN);
             if job.wanted.stdout {
                 // Clients may wait for this sign that the channels are open. The queue has room.
                 let _ = outgoing_tx.try_send(Outgoing::Stdout(Bytes::new()));
             }
             tokio::join!(
-                Channels::of(protocol).run(socket, incoming_tx, outgoing_rx),
-                run(&*node, &job, incoming_rx, outgoing_tx),
+                ExecSubprotocol::from_name(protocol).run_transport(
+                    socket,
+                    incoming_tx,
+                    outgoing_rx
+                ),
+                run_session(&*node, &job, incoming_rx, outgoing_tx),
             );
         },
         async move |transport| {
-            let (incoming_tx, incoming_rx) = byte_queue::channel(INCOMING_BYTES);
-            let (outgoing_tx, outgoing_rx) = mpsc::channel(QUEUE);
+            let (incoming_tx, incoming_rx) = byte_queue::channel(INPUT_QUEUE_BYTES);
+            let (outgoing_tx, outgoing_rx) = mpsc::channel(OUTPUT_QUEUE_LEN);
             tokio::join!(
-                super::exec_spdy::channels(transport, &spdy_job.wanted, incoming_tx, outgoing_rx),
-                run(&*spdy_node, &spdy_job, incoming_rx, outgoing_tx),
+                super::exec_spdy::run_spdy_transport(
+                    transport,
+                    &spdy_job.wanted,
+                    incoming_tx,
+                    outgoing_rx
+                ),
+                run_session(&*spdy_node, &spdy_job, incoming_rx, outgoing_tx),
             );
         },
     )
 }
 
 /// Runs a request until its process ends or the client disconnects.
-async fn run(
+async fn run_session(
     node: &dyn Backend,
-    job: &Job,
+    job: &SessionRequest,
     incoming: byte_queue::Receiver<Incoming>,
     outgoing: mpsc::Sender<Outgoing>,
 ) {
-    let status = match start(node, job).await {
+    let status = match start_runtime_session(node, job).await {
         Ok((session, terminal)) => {
-            pump(node.runtime(), &job.wanted, session, &terminal, incoming, &outgoing).await
+            copy_session_streams(
+                node.runtime(),
+                &job.wanted,
+                session,
+                &terminal,
+                incoming,
+                &outgoing,
+            )
+            .await
         }
-        Err(error) => Some(failure(&error.to_string())),
+        Err(error) => Some(internal_error_status(&error.to_string())),
     };
     if let Some(status) = status {
         // Fails only if the client has disconnected.
@@ -207,10 +225,13 @@ async fn run(
     }
 }
 
-async fn start(node: &dyn Backend, job: &Job) -> Result<(Session, Terminal), BackendError> {
-    let Job { kind, container, wanted } = job;
+async fn start_runtime_session(
+    node: &dyn Backend,
+    job: &SessionRequest,
+) -> Result<(Session, Terminal), BackendError> {
+    let SessionRequest { kind, container, wanted } = job;
     match kind {
-        Kind::Exec => {
+        SessionKind::Exec => {
             let options = ExecOptions {
                 command: wanted.command.clone(),
                 tty: wanted.tty,
@@ -223,7 +244,7 @@ async fn start(node: &dyn Backend, job: &Job) -> Result<(Session, Terminal), Bac
             let terminal = Terminal::Exec(session.id.clone());
             Ok((session, terminal))
         }
-        Kind::Attach => {
+        SessionKind::Attach => {
             let options =
                 AttachOptions { stdin: wanted.stdin, stdout: wanted.stdout, stderr: wanted.stderr };
             let session = node.runtime().attach(container, &options).await?;
@@ -233,7 +254,7 @@ async fn start(node: &dyn Backend, job: &Job) -> Result<(Session, Terminal), Bac
 }
 
 /// Parses `{"Width":80,"Height":24}`, with names in any case, as Go does.
-pub(super) fn read_size(text: &[u8]) -> Option<TerminalSize> {
+pub(super) fn parse_terminal_size(text: &[u8]) -> Option<TerminalSize> {
     let size: Value = serde_json::from_slice(&text.to_ascii_lowercase()).ok()?;
     let side = |key: &str| u16::try_from(size[key].as_u64()?).ok();
     Some(TerminalSize { width: side("width")?, height: side("height")? })
@@ -245,10 +266,10 @@ mod tests {
 
     #[test]
     fn queries_select_streams() {
-        let read = Wanted::read(
+        let read = SessionOptions::from_query(
             "command=sh&command=-c&command=a%26b&stdin=true&stdout=1&tty=true&stderr=true",
         );
-        let expected = Wanted {
+        let expected = SessionOptions {
             command: vec!["sh".into(), "-c".into(), "a&b".into()],
             stdin: true,
             stdout: true,
@@ -256,16 +277,19 @@ mod tests {
             tty: true,
         };
         assert_eq!(read, Ok(expected));
-        assert_eq!(Wanted::read("input=1").map(|wanted| wanted.stdin), Ok(true));
-        assert_eq!(Wanted::read("stdout=True&tty=False").map(|wanted| wanted.stdout), Ok(true));
-        assert!(Wanted::read("command=ls").is_err());
-        assert!(Wanted::read("command=ls&stdout=false").is_err());
+        assert_eq!(SessionOptions::from_query("input=1").map(|wanted| wanted.stdin), Ok(true));
+        assert_eq!(
+            SessionOptions::from_query("stdout=True&tty=False").map(|wanted| wanted.stdout),
+            Ok(true)
+        );
+        assert!(SessionOptions::from_query("command=ls").is_err());
+        assert!(SessionOptions::from_query("command=ls&stdout=false").is_err());
     }
 
     #[test]
     fn terminal_sizes_are_parsed() {
         assert_eq!(
-            read_size(br#"{"Width":80,"Height":24}"#),
+            parse_terminal_size(br#"{"Width":80,"Height":24}"#),
             Some(TerminalSize { width: 80, height: 24 })
         );
         for bad in [
@@ -275,7 +299,7 @@ mod tests {
             r#"{"Width":-1,"Height":1}"#,
             r#"{"Width":99999,"Height":1}"#,
         ] {
-            assert_eq!(read_size(bad.as_bytes()), None, "{bad}");
+            assert_eq!(parse_terminal_size(bad.as_bytes()), None, "{bad}");
         }
     }
 }

@@ -14,27 +14,27 @@ use tokio::{
 
 use super::{
     byte_queue,
-    exec::{Incoming, Outgoing, Wanted},
+    exec::{Incoming, Outgoing, SessionOptions},
 };
 use crate::runtime::{Output, Result, Runtime, Session, Terminal};
 
 /// Bytes of output that wait for a client that keeps up.
-const WINDOW_BYTES: u32 = 256 << 10;
+const OUTPUT_BUFFER_BYTES: u32 = 256 << 10;
 /// Additional bytes of an ended process's output; more than Docker buffers.
-const REST_BYTES: usize = 4 << 20;
+const EXTRA_BUFFER_BYTES: usize = 4 << 20;
 /// Time after which a process may have ended unnoticed: Docker answers no question about
 /// it while it waits for the pipes.
-const LOOK_UP: Duration = Duration::from_millis(500);
+const EXIT_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of polls for the exit code, which the runtime has only some time after the
 /// output ends.
-const EXIT_POLLS: u32 = 50;
-const EXIT_POLL: Duration = Duration::from_millis(20);
+const MAX_EXIT_CODE_POLLS: u32 = 50;
+const EXIT_CODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Copies data in both directions. Returns the final status; `None` if the session ends
 /// because its client has disconnected.
-pub(super) async fn pump(
+pub(super) async fn copy_session_streams(
     runtime: &dyn Runtime,
-    wanted: &Wanted,
+    wanted: &SessionOptions,
     Session { id, output, input }: Session,
     terminal: &Terminal,
     incoming: byte_queue::Receiver<Incoming>,
@@ -42,10 +42,17 @@ pub(super) async fn pump(
 ) -> Option<Value> {
     let is_exec = matches!(terminal, Terminal::Exec(_));
     let finished = async {
-        match drain(output, runtime.process_ended(terminal), wanted.stdout, outgoing).await {
-            Err(error) => failure(&error.to_string()),
-            Ok(()) if is_exec => exit_status(runtime, &id).await,
-            Ok(()) => success(),
+        match forward_process_output(
+            output,
+            runtime.process_ended(terminal),
+            wanted.stdout,
+            outgoing,
+        )
+        .await
+        {
+            Err(error) => internal_error_status(&error.to_string()),
+            Ok(()) if is_exec => poll_exit_status(runtime, &id).await,
+            Ok(()) => success_status(),
         }
     };
     // Before v5 a WebSocket client can end an upload only by disconnecting.
@@ -53,7 +60,7 @@ pub(super) async fn pump(
     let abandoned = async {
         tokio::select! {
             biased;
-            () = feed(runtime, terminal, incoming, input) => outgoing.closed().await,
+            () = forward_client_input(runtime, terminal, incoming, input) => outgoing.closed().await,
             () = outgoing.closed(), if !is_upload => {}
         }
         if is_upload && is_exec {
@@ -72,21 +79,21 @@ pub(super) async fn pump(
 }
 
 /// Passes the client's messages on until it disconnects, then closes the input.
-async fn feed(
+async fn forward_client_input(
     runtime: &dyn Runtime,
     terminal: &Terminal,
     mut incoming: byte_queue::Receiver<Incoming>,
     mut input: impl AsyncWrite + Unpin,
 ) {
     while let Some(piece) = incoming.recv().await {
-        let passed = match piece {
+        let result = match piece {
             Incoming::Stdin(bytes) => input.write_all(&bytes).await.and(input.flush().await),
             Incoming::StdinClosed => input.shutdown().await,
             Incoming::Resize(size) => {
                 runtime.resize(terminal, size).await.map_err(std::io::Error::other)
             }
         };
-        if let Err(error) = passed {
+        if let Err(error) = result {
             tracing::debug!(%error, "the process has ended or closed its input");
         }
     }
@@ -96,14 +103,14 @@ async fn feed(
 
 /// Sends the output at the client's pace, but reads ahead once the process has `ended`:
 /// two seconds later Docker discards what is still in its pipes.
-async fn drain(
+async fn forward_process_output(
     mut output: impl Stream<Item = Result<Output>> + Unpin,
     ended: impl Future<Output = ()>,
     wants_stdout: bool,
     outgoing: &mpsc::Sender<Outgoing>,
 ) -> Result<()> {
-    let room = &Semaphore::new(WINDOW_BYTES as usize);
-    let full = &Notify::new();
+    let free_bytes = &Semaphore::new(OUTPUT_BUFFER_BYTES as usize);
+    let buffer_full = &Notify::new();
     // Bounded by `room`.
     let (pieces_tx, mut pieces_rx) = mpsc::unbounded_channel();
     let read = async move {
@@ -113,11 +120,11 @@ async fn drain(
                 Output::Stdout(bytes) => (bytes.len(), Outgoing::Stdout(bytes)),
                 Output::Stderr(bytes) => (bytes.len(), Outgoing::Stderr(bytes)),
             };
-            if room.available_permits() < size {
-                full.notify_one();
+            if free_bytes.available_permits() < size {
+                buffer_full.notify_one();
             }
-            let size = u32::try_from(size).unwrap_or(u32::MAX).min(WINDOW_BYTES);
-            let permit = room.acquire_many(size).await;
+            let size = u32::try_from(size).unwrap_or(u32::MAX).min(OUTPUT_BUFFER_BYTES);
+            let permit = free_bytes.acquire_many(size).await;
             // The receiver outlives this loop.
             let _ = pieces_tx.send((piece, permit));
         }
@@ -129,39 +136,39 @@ async fn drain(
             let _ = outgoing.send(piece).await;
         }
     };
-    let widen = async {
-        full.notified().await;
+    let grow_buffer = async {
+        buffer_full.notified().await;
         let mut ended = pin!(ended);
-        if timeout(LOOK_UP, &mut ended).await.is_err() {
-            room.add_permits(REST_BYTES);
+        if timeout(EXIT_CHECK_TIMEOUT, &mut ended).await.is_err() {
+            free_bytes.add_permits(EXTRA_BUFFER_BYTES);
             ended.await;
         }
-        room.add_permits(REST_BYTES);
+        free_bytes.add_permits(EXTRA_BUFFER_BYTES);
         pending().await
     };
     tokio::select! {
         (result, ()) = futures::future::join(read, write) => result,
-        never = widen => never,
+        never = grow_buffer => never,
     }
 }
 
-async fn exit_status(runtime: &dyn Runtime, session: &str) -> Value {
-    for _ in 0..EXIT_POLLS {
+async fn poll_exit_status(runtime: &dyn Runtime, session: &str) -> Value {
+    for _ in 0..MAX_EXIT_CODE_POLLS {
         match runtime.exec_exit_code(session).await {
-            Ok(Some(0)) => return success(),
-            Ok(Some(code)) => return exited(code),
-            Ok(None) => tokio::time::sleep(EXIT_POLL).await,
-            Err(error) => return failure(&error.to_string()),
+            Ok(Some(0)) => return success_status(),
+            Ok(Some(code)) => return non_zero_exit_status(code),
+            Ok(None) => tokio::time::sleep(EXIT_CODE_POLL_INTERVAL).await,
+            Err(error) => return internal_error_status(&error.to_string()),
         }
     }
-    failure("the command closed its output and runs on")
+    internal_error_status("the command closed its output and runs on")
 }
 
-fn success() -> Value {
+fn success_status() -> Value {
     json!({ "metadata": {}, "status": "Success" })
 }
 
-fn exited(code: i64) -> Value {
+fn non_zero_exit_status(code: i64) -> Value {
     json!({
         "metadata": {},
         "status": "Failure",
@@ -171,12 +178,12 @@ fn exited(code: i64) -> Value {
     })
 }
 
-pub(super) fn failure(why: &str) -> Value {
+pub(super) fn internal_error_status(message: &str) -> Value {
     json!({
         "metadata": {},
         "status": "Failure",
         "reason": "InternalError",
-        "message": why,
+        "message": message,
         "code": 500,
     })
 }
@@ -198,10 +205,11 @@ mod tests {
         let (outgoing_tx, _) = mpsc::channel(1);
         let runtime = FakeRuntime::new();
         let terminal = Terminal::Exec("e".into());
-        let wanted = Wanted { stdin: true, ..Wanted::default() };
+        let wanted = SessionOptions { stdin: true, ..SessionOptions::default() };
         let session =
             Session { id: "e".into(), output: stream::pending().boxed(), input: Box::pin(input) };
-        let pumping = pump(&runtime, &wanted, session, &terminal, incoming_rx, &outgoing_tx);
+        let pumping =
+            copy_session_streams(&runtime, &wanted, session, &terminal, incoming_rx, &outgoing_tx);
         let mut read = String::new();
         tokio::select! {
             _ = pumping => panic!("the command was killed"),
@@ -213,13 +221,16 @@ mod tests {
     async fn a_slow_client_gets_the_output_that_docker_would_discard() {
         let after = |seconds| sleep(Duration::from_secs(seconds));
         // Docker discards the rest after five seconds.
-        for (name, noticed, bytes) in [("ends late", 3, 2 * REST_BYTES), ("locked", 6, REST_BYTES)]
+        for (name, noticed, bytes) in
+            [("ends late", 3, 2 * EXTRA_BUFFER_BYTES), ("locked", 6, EXTRA_BUFFER_BYTES)]
         {
             let piece = Output::Stdout(vec![0; 1 << 15].into());
             let output = stream::repeat(Ok(piece)).take(bytes >> 15).take_until(after(5));
             let (outgoing_tx, mut outgoing_rx) = mpsc::channel(1);
             let sending = async move {
-                drain(Box::pin(output), after(noticed), true, &outgoing_tx).await.unwrap();
+                forward_process_output(Box::pin(output), after(noticed), true, &outgoing_tx)
+                    .await
+                    .unwrap();
             };
             tokio::join!(sending, async {
                 after(60).await;

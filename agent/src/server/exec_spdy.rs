@@ -14,19 +14,19 @@ use tokio::{
 
 use super::{
     byte_queue,
-    exec::{Incoming, Outgoing, Wanted, read_size},
+    exec::{Incoming, Outgoing, SessionOptions, parse_terminal_size},
     spdy::connection::{self, Gone, Stream, StreamWriter},
 };
 
 /// Time for the client to open its streams.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum length of a resize message.
-const MAX_RESIZE: usize = 4096;
+const MAX_RESIZE_MESSAGE_BYTES: usize = 4096;
 
 /// Runs the transport until both sides are finished.
-pub(super) async fn channels<T>(
+pub(super) async fn run_spdy_transport<T>(
     transport: T,
-    wanted: &Wanted,
+    wanted: &SessionOptions,
     incoming: byte_queue::Sender<Incoming>,
     outgoing: mpsc::Receiver<Outgoing>,
 ) where
@@ -35,7 +35,7 @@ pub(super) async fn channels<T>(
     let (accepted_tx, accepted_rx) = mpsc::channel(8);
     let (served, ()) = tokio::join!(
         connection::serve(transport, accepted_tx),
-        exchange(accepted_rx, wanted, incoming, outgoing),
+        copy_stream_data(accepted_rx, wanted, incoming, outgoing),
     );
     if let Err(error) = served {
         tracing::debug!(%error, "SPDY connection ended");
@@ -44,13 +44,15 @@ pub(super) async fn channels<T>(
 
 /// Waits for the client's streams and copies data. Dropping `accepted` at the end
 /// closes the connection.
-async fn exchange(
+async fn copy_stream_data(
     mut accepted: mpsc::Receiver<Stream>,
-    wanted: &Wanted,
+    wanted: &SessionOptions,
     incoming: byte_queue::Sender<Incoming>,
     mut outgoing: mpsc::Receiver<Outgoing>,
 ) {
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, open(&mut accepted, wanted)).await;
+    let opened =
+        tokio::time::timeout(STREAM_OPEN_TIMEOUT, accept_requested_streams(&mut accepted, wanted))
+            .await;
     let Ok(Some(mut streams)) = opened else {
         return tracing::debug!("the client did not open the streams that it asked for");
     };
@@ -75,7 +77,7 @@ async fn exchange(
             let mut buffer = BytesMut::new();
             while let Some(bytes) = stream.incoming.recv().await {
                 buffer.extend_from_slice(&bytes);
-                for size in sizes(&mut buffer) {
+                for size in take_resize_messages(&mut buffer) {
                     if incoming.send(size).await.is_err() {
                         return;
                     }
@@ -85,7 +87,7 @@ async fn exchange(
     };
     let write = async move {
         while let Some(piece) = outgoing.recv().await {
-            if write(&writers, piece).await.is_err() {
+            if write_to_matching_stream(&writers, piece).await.is_err() {
                 return;
             }
         }
@@ -95,7 +97,7 @@ async fn exchange(
             }
         }
     };
-    let answer = async move {
+    let write_until_disconnect = async move {
         tokio::select! {
             () = write => {}
             // Refuses further streams; the channel ends when the client disconnects.
@@ -103,14 +105,14 @@ async fn exchange(
         }
     };
     // None ends the others: output outlives its process, and input its client.
-    tokio::join!(answer, read_stdin, read_resize);
+    tokio::join!(write_until_disconnect, read_stdin, read_resize);
 }
 
 /// Returns the streams by type when all requested ones are open. `None` if the client
 /// opens an unexpected one or disconnects.
-async fn open(
+async fn accept_requested_streams(
     accepted: &mut mpsc::Receiver<Stream>,
-    wanted: &Wanted,
+    wanted: &SessionOptions,
 ) -> Option<HashMap<String, Stream>> {
     let expected: Vec<&str> = [
         ("error", true),
@@ -134,7 +136,10 @@ async fn open(
     Some(streams)
 }
 
-async fn write(writers: &HashMap<&str, StreamWriter>, piece: Outgoing) -> Result<(), Gone> {
+async fn write_to_matching_stream(
+    writers: &HashMap<&str, StreamWriter>,
+    piece: Outgoing,
+) -> Result<(), Gone> {
     let (kind, bytes) = match piece {
         Outgoing::Stdout(bytes) => ("stdout", bytes),
         Outgoing::Stderr(bytes) => ("stderr", bytes),
@@ -148,17 +153,17 @@ async fn write(writers: &HashMap<&str, StreamWriter>, piece: Outgoing) -> Result
 
 /// Extracts complete messages, which are consecutive JSON objects, from the start of
 /// `buffer`. Drops invalid ones.
-fn sizes(buffer: &mut BytesMut) -> Vec<Incoming> {
-    let mut found = Vec::new();
+fn take_resize_messages(buffer: &mut BytesMut) -> Vec<Incoming> {
+    let mut messages = Vec::new();
     while let Some(end) = buffer.iter().position(|byte| *byte == b'}') {
         let message = buffer.split_to(end + 1);
         let text = message.trim_ascii();
-        found.extend(read_size(text).map(Incoming::Resize));
+        messages.extend(parse_terminal_size(text).map(Incoming::Resize));
     }
-    if buffer.len() > MAX_RESIZE {
+    if buffer.len() > MAX_RESIZE_MESSAGE_BYTES {
         buffer.clear();
     }
-    found
+    messages
 }
 
 #[cfg(test)]
@@ -173,7 +178,7 @@ mod tests {
     };
 
     /// Both ends of a connection whose client has sent two pieces of input.
-    async fn upload() -> (DuplexStream, DuplexStream, Wanted) {
+    async fn connection_with_input() -> (DuplexStream, DuplexStream, SessionOptions) {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let mut encoder = Encoder::new().unwrap();
         let mut out = BytesMut::new();
@@ -186,30 +191,30 @@ mod tests {
             frame::encode(&Frame::Data { id: 3, fin: false, payload: text.into() }, &mut out);
         }
         client.write_all(&out).await.unwrap();
-        (client, server, Wanted { stdin: true, ..Wanted::default() })
+        (client, server, SessionOptions { stdin: true, ..SessionOptions::default() })
     }
 
     #[tokio::test(start_paused = true)]
     async fn unread_input_does_not_lose_the_status() {
-        let (mut client, server, wanted) = upload().await;
+        let (mut client, server, wanted) = connection_with_input().await;
         let (incoming_tx, _) = byte_queue::channel(1);
         let (outgoing_tx, outgoing_rx) = mpsc::channel(1);
-        tokio::join!(channels(server, &wanted, incoming_tx, outgoing_rx), async move {
-            tokio::time::sleep(OPEN_TIMEOUT).await;
+        tokio::join!(run_spdy_transport(server, &wanted, incoming_tx, outgoing_rx), async move {
+            tokio::time::sleep(STREAM_OPEN_TIMEOUT).await;
             outgoing_tx.send(Outgoing::Status("Failure".into())).await.unwrap();
         });
-        let mut heard = Vec::new();
-        client.read_to_end(&mut heard).await.unwrap();
-        assert!(String::from_utf8_lossy(&heard).contains("Failure"));
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert!(String::from_utf8_lossy(&received).contains("Failure"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn input_outlives_its_client() {
-        let (mut client, server, wanted) = upload().await;
+        let (mut client, server, wanted) = connection_with_input().await;
         client.shutdown().await.unwrap();
         let (incoming_tx, mut incoming_rx) = byte_queue::channel(1);
         let (outgoing_tx, outgoing_rx) = mpsc::channel(1);
-        tokio::join!(channels(server, &wanted, incoming_tx, outgoing_rx), async move {
+        tokio::join!(run_spdy_transport(server, &wanted, incoming_tx, outgoing_rx), async move {
             outgoing_tx.closed().await;
             for text in ["a", "b"] {
                 assert_eq!(incoming_rx.recv().await, Some(Incoming::Stdin(text.into())));
@@ -221,8 +226,8 @@ mod tests {
     fn resize_messages_may_be_split_anywhere() {
         let size = |width, height| Incoming::Resize(TerminalSize { width, height });
         let mut buffer = BytesMut::from(&b"{\"Width\":1,\"Height\":2}\n{\"Width\":3,"[..]);
-        assert_eq!(sizes(&mut buffer), [size(1, 2)]);
+        assert_eq!(take_resize_messages(&mut buffer), [size(1, 2)]);
         buffer.extend_from_slice(b"\"Height\":4}\n{}{\"Width\":5,\"Height\":6}");
-        assert_eq!(sizes(&mut buffer), [size(3, 4), size(5, 6)]);
+        assert_eq!(take_resize_messages(&mut buffer), [size(3, 4), size(5, 6)]);
     }
 }

@@ -20,7 +20,7 @@ use crate::images::normalized;
 use crate::images::peers::ACCESS_HEADER;
 use crate::runtime::RuntimeError;
 
-type Node = Arc<dyn Backend>;
+type SharedBackend = Arc<dyn Backend>;
 
 /// Query with an image name.
 #[derive(Debug, Deserialize)]
@@ -30,7 +30,7 @@ pub(super) struct Named {
 
 impl Named {
     /// The name with its tag. Invalid names are rejected here.
-    fn normalized(&self) -> Result<String, BackendError> {
+    fn normalized_name(&self) -> Result<String, BackendError> {
         normalized(&self.name).ok_or_else(|| {
             BackendError::BadState(format!("{:?} is not the name of an image", self.name))
         })
@@ -38,7 +38,9 @@ impl Named {
 }
 
 /// `GET /images`.
-pub(super) async fn list(State(node): State<Node>) -> Result<Response, BackendError> {
+pub(super) async fn list_images(
+    State(node): State<SharedBackend>,
+) -> Result<Response, BackendError> {
     let images = node.images().all().await?;
     let items: Vec<_> = images
         .iter()
@@ -49,20 +51,20 @@ pub(super) async fn list(State(node): State<Node>) -> Result<Response, BackendEr
 
 /// `GET /images/tar?name=…` returns a tar of `docker save`, if pods with the secrets in
 /// [`ACCESS_HEADER`] may use the image.
-pub(super) async fn tar(
-    State(node): State<Node>,
+pub(super) async fn export_image(
+    State(node): State<SharedBackend>,
     Query(named): Query<Named>,
     headers: HeaderMap,
 ) -> Result<Response, BackendError> {
-    let name = named.normalized()?;
+    let name = named.normalized_name()?;
     let images = node.images();
     let Some(image) = images.now(&name).await? else {
         return Err(BackendError::NotFound(format!("no image {name:?} on this node")));
     };
     let access = images.access(&image);
-    let pod = headers.get(ACCESS_HEADER).and_then(|value| value.to_str().ok());
-    let Ok(pod) = pod.unwrap_or_default().parse::<Access>();
-    if !access.permits(&pod) {
+    let access_header = headers.get(ACCESS_HEADER).and_then(|value| value.to_str().ok());
+    let Ok(pod_access) = access_header.unwrap_or_default().parse::<Access>();
+    if !access.permits(&pod_access) {
         let message = "it came with an image pull secret that this pod does not bring";
         return Err(BackendError::Forbidden(message.into()));
     }
@@ -77,7 +79,7 @@ pub(super) async fn tar(
 /// `POST /images` with a tar of `docker save`. The response starts at once, because
 /// loading may take longer than the client's time-out; its only line contains the
 /// result.
-pub(super) async fn load(State(node): State<Node>, body: Body) -> Response {
+pub(super) async fn load_images(State(node): State<SharedBackend>, body: Body) -> Response {
     let loading = async move {
         let pieces = body.into_data_stream().map(|piece| {
             piece.map_err(|error| RuntimeError::Refused(format!("the image broke off: {error}")))
@@ -88,16 +90,16 @@ pub(super) async fn load(State(node): State<Node>, body: Body) -> Response {
         };
         Ok::<_, Infallible>(format!("{outcome}\n"))
     };
-    let answer = Body::from_stream(futures::stream::once(loading));
-    ([(header::CONTENT_TYPE, "application/json")], answer).into_response()
+    let response_body = Body::from_stream(futures::stream::once(loading));
+    ([(header::CONTENT_TYPE, "application/json")], response_body).into_response()
 }
 
 /// `DELETE /images?name=…`.
-pub(super) async fn remove(
-    State(node): State<Node>,
+pub(super) async fn remove_image(
+    State(node): State<SharedBackend>,
     Query(named): Query<Named>,
 ) -> Result<Response, BackendError> {
-    let name = named.normalized()?;
+    let name = named.normalized_name()?;
     if !node.images().is_pulling(&name) && node.images().now(&name).await?.is_none() {
         return Err(BackendError::NotFound(format!("no image {name:?} on this node")));
     }

@@ -16,12 +16,12 @@ use serde::Deserialize;
 use super::{
     backend::{Backend, BackendError},
     upgrade,
-    websocket::{self, Framing},
+    websocket::{self, ChannelEncoding},
 };
 use crate::runtime::{self, LogOptions, Output};
 
 /// WebSocket subprotocols for logs, preferred first; the empty one stands for none.
-const WEBSOCKET: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
+const WEBSOCKET_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
 
 /// Query of a log request, validated by the API server.
 #[derive(Debug, Default, Deserialize)]
@@ -38,7 +38,7 @@ pub(super) struct LogQuery {
 }
 
 impl LogQuery {
-    fn options(&self, now: Timestamp) -> LogOptions {
+    fn to_log_options(&self, now: Timestamp) -> LogOptions {
         let since = self
             .since_seconds
             .and_then(|seconds| now.checked_sub(SignedDuration::from_secs(seconds)).ok());
@@ -54,7 +54,7 @@ impl LogQuery {
     }
 }
 
-pub(super) async fn serve(
+pub(super) async fn serve_container_log(
     State(node): State<Arc<dyn Backend>>,
     Path((namespace, pod, container)): Path<(String, String, String)>,
     Query(query): Query<LogQuery>,
@@ -66,18 +66,24 @@ pub(super) async fn serve(
         let message = format!("container {container:?} in pod {pod:?} has not started");
         return Err(BackendError::NotFound(message));
     }
-    let lines = node.runtime().logs(&found.id, &query.options(Timestamp::now())).await?;
-    let bytes = lines.map(|piece| piece.map(|(Output::Stdout(it) | Output::Stderr(it))| it));
+    let lines = node.runtime().logs(&found.id, &query.to_log_options(Timestamp::now())).await?;
+    let bytes = lines.map(|piece| piece.map(|(Output::Stdout(data) | Output::Stderr(data))| data));
     let bytes = match query.limit_bytes {
-        Some(limit) => limited(bytes, limit).boxed(),
+        Some(limit) => take_first_bytes(bytes, limit).boxed(),
         None => bytes.boxed(),
     };
     if skiff_websocket::is_websocket(request.headers()) {
         // Clients may wait for an empty first message, or skip it.
         let bytes = stream::iter([Ok(Bytes::new())]).chain(bytes);
-        return Ok(match upgrade::asked(request, &WEBSOCKET, &[]) {
-            Ok(asked) => asked.answer(
-                |socket, protocol| websocket::send_all(socket, Framing::of(protocol), bytes),
+        return Ok(match upgrade::negotiate_upgrade(request, &WEBSOCKET_PROTOCOLS, &[]) {
+            Ok(requested_upgrade) => requested_upgrade.accept_with_handlers(
+                |socket, protocol| {
+                    websocket::send_byte_stream(
+                        socket,
+                        ChannelEncoding::for_subprotocol(protocol),
+                        bytes,
+                    )
+                },
                 async |_| (),
             ),
             Err(refusal) => *refusal,
@@ -88,17 +94,17 @@ pub(super) async fn serve(
 }
 
 /// The first `limit` bytes of a stream.
-fn limited<E>(
+fn take_first_bytes<E>(
     bytes: impl stream::Stream<Item = Result<Bytes, E>>,
     limit: u64,
 ) -> impl stream::Stream<Item = Result<Bytes, E>> {
-    stream::try_unfold((Box::pin(bytes), limit), |(mut bytes, left)| async move {
+    stream::try_unfold((Box::pin(bytes), limit), |(mut bytes, remaining)| async move {
         // Checked first: a followed log may never have another line.
-        let piece = if left == 0 { None } else { bytes.next().await.transpose()? };
+        let piece = if remaining == 0 { None } else { bytes.next().await.transpose()? };
         Ok(piece.map(|mut piece| {
-            piece.truncate(usize::try_from(left).unwrap_or(usize::MAX));
-            let left = left - piece.len() as u64;
-            (piece, (bytes, left))
+            piece.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
+            let remaining = remaining - piece.len() as u64;
+            (piece, (bytes, remaining))
         }))
     })
 }
@@ -112,7 +118,7 @@ mod tests {
         let now: Timestamp = "2026-01-01T00:01:00Z".parse().unwrap();
         let query = |text: &str| {
             let uri = format!("http://x/?{text}").parse().unwrap();
-            Query::<LogQuery>::try_from_uri(&uri).map(|query| query.0.options(now))
+            Query::<LogQuery>::try_from_uri(&uri).map(|query| query.0.to_log_options(now))
         };
         let options = query("follow=true&tailLines=3&sinceSeconds=60&timestamps=true").unwrap();
         assert!(options.follow && options.timestamps && options.stdout && options.stderr);
@@ -127,7 +133,8 @@ mod tests {
     #[tokio::test]
     async fn the_byte_limit_truncates_output() {
         let pieces = [Ok::<_, ()>(Bytes::from("abc")), Ok(Bytes::from("def"))];
-        let cut: Vec<_> = limited(stream::iter(pieces).chain(stream::pending()), 5).collect().await;
+        let cut: Vec<_> =
+            take_first_bytes(stream::iter(pieces).chain(stream::pending()), 5).collect().await;
         assert_eq!(cut, [Ok(Bytes::from("abc")), Ok(Bytes::from("de"))]);
     }
 }

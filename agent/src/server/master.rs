@@ -16,27 +16,31 @@ use skiff_api::volume_transfer::Transfer;
 use skiff_client::{Api, chain};
 
 /// Time for a running controller to name itself in the Node again.
-const RENEWAL: Duration = Duration::from_secs(10);
+const SENDER_RENEWAL_WAIT: Duration = Duration::from_secs(10);
 
 /// The API as this node reads it. A server that [`super::serve`] runs follows none.
 #[derive(Clone)]
-pub(super) struct Master {
+pub(super) struct VolumeRequestVerifier {
     pub(super) client: kube::Client,
     pub(super) node: String,
 }
 
-impl Master {
+impl VolumeRequestVerifier {
     /// Returns the volume if its files may be deleted: it is released with the policy `Delete`,
     /// or was never ready for a claim.
     pub(super) async fn confirm_deletion(&self, name: &str) -> io::Result<PersistentVolume> {
-        let volume = self.volume(name).await?;
+        let volume = self.get_volume(name).await?;
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
         let policy =
             volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
-        let is_over = matches!(phase, Some("Released" | "Failed")) && policy == Some("Delete");
+        let is_released_for_deletion =
+            matches!(phase, Some("Released" | "Failed")) && policy == Some("Delete");
         let is_unfinished = matches!(Transfer::of(&volume), Some(Transfer::Clone { .. }))
             || volume.annotations().get(SIZE_ENFORCED).is_some_and(|state| state == "pending");
-        self.ensure(is_over || is_unfinished, &format!("the deletion of volume {name}"))?;
+        self.require_confirmation(
+            is_released_for_deletion || is_unfinished,
+            &format!("the deletion of volume {name}"),
+        )?;
         Ok(volume)
     }
 
@@ -46,13 +50,15 @@ impl Master {
         name: &str,
         bytes: u64,
     ) -> io::Result<PersistentVolume> {
-        let volume = self.volume(name).await?;
-        let node = self.node().await?;
+        let volume = self.get_volume(name).await?;
+        let node = self.get_own_node().await?;
         let is_wanted = match size_limit(&volume).filter(|_| is_home(&volume, &node)) {
-            Some(limit) => bytes <= limit || self.is_claimed(volume.clone(), bytes).await?,
+            Some(limit) => {
+                bytes <= limit || self.claim_requests_at_least(volume.clone(), bytes).await?
+            }
             None => false,
         };
-        self.ensure(is_wanted, &format!("{bytes} bytes for volume {name}"))?;
+        self.require_confirmation(is_wanted, &format!("{bytes} bytes for volume {name}"))?;
         Ok(volume)
     }
 
@@ -61,7 +67,7 @@ impl Master {
     /// One of an earlier release has no id, and leaves its predecessor's in the Node. So the node
     /// removes that id, which comes back only if its controller still leads.
     pub(super) async fn confirm_sender(&self, sender: Option<&str>) -> io::Result<()> {
-        if sender.is_none() && self.sender().await?.is_some() {
+        if sender.is_none() && self.read_sender_annotation().await?.is_some() {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: null}}}));
             let nodes: Api<Node> = Api::all(self.client.clone());
             let removed = nodes.patch(&self.node, &PatchParams::default(), &patch).await;
@@ -71,17 +77,24 @@ impl Master {
                     chain(&error)
                 ))
             })?;
-            tokio::time::sleep(RENEWAL).await;
+            tokio::time::sleep(SENDER_RENEWAL_WAIT).await;
         }
-        let named = self.sender().await?;
-        self.ensure(named.as_deref() == sender, "this assignment of shared volumes")
+        let annotated_sender = self.read_sender_annotation().await?;
+        self.require_confirmation(
+            annotated_sender.as_deref() == sender,
+            "this assignment of shared volumes",
+        )
     }
 
-    async fn sender(&self) -> io::Result<Option<String>> {
-        Ok(self.node().await?.annotations().get(SENDER).cloned())
+    async fn read_sender_annotation(&self) -> io::Result<Option<String>> {
+        Ok(self.get_own_node().await?.annotations().get(SENDER).cloned())
     }
 
-    async fn is_claimed(&self, mut volume: PersistentVolume, bytes: u64) -> io::Result<bool> {
+    async fn claim_requests_at_least(
+        &self,
+        mut volume: PersistentVolume,
+        bytes: u64,
+    ) -> io::Result<bool> {
         let spec = volume.spec.get_or_insert_default();
         let claim = spec.claim_ref.take().unwrap_or_default();
         let claims: Api<PersistentVolumeClaim> =
@@ -90,29 +103,29 @@ impl Master {
         let claim = match claims.get(&name).await {
             // A master of an earlier release shows a claim only to the nodes of its pods.
             Err(kube::Error::Api(status)) if status.code == 403 => return Ok(true),
-            claim => claim.map_err(|error| self.unread("claim", &name, &error))?,
+            claim => claim.map_err(|error| self.read_error("claim", &name, &error))?,
         };
         spec.capacity = claim.spec.and_then(|spec| spec.resources?.requests);
         Ok(size_limit(&volume) >= Some(bytes))
     }
 
-    async fn volume(&self, name: &str) -> io::Result<PersistentVolume> {
+    async fn get_volume(&self, name: &str) -> io::Result<PersistentVolume> {
         let found = Api::<PersistentVolume>::all(self.client.clone()).get(name).await;
-        found.map_err(|error| self.unread("volume", name, &error))
+        found.map_err(|error| self.read_error("volume", name, &error))
     }
 
-    async fn node(&self) -> io::Result<Node> {
+    async fn get_own_node(&self) -> io::Result<Node> {
         let found = Api::<Node>::all(self.client.clone()).get(&self.node).await;
-        found.map_err(|error| self.unread("node", &self.node, &error))
+        found.map_err(|error| self.read_error("node", &self.node, &error))
     }
 
-    fn unread(&self, kind: &str, name: &str, error: &kube::Error) -> io::Error {
+    fn read_error(&self, kind: &str, name: &str, error: &kube::Error) -> io::Error {
         let node = &self.node;
         let cause = chain(error);
         io::Error::other(format!("node {node} cannot read {kind} {name} from its master: {cause}"))
     }
 
-    fn ensure(&self, is_confirmed: bool, request: &str) -> io::Result<()> {
+    fn require_confirmation(&self, is_confirmed: bool, request: &str) -> io::Result<()> {
         if is_confirmed {
             return Ok(());
         }
@@ -135,20 +148,20 @@ mod tests {
 
     const VOLUME: &str = "/api/v1/persistentvolumes/v";
 
-    fn start() -> (FakeApi, Master) {
+    fn fake_api_and_verifier() -> (FakeApi, VolumeRequestVerifier) {
         let api = FakeApi::new();
         api.put(
             "/api/v1/nodes/n",
             json!({"metadata": {"name": "n", "annotations": {SENDER: "1"}}}),
         );
-        (api.clone(), Master { client: api.client(), node: "n".into() })
+        (api.clone(), VolumeRequestVerifier { client: api.client(), node: "n".into() })
     }
 
     #[tokio::test]
     async fn only_a_released_or_unfinished_volume_is_deleted() {
-        let (api, master) = start();
+        let (api, master) = fake_api_and_verifier();
         assert!(master.confirm_deletion("v").await.is_err(), "an unknown volume");
-        for (phase, policy, notes, expected) in [
+        for (phase, policy, annotations, expected) in [
             ("Bound", "Delete", json!({SIZE_ENFORCED: "true"}), false),
             ("Released", "Retain", json!({}), false),
             ("Released", "Delete", json!({}), true),
@@ -157,7 +170,7 @@ mod tests {
             ("Pending", "Retain", json!({TRANSFER: "clone:old"}), true),
         ] {
             let volume = json!({
-                "metadata": {"annotations": notes},
+                "metadata": {"annotations": annotations},
                 "spec": {"persistentVolumeReclaimPolicy": policy}, "status": {"phase": phase},
             });
             api.put(VOLUME, volume.clone());
@@ -167,7 +180,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_volume_grows_on_its_home_up_to_its_claim() {
-        let (api, master) = start();
+        let (api, master) = fake_api_and_verifier();
         let claim = json!({"spec": {"resources": {"requests": {"storage": "32Mi"}}}});
         api.put("/api/v1/namespaces/a/persistentvolumeclaims/c", claim);
         let spec =
@@ -175,17 +188,17 @@ mod tests {
         for (home, mebibytes, expected) in
             [("n", 16, true), ("n", 32, true), ("n", 33, false), ("m", 16, false)]
         {
-            let notes =
+            let annotations =
                 json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: home, SIZE_ENFORCED: "true"});
-            api.put(VOLUME, json!({"metadata": {"annotations": notes}, "spec": spec}));
+            api.put(VOLUME, json!({"metadata": {"annotations": annotations}, "spec": spec}));
             let confirmed = master.confirm_size("v", mebibytes << 20).await;
             assert_eq!(confirmed.is_ok(), expected, "{home} {mebibytes}");
         }
     }
 
     #[tokio::test]
-    async fn only_the_controller_in_the_node_assigns() {
-        let (api, master) = start();
+    async fn only_the_controller_in_the_nodes_annotation_may_assign_volumes() {
+        let (api, master) = fake_api_and_verifier();
         master.confirm_sender(Some("1")).await.unwrap();
         assert!(master.confirm_sender(Some("2")).await.is_err());
         api.set_down(true);
@@ -194,11 +207,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_earlier_release_assigns_only_when_the_named_controller_is_gone() {
-        let (api, master) = start();
+        let (api, master) = fake_api_and_verifier();
         let path = "/api/v1/nodes/n";
         let named = api.get(path).unwrap();
         let controller = async {
-            tokio::time::sleep(RENEWAL / 2).await;
+            tokio::time::sleep(SENDER_RENEWAL_WAIT / 2).await;
             api.put(path, named);
         };
         let (confirmed, ()) = tokio::join!(master.confirm_sender(None), controller);

@@ -58,19 +58,19 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::tls::{self, Caller, CallingNode, ServingCertificate};
-use crate::volume::transfer::{Space, Transfers};
+use crate::volume::transfer::{DiskSpace, VolumeTransfers};
 use anonymous::{AnonymousConnection, AnonymousConnections};
 use backend::{Backend, BackendError};
 pub use certificate::Issuer;
-use certificate::{Signer, first_certificate, keep_fresh};
+use certificate::{CertificateSigner, keep_certificate_renewed, load_or_request_certificate};
 use token_access::{ApiReviewer, Verdict};
 
 /// Time-out of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for open streams to end after the agent was stopped.
-const GRACE: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-type Node = Arc<dyn Backend>;
+type SharedBackend = Arc<dyn Backend>;
 
 /// Configuration of the server.
 #[derive(Debug, Clone)]
@@ -94,38 +94,49 @@ pub async fn run(
     backend: Arc<dyn Backend>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let space = Space::new(&settings.data_dir, Default::default(), None);
-    run_with(listener.into(), settings, client, None, backend, space, cancel).await
+    let space = DiskSpace::new(&settings.data_dir, Default::default(), None);
+    run_with_options(listener.into(), settings, client, None, backend, space, cancel).await
 }
 
 /// Like [`run`], with the node's own eviction thresholds.
-pub(crate) async fn run_with(
+pub(crate) async fn run_with_options(
     listener: Listeners,
     settings: Settings,
     client: kube::Client,
     issuer: Option<Issuer>,
     backend: Arc<dyn Backend>,
-    space: Space,
+    space: DiskSpace,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let signer = issuer.map_or_else(|| Signer::Api(client.clone()), Signer::OwnMaster);
-    let Some(identity) = first_certificate(&settings, &signer, &cancel).await? else {
+    let signer =
+        issuer.map_or_else(|| CertificateSigner::Api(client.clone()), CertificateSigner::OwnMaster);
+    let Some(identity) = load_or_request_certificate(&settings, &signer, &cancel).await? else {
         return Ok(());
     };
     let certificate =
         Arc::new(ServingCertificate::new(&identity.certificate_pem, &identity.key_pem)?);
     let tls = tls::server_config(&settings.ca_pem, Arc::clone(&certificate))?;
     let reviewer = Arc::new(ApiReviewer::new(client.clone(), &settings.node_name));
-    let transfers =
-        Arc::new(Transfers::new(client.clone(), &settings.node_name, &settings.ca_pem, space));
-    let master = master::Master { client: client.clone(), node: settings.node_name.clone() };
-    let router = router(backend, reviewer)
+    let transfers = Arc::new(VolumeTransfers::new(
+        client.clone(),
+        &settings.node_name,
+        &settings.ca_pem,
+        space,
+    ));
+    let master =
+        master::VolumeRequestVerifier { client: client.clone(), node: settings.node_name.clone() };
+    let router = build_router(backend, reviewer)
         .layer(Extension(master))
-        .merge(volume_transfer::router(transfers.clone()));
+        .merge(volume_transfer::volume_transfer_router(transfers.clone()));
     tokio::join!(
         serve_routes(listener, tls, router, cancel.clone()),
-        cancel.run_until_cancelled(transfers.keep_claims()),
-        cancel.run_until_cancelled(keep_fresh(&settings, &signer, &certificate, identity)),
+        cancel.run_until_cancelled(transfers.keep_claims_file_updated()),
+        cancel.run_until_cancelled(keep_certificate_renewed(
+            &settings,
+            &signer,
+            &certificate,
+            identity
+        )),
         cancel.run_until_cancelled(skiff_hostnet::packet_counts::expire()),
     );
     Ok(())
@@ -136,10 +147,10 @@ pub async fn serve(
     listener: TcpListener,
     tls: Arc<rustls::ServerConfig>,
     backend: Arc<dyn Backend>,
-    reviewer: token_access::Shared,
+    reviewer: token_access::SharedReviewer,
     cancel: CancellationToken,
 ) {
-    serve_routes(listener.into(), tls, router(backend, reviewer), cancel).await;
+    serve_routes(listener.into(), tls, build_router(backend, reviewer), cancel).await;
 }
 
 async fn serve_routes(
@@ -164,7 +175,7 @@ async fn serve_routes(
                 }
             },
         };
-        let Some(slot) = anonymous.admit(address.ip().to_canonical()) else {
+        let Some(slot) = anonymous.try_add_connection(address.ip().to_canonical()) else {
             tracing::debug!(%address, "too many connections without a certificate");
             continue;
         };
@@ -174,8 +185,8 @@ async fn serve_routes(
         let name = move || format!("connection of {address}");
         connections.spawn(guard(Work::Request, name, async move {
             tokio::select! {
-                () = async { cancel.cancelled().await; tokio::time::sleep(GRACE).await } => {}
-                () = connection(stream, slot, acceptor, router) => {}
+                () = async { cancel.cancelled().await; tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await } => {}
+                () = serve_tls_connection(stream, slot, acceptor, router) => {}
             }
         }));
     }
@@ -183,7 +194,7 @@ async fn serve_routes(
     connections.wait().await;
 }
 
-async fn connection(
+async fn serve_tls_connection(
     stream: TcpStream,
     slot: AnonymousConnection,
     acceptor: TlsAcceptor,
@@ -219,61 +230,78 @@ async fn connection(
     }
 }
 
-fn router(backend: Node, reviewer: token_access::Shared) -> Router {
+fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) -> Router {
     // WebSocket clients GET, SPDY clients POST.
-    let guarded = Router::new()
-        .route("/containerLogs/{namespace}/{pod}/{container}", get(logs::serve))
-        .route("/exec/{namespace}/{pod}/{container}", get(exec::exec).post(exec::exec))
-        .route("/attach/{namespace}/{pod}/{container}", get(exec::attach).post(exec::attach))
-        .route("/portForward/{namespace}/{pod}", get(port_forward::serve).post(port_forward::serve))
-        .route("/podConnections/{namespace}/{pod}/{port}", get(pod_connection::serve))
-        .route("/podFacts", get(pod_facts::serve))
-        .route("/runningpods/", get(running_pods))
-        .route("/serviceTraffic", get(service_traffic::serve))
-        .route("/sharedVolumes", axum::routing::put(shared_volumes::assign))
-        .route("/nasDirectories", axum::routing::put(shared_volumes::ensure_on_nas))
-        .route("/configz", get(configz::serve))
-        .route("/logs/", get(system_logs::list))
-        .route("/logs/{*path}", get(system_logs::serve))
-        .route("/images", get(images::list).post(images::load).delete(images::remove))
-        .route("/networkPolicyCounters", get(policy_counters))
-        .route("/localVolumes/{name}", delete(volumes::remove))
-        .route("/localVolumes/{name}/size/{bytes}", axum::routing::put(volumes::set_size))
+    let api_server_routes = Router::new()
+        .route("/containerLogs/{namespace}/{pod}/{container}", get(logs::serve_container_log))
+        .route("/exec/{namespace}/{pod}/{container}", get(exec::serve_exec).post(exec::serve_exec))
+        .route(
+            "/attach/{namespace}/{pod}/{container}",
+            get(exec::serve_attach).post(exec::serve_attach),
+        )
+        .route(
+            "/portForward/{namespace}/{pod}",
+            get(port_forward::serve_port_forward).post(port_forward::serve_port_forward),
+        )
+        .route(
+            "/podConnections/{namespace}/{pod}/{port}",
+            get(pod_connection::serve_pod_connection),
+        )
+        .route("/podFacts", get(pod_facts::serve_pod_facts))
+        .route("/runningpods/", get(list_running_pods))
+        .route("/serviceTraffic", get(service_traffic::serve_service_traffic))
+        .route("/sharedVolumes", axum::routing::put(shared_volumes::assign_shared_volumes))
+        .route("/nasDirectories", axum::routing::put(shared_volumes::ensure_nas_directory))
+        .route("/configz", get(configz::serve_configz))
+        .route("/logs/", get(system_logs::list_log_dir))
+        .route("/logs/{*path}", get(system_logs::serve_log_path))
+        .route(
+            "/images",
+            get(images::list_images).post(images::load_images).delete(images::remove_image),
+        )
+        .route("/networkPolicyCounters", get(network_policy_counters))
+        .route("/localVolumes/{name}", delete(volumes::remove_volume))
+        .route("/localVolumes/{name}/size/{bytes}", axum::routing::put(volumes::set_volume_size))
         .layer(DefaultBodyLimit::disable())
-        .layer(middleware::from_fn(request_log::log))
-        .layer(middleware::from_fn(only_the_api_server));
-    let shared =
-        Router::new().route("/images/tar", get(images::tar)).layer(middleware::from_fn(nodes_too));
-    let numbers = Router::new()
-        .route("/metrics", get(usage::metrics))
-        .route("/metrics/probes", get(usage::probes))
-        .route("/metrics/slis", get(usage::health))
-        .route("/pods", get(pods))
-        .route("/pods/", get(pods))
-        .route("/metrics/cadvisor", get(usage::cadvisor))
-        .route("/metrics/resource", get(usage::resources))
-        .route("/stats/summary", get(usage::summary))
-        .layer(middleware::from_fn(request_log::log))
-        .layer(middleware::from_fn_with_state(reviewer, tokens_too));
-    guarded.merge(shared).merge(numbers).route("/healthz", get(async || "ok")).with_state(backend)
+        .layer(middleware::from_fn(request_log::log_request))
+        .layer(middleware::from_fn(require_api_server));
+    let node_routes = Router::new()
+        .route("/images/tar", get(images::export_image))
+        .layer(middleware::from_fn(require_api_server_or_node));
+    let monitoring_routes = Router::new()
+        .route("/metrics", get(usage::serve_agent_metrics))
+        .route("/metrics/probes", get(usage::serve_probe_metrics))
+        .route("/metrics/slis", get(usage::serve_health_metrics))
+        .route("/pods", get(list_pods))
+        .route("/pods/", get(list_pods))
+        .route("/metrics/cadvisor", get(usage::serve_cadvisor_metrics))
+        .route("/metrics/resource", get(usage::serve_resource_metrics))
+        .route("/stats/summary", get(usage::serve_stats_summary))
+        .layer(middleware::from_fn(request_log::log_request))
+        .layer(middleware::from_fn_with_state(reviewer, require_api_server_or_token));
+    api_server_routes
+        .merge(node_routes)
+        .merge(monitoring_routes)
+        .route("/healthz", get(async || "ok"))
+        .with_state(backend)
 }
 
-async fn pods(State(node): State<Node>) -> Json<Value> {
+async fn list_pods(State(node): State<SharedBackend>) -> Json<Value> {
     Json(node.pods())
 }
 
-async fn running_pods(State(node): State<Node>) -> Result<Json<Value>, BackendError> {
+async fn list_running_pods(State(node): State<SharedBackend>) -> Result<Json<Value>, BackendError> {
     node.running_pods().await.map(Json)
 }
 
-async fn policy_counters() -> Response {
+async fn network_policy_counters() -> Response {
     match skiff_policy::counters().await {
         Ok(counters) => Json(Value::from_iter(counters)).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 
-async fn only_the_api_server(
+async fn require_api_server(
     Extension(caller): Extension<Caller>,
     request: Request,
     next: Next,
@@ -285,33 +313,37 @@ async fn only_the_api_server(
     }
 }
 
-async fn nodes_too(Extension(caller): Extension<Caller>, request: Request, next: Next) -> Response {
-    match caller {
-        Caller::Node => next.run(request).await,
-        other => only_the_api_server(Extension(other), request, next).await,
-    }
-}
-
-async fn tokens_too(
-    State(reviewer): State<token_access::Shared>,
+async fn require_api_server_or_node(
     Extension(caller): Extension<Caller>,
     request: Request,
     next: Next,
 ) -> Response {
-    let Some(token) = token_access::bearer(request.headers()) else {
-        return only_the_api_server(Extension(caller), request, next).await;
+    match caller {
+        Caller::Node => next.run(request).await,
+        other => require_api_server(Extension(other), request, next).await,
+    }
+}
+
+async fn require_api_server_or_token(
+    State(reviewer): State<token_access::SharedReviewer>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some(token) = token_access::bearer_token(request.headers()) else {
+        return require_api_server(Extension(caller), request, next).await;
     };
-    let subresource = token_access::subresource(request.uri().path());
-    match token_access::review(&reviewer, token, subresource).await {
+    let subresource = token_access::subresource_for_path(request.uri().path());
+    match token_access::authorize_token(&reviewer, token, subresource).await {
         Ok(Verdict::Allowed) => next.run(request).await,
         Ok(Verdict::Forbidden) => {
-            let why = format!("Forbidden: it takes the verb get on nodes/{subresource}");
-            (StatusCode::FORBIDDEN, why).into_response()
+            let message = format!("Forbidden: it takes the verb get on nodes/{subresource}");
+            (StatusCode::FORBIDDEN, message).into_response()
         }
         Ok(Verdict::Unknown) => (StatusCode::UNAUTHORIZED, "Unauthorized").into_response(),
         Err(error) => {
-            let why = format!("the API server cannot be asked about the token: {error}");
-            (StatusCode::SERVICE_UNAVAILABLE, why).into_response()
+            let message = format!("the API server cannot be asked about the token: {error}");
+            (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
     }
 }

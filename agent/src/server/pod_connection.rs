@@ -17,22 +17,22 @@ use axum::{
 };
 use hyper_util::rt::TokioIo;
 
-use super::Node;
+use super::SharedBackend;
 use super::upgrade::spawn_connection;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buffer size per direction.
-const BUFFER: usize = 32 << 10;
+const BUFFER_BYTES: usize = 32 << 10;
 
 /// The protocol after the upgrade.
-const PROTOCOL: HeaderValue = HeaderValue::from_static("tcp");
+const UPGRADE_PROTOCOL: HeaderValue = HeaderValue::from_static("tcp");
 
-pub(super) async fn serve(
-    State(node): State<Node>,
+pub(super) async fn serve_pod_connection(
+    State(node): State<SharedBackend>,
     Path((namespace, pod, port)): Path<(String, String, u16)>,
     mut request: Request,
 ) -> Response {
-    if request.headers().get(header::UPGRADE) != Some(&PROTOCOL) {
+    if request.headers().get(header::UPGRADE) != Some(&UPGRADE_PROTOCOL) {
         return (StatusCode::BAD_REQUEST, "Upgrade request required").into_response();
     }
     let address = node.address(&namespace, &pod);
@@ -48,17 +48,19 @@ pub(super) async fn serve(
     };
     let client = hyper::upgrade::on(&mut request);
     spawn_connection("a connection to a pod", async move {
-        let moved = async {
+        let tunnel = async {
             stream.set_nodelay(true)?;
             let client = client.await.map_err(std::io::Error::other)?;
-            skiff_client::tunnel(TokioIo::new(client), stream, BUFFER).await;
+            skiff_client::tunnel(TokioIo::new(client), stream, BUFFER_BYTES).await;
             Ok::<(), std::io::Error>(())
         };
-        if let Err(error) = moved.await {
+        if let Err(error) = tunnel.await {
             tracing::debug!(%error, "no connection to a pod");
         }
     });
-    let headers =
-        [(header::CONNECTION, HeaderValue::from_static("Upgrade")), (header::UPGRADE, PROTOCOL)];
+    let headers = [
+        (header::CONNECTION, HeaderValue::from_static("Upgrade")),
+        (header::UPGRADE, UPGRADE_PROTOCOL),
+    ];
     (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }

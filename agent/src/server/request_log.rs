@@ -3,7 +3,7 @@
 use axum::{extract::Request, middleware::Next, response::Response};
 use tracing::Instrument as _;
 
-pub(super) async fn log(request: Request, next: Next) -> Response {
+pub(super) async fn log_request(request: Request, next: Next) -> Response {
     let id = request.headers().get("audit-id").and_then(|id| id.to_str().ok());
     // The query may contain a command with confidential arguments.
     let span = tracing::info_span!("request", request_id = id, path = request.uri().path());

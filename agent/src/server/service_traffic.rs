@@ -11,10 +11,10 @@ use skiff_api::gateway::ADMIN_PORT;
 use skiff_hostnet::{packet_counts, passes};
 
 /// Time that a request waits for the proxy, and for the gateway. A trace takes a second at most.
-const PATIENCE: Duration = Duration::from_millis(300);
+const COMPONENT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Greatest length of the gateway's counters in bytes, and number of reported routes.
-const MAX_COUNTERS: usize = 8 << 20;
+const MAX_COUNTERS_BYTES: usize = 8 << 20;
 const MAX_ROUTES: usize = 4096;
 
 /// The address at which a client has reached the node.
@@ -31,14 +31,17 @@ pub(super) struct Options {
     packets: bool,
 }
 
-pub(super) async fn serve(
+pub(super) async fn serve_service_traffic(
     Query(options): Query<Options>,
     node: Option<Extension<NodeAddress>>,
 ) -> Json<Value> {
     let Options { services, slices, packets } = options;
     // After a time-out the report shows that the rules are behind.
-    let _ = tokio::time::timeout(PATIENCE, passes::reached(passes::Revisions { services, slices }))
-        .await;
+    let _ = tokio::time::timeout(
+        COMPONENT_TIMEOUT,
+        passes::reached(passes::Revisions { services, slices }),
+    )
+    .await;
     let mut flows = None;
     if packets {
         let read = packet_counts::read().await;
@@ -47,7 +50,8 @@ pub(super) async fn serve(
     let mut routes = Vec::new();
     if let Some(Extension(NodeAddress(Some(address)))) = node.filter(|_| packets) {
         // Most nodes have no gateway.
-        let served = tokio::time::timeout(PATIENCE, served_routes(address)).await;
+        let served =
+            tokio::time::timeout(COMPONENT_TIMEOUT, fetch_gateway_route_counters(address)).await;
         routes = served.ok().flatten().unwrap_or_default();
     }
     let (passes, failed) = passes::report();
@@ -55,17 +59,18 @@ pub(super) async fn serve(
 }
 
 /// Asks the gateway, whose connections to pods pass no service rule.
-async fn served_routes(address: IpAddr) -> Option<Vec<Value>> {
+async fn fetch_gateway_route_counters(address: IpAddr) -> Option<Vec<Value>> {
     let stream = tokio::net::TcpStream::connect((address, ADMIN_PORT)).await.ok()?;
     let request = http::Request::get("/routes").header("host", "gateway").body(Body::empty());
     let response = skiff_http::send_once(stream, request.ok()?).await.ok()?;
-    let body = axum::body::to_bytes(Body::new(response.into_body()), MAX_COUNTERS).await.ok()?;
+    let body =
+        axum::body::to_bytes(Body::new(response.into_body()), MAX_COUNTERS_BYTES).await.ok()?;
     let routes: Vec<Value> = serde_json::from_slice(&body).ok()?;
-    let short = routes.iter().take(MAX_ROUTES).map(|route| {
+    let summaries = routes.iter().take(MAX_ROUTES).map(|route| {
         json!({
             "kind": route["kind"], "namespace": route["namespace"], "name": route["name"],
             "classes": route["stats"]["classes"], "recent": route["recent"],
         })
     });
-    Some(short.collect())
+    Some(summaries.collect())
 }

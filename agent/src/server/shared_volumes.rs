@@ -11,10 +11,10 @@ use serde_json::Value;
 use skiff_api::shared_volume::{Assignment, NasDirectory, Report};
 
 use super::backend::Backend;
-use super::master::Master;
+use super::master::VolumeRequestVerifier;
 use crate::volume::shared::nas;
 
-type Failure = (StatusCode, String);
+type ErrorResponse = (StatusCode, String);
 
 #[derive(Deserialize)]
 pub(super) struct Origin {
@@ -23,44 +23,44 @@ pub(super) struct Origin {
 }
 
 /// `PUT /sharedVolumes?sender=ID`
-pub(super) async fn assign(
+pub(super) async fn assign_shared_volumes(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<Master>>,
+    master: Option<Extension<VolumeRequestVerifier>>,
     Query(origin): Query<Origin>,
     Json(body): Json<Value>,
-) -> Result<Json<Report>, Failure> {
-    let desired: Assignment = parse(&body)?;
+) -> Result<Json<Report>, ErrorResponse> {
+    let desired: Assignment = decode_body(&body)?;
     let shared = node.shared_volumes().ok_or((StatusCode::NOT_FOUND, String::new()))?;
     if let Some(master) = master {
-        master.confirm_sender(origin.sender.as_deref()).await.map_err(refused)?;
+        master.confirm_sender(origin.sender.as_deref()).await.map_err(forbidden_response)?;
     }
-    let report = shared.assign(desired).await;
+    let report = shared.apply_assignment(desired).await;
     report.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
 }
 
 /// `PUT /nasDirectories`
-pub(super) async fn ensure_on_nas(
+pub(super) async fn ensure_nas_directory(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<Master>>,
+    master: Option<Extension<VolumeRequestVerifier>>,
     Json(body): Json<Value>,
-) -> Result<(), Failure> {
-    let mut desired: NasDirectory = parse(&body)?;
+) -> Result<(), ErrorResponse> {
+    let mut desired: NasDirectory = decode_body(&body)?;
     let data_dir = node.volumes_dir().parent().ok_or((StatusCode::NOT_FOUND, String::new()))?;
     // A new directory precedes its object, and harms nothing.
     if let Some(master) = master.filter(|_| !desired.exists) {
         let name = desired.volume.name_any();
-        desired.volume = master.confirm_deletion(&name).await.map_err(refused)?;
+        desired.volume = master.confirm_deletion(&name).await.map_err(forbidden_response)?;
     }
-    let done = nas::ensure(data_dir, &desired).await;
+    let done = nas::ensure_nas_directory(data_dir, &desired).await;
     done.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-fn refused(error: std::io::Error) -> Failure {
+fn forbidden_response(error: std::io::Error) -> ErrorResponse {
     (StatusCode::FORBIDDEN, error.to_string())
 }
 
 /// `Json<T>` would compile a second parser for `T` and for every type within it.
-fn parse<T: DeserializeOwned>(body: &Value) -> Result<T, Failure> {
+fn decode_body<T: DeserializeOwned>(body: &Value) -> Result<T, ErrorResponse> {
     skiff_codec::decode(body)
         .map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, format!("invalid body: {error}")))
 }

@@ -21,7 +21,7 @@ const MAX_SOCKETS: usize = 1024;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
 const REQUEST_BYTES: u32 = 72;
-const ANSWER_BYTES: usize = 72;
+const RESPONSE_HEAD_BYTES: usize = 72;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -36,20 +36,20 @@ pub(super) struct Sockets {
 
 /// The TCP part of [`Sockets`].
 #[derive(Default)]
-struct Listeners {
+struct TcpListeners {
     tcp: BTreeSet<SocketAddr>,
     ipv6_only: BTreeSet<u16>,
 }
 
 /// Blocks while the kernel walks its tables.
-pub(super) fn read(pid: i32) -> io::Result<Sockets> {
-    let both = |protocol: &str, state| {
+pub(super) fn read_listening_sockets(pid: i32) -> io::Result<Sockets> {
+    let read_ipv4_and_ipv6 = |protocol: &str, state| {
         let open = |suffix| File::open(format!("/proc/{pid}/net/{protocol}{suffix}"));
-        let mut found = parse(BufReader::new(open("")?), state)?;
+        let mut found = parse_socket_table(BufReader::new(open("")?), state)?;
         match open("6") {
             // A kernel without IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            file => found.extend(parse(BufReader::new(file?), state)?),
+            file => found.extend(parse_socket_table(BufReader::new(file?), state)?),
         }
         io::Result::Ok(found)
     };
@@ -57,38 +57,40 @@ pub(super) fn read(pid: i32) -> io::Result<Sockets> {
     // sock_diag. That needs its own thread: it enters the namespace and stays there.
     let thread = std::thread::Builder::new().spawn(move || {
         setns(File::open(format!("/proc/{pid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?;
-        tcp_listeners()
+        query_tcp_listeners()
     })?;
-    let Listeners { tcp, ipv6_only } = match thread.join() {
+    let TcpListeners { tcp, ipv6_only } = match thread.join() {
         Ok(Ok(listeners)) => listeners,
         // Without the module `tcp_diag`, assume the kernel's default: both families.
-        _ => Listeners { tcp: both("tcp", TCP_LISTEN)?, ipv6_only: BTreeSet::new() },
+        _ => {
+            TcpListeners { tcp: read_ipv4_and_ipv6("tcp", TCP_LISTEN)?, ipv6_only: BTreeSet::new() }
+        }
     };
-    Ok(Sockets { tcp, udp: both("udp", UDP_UNCONNECTED)?, ipv6_only, of_node: false })
+    Ok(Sockets { tcp, udp: read_ipv4_and_ipv6("udp", UDP_UNCONNECTED)?, ipv6_only, of_node: false })
 }
 
-fn parse(table: impl BufRead, wanted: u8) -> io::Result<BTreeSet<SocketAddr>> {
-    let mut found = BTreeSet::new();
+fn parse_socket_table(table: impl BufRead, wanted_state: u8) -> io::Result<BTreeSet<SocketAddr>> {
+    let mut sockets = BTreeSet::new();
     for line in table.lines().skip(1) {
         let line = line?;
         let mut fields = line.split_whitespace();
         let local = fields.nth(1);
         let state = fields.nth(1);
-        if state.is_some_and(|state| u8::from_str_radix(state, 16) == Ok(wanted)) {
-            found.extend(local.and_then(address));
-        } else if wanted == TCP_LISTEN {
+        if state.is_some_and(|state| u8::from_str_radix(state, 16) == Ok(wanted_state)) {
+            sockets.extend(local.and_then(parse_proc_address));
+        } else if wanted_state == TCP_LISTEN {
             // Listeners come first, and there may be a million connections.
             break;
         }
-        if found.len() > MAX_SOCKETS {
+        if sockets.len() > MAX_SOCKETS {
             return Err(io::Error::other(format!("there are more than {MAX_SOCKETS}")));
         }
     }
-    Ok(found)
+    Ok(sockets)
 }
 
 /// Parses `0100007F:1F90`. The address is printed as 32-bit words in the machine's byte order.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_proc_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
     for word in words.as_bytes().chunks(8) {
@@ -100,9 +102,9 @@ fn address(text: &str) -> Option<SocketAddr> {
 }
 
 /// Asks sock_diag(7), which also shows the option `IPV6_V6ONLY`.
-fn tcp_listeners() -> io::Result<Listeners> {
+fn query_tcp_listeners() -> io::Result<TcpListeners> {
     let socket = rtnetlink::sys::Socket::new(libc::NETLINK_SOCK_DIAG as isize)?;
-    let mut listeners = Listeners::default();
+    let mut listeners = TcpListeners::default();
     for family in [libc::AF_INET, libc::AF_INET6] {
         let mut request = NetlinkBuffer::new([0; REQUEST_BYTES as usize]);
         request.set_length(REQUEST_BYTES);
@@ -113,19 +115,19 @@ fn tcp_listeners() -> io::Result<Listeners> {
         request[16..18].copy_from_slice(&[family as u8, libc::IPPROTO_TCP as u8]);
         request[20..24].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
         socket.send(&request, 0)?;
-        while listeners.add(&socket.recv_from_full()?.0)?.is_continue() {}
+        while listeners.add_from_datagram(&socket.recv_from_full()?.0)?.is_continue() {}
     }
     Ok(listeners)
 }
 
-impl Listeners {
+impl TcpListeners {
     /// Adds the sockets in one datagram of an answer, and breaks after the last one.
-    fn add(&mut self, mut datagram: &[u8]) -> io::Result<ControlFlow<()>> {
+    fn add_from_datagram(&mut self, mut datagram: &[u8]) -> io::Result<ControlFlow<()>> {
         while !datagram.is_empty() {
             let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
-            let parts = message.payload().split_at_checked(ANSWER_BYTES);
-            let (SOCK_DIAG_BY_FAMILY, Some((head, attributes))) = (message.message_type(), parts)
-            else {
+            let parts = message.payload().split_at_checked(RESPONSE_HEAD_BYTES);
+            let describes_socket = message.message_type() == SOCK_DIAG_BY_FAMILY;
+            let Some((head, attributes)) = parts.filter(|_| describes_socket) else {
                 // The last message begins with an error number.
                 return match message.payload() {
                     [0, 0, 0, 0, ..] => Ok(ControlFlow::Break(())),
@@ -140,7 +142,9 @@ impl Listeners {
             };
             self.tcp.insert(SocketAddr::new(ip.map_err(io::Error::other)?.to_canonical(), port));
             let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
-            if attributes.any(|one| one.kind() == INET_DIAG_SKV6ONLY && one.value() == [1]) {
+            if attributes
+                .any(|attribute| attribute.kind() == INET_DIAG_SKV6ONLY && attribute.value() == [1])
+            {
                 self.ipv6_only.insert(port);
             }
             if self.tcp.len() > 2 * MAX_SOCKETS {
@@ -159,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_of_sock_diag_is_no_empty_list() {
+    fn a_sock_diag_error_is_not_treated_as_an_empty_list() {
         let message = |kind: u16, payload: &[u8]| {
             let mut message = NetlinkBuffer::new([&[0; 16][..], payload].concat());
             message.set_length(16 + u32::try_from(payload.len()).unwrap());
@@ -167,13 +171,18 @@ mod tests {
             message.into_inner()
         };
         let end = |error: i32| message(libc::NLMSG_DONE as u16, &error.to_ne_bytes());
-        let mut head = [0; ANSWER_BYTES];
+        let mut head = [0; RESPONSE_HEAD_BYTES];
         head[..12].copy_from_slice(&[2, TCP_LISTEN, 0, 0, 0, 80, 0, 0, 127, 0, 0, 1]);
-        let mut listeners = Listeners::default();
-        assert!(listeners.add(&message(SOCK_DIAG_BY_FAMILY, &head)).unwrap().is_continue());
-        assert!(listeners.add(&end(0)).unwrap().is_break());
+        let mut listeners = TcpListeners::default();
+        assert!(
+            listeners
+                .add_from_datagram(&message(SOCK_DIAG_BY_FAMILY, &head))
+                .unwrap()
+                .is_continue()
+        );
+        assert!(listeners.add_from_datagram(&end(0)).unwrap().is_break());
         assert_eq!(listeners.tcp, BTreeSet::from([SocketAddr::from(([127, 0, 0, 1], 80))]));
-        assert!(listeners.add(&end(-libc::ENOENT)).is_err());
+        assert!(listeners.add_from_datagram(&end(-libc::ENOENT)).is_err());
     }
 
     #[test]
@@ -189,6 +198,10 @@ mod tests {
                 && udp.contains(&bound.local_addr().unwrap())
                 && !udp.contains(&connected.local_addr().unwrap())
         };
-        assert!((0..10).any(|_| is_right(read(std::process::id().cast_signed()).unwrap())));
+        assert!(
+            (0..10).any(|_| is_right(
+                read_listening_sockets(std::process::id().cast_signed()).unwrap()
+            ))
+        );
     }
 }

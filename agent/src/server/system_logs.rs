@@ -17,20 +17,20 @@ use super::backend::Backend;
 use crate::volume;
 
 /// `GET /logs/`.
-pub(super) async fn list(State(node): State<Arc<dyn Backend>>) -> Response {
-    answer(node.log_dir(), "").await
+pub(super) async fn list_log_dir(State(node): State<Arc<dyn Backend>>) -> Response {
+    log_response_or_error(node.log_dir(), "").await
 }
 
 /// `GET /logs/PATH`.
-pub(super) async fn serve(
+pub(super) async fn serve_log_path(
     State(node): State<Arc<dyn Backend>>,
     Path(path): Path<String>,
 ) -> Response {
-    answer(node.log_dir(), &path).await
+    log_response_or_error(node.log_dir(), &path).await
 }
 
-async fn answer(dir: &FilePath, path: &str) -> Response {
-    match open(dir, path).await {
+async fn log_response_or_error(dir: &FilePath, path: &str) -> Response {
+    match file_or_listing_response(dir, path).await {
         Ok(response) => response,
         Err(error) => {
             let status = match error.kind() {
@@ -44,8 +44,8 @@ async fn answer(dir: &FilePath, path: &str) -> Response {
     }
 }
 
-async fn open(dir: &FilePath, path: &str) -> io::Result<Response> {
-    let file = volume::open_beneath(dir, path).await?;
+async fn file_or_listing_response(dir: &FilePath, path: &str) -> io::Result<Response> {
+    let file = volume::open_inside_directory(dir, path).await?;
     if !file.metadata()?.is_dir() {
         let file = tokio::fs::File::from_std(file);
         let text = [(header::CONTENT_TYPE, "text/plain; charset=utf-8")];
@@ -54,10 +54,10 @@ async fn open(dir: &FilePath, path: &str) -> io::Result<Response> {
     // Relative links in the listing need the trailing slash.
     if !path.is_empty() && !path.ends_with('/') {
         let name = path.rsplit('/').next().unwrap_or_default();
-        let location = [(header::LOCATION, format!("{}/", in_url(name)))];
+        let location = [(header::LOCATION, format!("{}/", escape_for_url(name)))];
         return Ok((StatusCode::MOVED_PERMANENTLY, location).into_response());
     }
-    let names = volume::blocking(move || {
+    let names = volume::run_blocking(move || {
         let mut names = Vec::new();
         for entry in fs::read_dir(format!("/proc/self/fd/{}", file.as_raw_fd()))? {
             let entry = entry?;
@@ -69,14 +69,18 @@ async fn open(dir: &FilePath, path: &str) -> io::Result<Response> {
     });
     let mut page = "<pre>\n".to_owned();
     for name in names.await? {
-        page.push_str(&format!("<a href=\"{}\">{}</a>\n", in_url(&name), in_html(&name)));
+        page.push_str(&format!(
+            "<a href=\"{}\">{}</a>\n",
+            escape_for_url(&name),
+            escape_for_html(&name)
+        ));
     }
     page.push_str("</pre>\n");
     Ok(Html(page).into_response())
 }
 
 /// Escapes a name for use in a URL.
-fn in_url(name: &str) -> String {
+fn escape_for_url(name: &str) -> String {
     let mut url = String::new();
     for byte in name.bytes() {
         match byte {
@@ -88,6 +92,6 @@ fn in_url(name: &str) -> String {
     url
 }
 
-fn in_html(name: &str) -> String {
+fn escape_for_html(name: &str) -> String {
     name.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;")
 }

@@ -19,7 +19,7 @@ use tokio_tungstenite::{
 
 use super::{
     backend::{Backend, BackendError, Node as RealNode},
-    router,
+    build_router,
     token_access::{Reviewer, Verdict},
 };
 use crate::images::Images;
@@ -27,17 +27,17 @@ use crate::runtime::{Container, ContainerSpec, Output, Runtime, fake::FakeRuntim
 use crate::tls::Caller;
 use crate::usage::Meter;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node whose pods all listen on one local port. Port 81 refuses connections.
-struct Node {
+struct TestBackend {
     inner: RealNode,
-    listens: u16,
+    pod_port: u16,
     logs: tempfile::TempDir,
 }
 
 #[async_trait]
-impl Backend for Node {
+impl Backend for TestBackend {
     fn runtime(&self) -> &dyn Runtime {
         self.inner.runtime()
     }
@@ -56,7 +56,7 @@ impl Backend for Node {
         if port == 81 {
             return Err(std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into());
         }
-        Ok(TcpStream::connect(("127.0.0.1", self.listens)).await?)
+        Ok(TcpStream::connect(("127.0.0.1", self.pod_port)).await?)
     }
 
     fn pods(&self) -> Value {
@@ -93,19 +93,19 @@ impl Backend for Node {
 }
 
 /// A server with the pod `ns/p`, whose container `c` has logged a line.
-async fn server() -> u16 {
-    server_on(Arc::new(FakeRuntime::new())).await
+async fn start_server() -> u16 {
+    start_server_with_runtime(Arc::new(FakeRuntime::new())).await
 }
 
-async fn server_on(runtime: Arc<FakeRuntime>) -> u16 {
-    server_for(Caller::ApiServer, runtime).await
+async fn start_server_with_runtime(runtime: Arc<FakeRuntime>) -> u16 {
+    start_server_for_caller(Caller::ApiServer, runtime).await
 }
 
 /// Allows `reader` to read metrics, and `other` nothing.
-struct Tokens;
+struct FakeTokenReviewer;
 
 #[async_trait]
-impl Reviewer for Tokens {
+impl Reviewer for FakeTokenReviewer {
     async fn review(&self, token: &str, subresource: &str) -> Result<Verdict, kube::Error> {
         Ok(match (token, subresource) {
             ("reader", "metrics") | ("other", "proxy") => Verdict::Allowed,
@@ -115,7 +115,7 @@ impl Reviewer for Tokens {
     }
 }
 
-async fn server_for(caller: Caller, runtime: Arc<FakeRuntime>) -> u16 {
+async fn start_server_for_caller(caller: Caller, runtime: Arc<FakeRuntime>) -> u16 {
     runtime.add_image("img");
     for name in ["c", labels::SANDBOX] {
         let spec = ContainerSpec {
@@ -130,12 +130,12 @@ async fn server_for(caller: Caller, runtime: Arc<FakeRuntime>) -> u16 {
     }
     runtime.set_exec_code("false", 1);
     let echo = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let listens = echo.local_addr().unwrap().port();
+    let pod_port = echo.local_addr().unwrap().port();
     tokio::spawn(async move {
         loop {
             let (mut socket, _) = echo.accept().await.unwrap();
-            let mut asked = [0; 4];
-            socket.read_exact(&mut asked).await.unwrap();
+            let mut request = [0; 4];
+            socket.read_exact(&mut request).await.unwrap();
             socket.write_all(b"pong").await.unwrap();
         }
     });
@@ -145,20 +145,21 @@ async fn server_for(caller: Caller, runtime: Arc<FakeRuntime>) -> u16 {
     std::fs::write(logs.path().join("apt/a & b.log"), "news\n").unwrap();
     std::os::unix::fs::symlink("/etc", logs.path().join("out")).unwrap();
     let router =
-        router(Arc::new(Node { inner, listens, logs }), Arc::new(Tokens)).layer(Extension(caller));
+        build_router(Arc::new(TestBackend { inner, pod_port, logs }), Arc::new(FakeTokenReviewer))
+            .layer(Extension(caller));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move { axum::serve(listener, router).await });
     port
 }
 
-/// Connects with `protocol`, if any, sends `says`, and returns all messages until the
+/// Connects with `protocol`, if any, sends `to_send`, and returns all messages until the
 /// end.
-async fn hears(
+async fn exchange_websocket_messages(
     port: u16,
     path: &str,
     protocol: Option<&str>,
-    says: &[Message],
+    to_send: &[Message],
 ) -> Result<Vec<Message>, String> {
     let mut request = format!("ws://127.0.0.1:{port}{path}").into_client_request().unwrap();
     if let Some(protocol) = protocol {
@@ -170,41 +171,41 @@ async fn hears(
         client_async(request, stream).await.map_err(|error| error.to_string())?;
     let chosen = response.headers().get("sec-websocket-protocol");
     assert_eq!(chosen.map(|name| name.to_str().unwrap()), protocol);
-    for message in says {
+    for message in to_send {
         socket.send(message.clone()).await.unwrap();
     }
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     let listen = async {
         while let Some(message) = socket.next().await {
             match message.unwrap() {
                 Message::Close(_) => return,
-                other => heard.push(other),
+                other => received.push(other),
             }
         }
     };
-    tokio::time::timeout(scaled(LIMIT), listen).await.expect("the server ends the stream");
-    Ok(heard)
+    tokio::time::timeout(scaled(TEST_TIMEOUT), listen).await.expect("the server ends the stream");
+    Ok(received)
 }
 
-fn binary(bytes: &'static [u8]) -> Message {
+fn binary_message(bytes: &'static [u8]) -> Message {
     Message::binary(bytes)
 }
 
 #[tokio::test]
 async fn exec_reports_the_result_in_every_version() {
-    let port = server().await;
+    let port = start_server().await;
     let run = async |program: &str, protocol: Option<&str>| {
         let path = format!("/exec/ns/p/c?command={program}&stdout=1");
-        let mut heard = hears(port, &path, protocol, &[]).await.unwrap();
-        assert_eq!(heard.remove(0).len(), 1, "an empty message comes first");
-        heard
+        let mut received = exchange_websocket_messages(port, &path, protocol, &[]).await.unwrap();
+        assert_eq!(received.remove(0).len(), 1, "an empty message comes first");
+        received
     };
     let with_channel = |text: &[u8]| Message::binary([b"\x03", text].concat());
     let success = br#"{"metadata":{},"status":"Success"}"#;
     for protocol in ["v5.channel.k8s.io", "v4.channel.k8s.io"] {
         assert_eq!(run("true", Some(protocol)).await, [with_channel(success)], "{protocol}");
-        let heard = run("false", Some(protocol)).await;
-        let status: Value = serde_json::from_slice(&heard[0].clone().into_data()[1..]).unwrap();
+        let received = run("false", Some(protocol)).await;
+        let status: Value = serde_json::from_slice(&received[0].clone().into_data()[1..]).unwrap();
         assert_eq!(status["details"]["causes"][0]["message"], "1", "{protocol}");
     }
     let failed = "command terminated with non-zero exit code: exit status 1";
@@ -215,14 +216,16 @@ async fn exec_reports_the_result_in_every_version() {
     let text = run("false", Some("base64.channel.k8s.io")).await;
     assert!(matches!(&text[..], [Message::Text(text)] if text.starts_with('3')), "{text:?}");
 
-    let refused = hears(port, "/exec/ns/p/c?command=true&stdout=1", Some("v9.io"), &[]).await;
+    let refused =
+        exchange_websocket_messages(port, "/exec/ns/p/c?command=true&stdout=1", Some("v9.io"), &[])
+            .await;
     assert!(refused.unwrap_err().contains("400"));
 }
 
 #[tokio::test]
 async fn commands_are_killed_when_the_client_disconnects() {
     let runtime = Arc::new(FakeRuntime::new());
-    let port = server_on(runtime.clone()).await;
+    let port = start_server_with_runtime(runtime.clone()).await;
     let url = format!("ws://127.0.0.1:{port}/exec/ns/p/c?command=sleep&stdout=1");
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let (client, _) = client_async(url, stream).await.unwrap();
@@ -233,32 +236,38 @@ async fn commands_are_killed_when_the_client_disconnects() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(scaled(LIMIT), ended).await.expect("the command is ended");
+    tokio::time::timeout(scaled(TEST_TIMEOUT), ended).await.expect("the command is ended");
 }
 
 #[tokio::test]
 async fn logs_are_available_over_websocket() {
-    let port = server().await;
-    let log = async |protocol| hears(port, "/containerLogs/ns/p/c", protocol, &[]).await;
-    assert_eq!(log(Some("binary.k8s.io")).await.unwrap(), [binary(b""), binary(b"alive\n")]);
-    assert_eq!(log(None).await.unwrap(), [binary(b""), binary(b"alive\n")]);
+    let port = start_server().await;
+    let log = async |protocol| {
+        exchange_websocket_messages(port, "/containerLogs/ns/p/c", protocol, &[]).await
+    };
+    assert_eq!(
+        log(Some("binary.k8s.io")).await.unwrap(),
+        [binary_message(b""), binary_message(b"alive\n")]
+    );
+    assert_eq!(log(None).await.unwrap(), [binary_message(b""), binary_message(b"alive\n")]);
     assert_eq!(
         log(Some("base64.binary.k8s.io")).await.unwrap(),
         ["", "YWxpdmUK"].map(Message::text)
     );
     assert!(log(Some("v4.channel.k8s.io")).await.unwrap_err().contains("400"));
-    let missing = hears(port, "/containerLogs/ns/p/none", None, &[]).await;
+    let missing = exchange_websocket_messages(port, "/containerLogs/ns/p/none", None, &[]).await;
     assert!(missing.unwrap_err().contains("404"));
 }
 
 #[tokio::test]
 async fn ports_are_forwarded_over_numbered_channels() {
-    let port = server().await;
+    let port = start_server().await;
     let path = "/portForward/ns/p?ports=80&ports=81";
-    let ping = [binary(b"\0ping")];
-    let heard = hears(port, path, Some("v4.channel.k8s.io"), &ping).await.unwrap();
+    let ping = [binary_message(b"\0ping")];
+    let received =
+        exchange_websocket_messages(port, path, Some("v4.channel.k8s.io"), &ping).await.unwrap();
     let mut channels: BTreeMap<u8, Vec<Vec<u8>>> = BTreeMap::new();
-    for message in heard {
+    for message in received {
         let bytes = message.into_data();
         channels.entry(bytes[0]).or_default().push(bytes[1..].to_vec());
     }
@@ -269,18 +278,20 @@ async fn ports_are_forwarded_over_numbered_channels() {
     let why = String::from_utf8(channels[&3][1].clone()).unwrap();
     assert!(why.contains("port 81") && why.contains("connection refused"), "{why}");
 
-    for (path, says) in [
+    for (path, status) in [
         ("/portForward/ns/p", "400"),
         ("/portForward/ns/p?ports=0", "400"),
         ("/portForward/ns/none?ports=80", "404"),
     ] {
-        let refused = hears(port, path, Some("v4.channel.k8s.io"), &[]).await.unwrap_err();
-        assert!(refused.contains(says), "{path}: {refused}");
+        let refused = exchange_websocket_messages(port, path, Some("v4.channel.k8s.io"), &[])
+            .await
+            .unwrap_err();
+        assert!(refused.contains(status), "{path}: {refused}");
     }
 }
 
 /// The complete response to a GET request.
-async fn get(port: u16, path: &str) -> String {
+async fn http_get(port: u16, path: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let request = format!("GET {path} HTTP/1.0\r\nHost: n\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -291,7 +302,7 @@ async fn get(port: u16, path: &str) -> String {
 
 #[tokio::test]
 async fn system_logs_do_not_expose_other_files() {
-    let port = server().await;
+    let port = start_server().await;
     let cases = [
         ("/logs/", "200", "<a href=\"apt/\">apt/</a>\n<a href=\"out\">out</a>"),
         ("/logs/apt", "301", "location: apt/"),
@@ -304,16 +315,16 @@ async fn system_logs_do_not_expose_other_files() {
         ("/runningpods/", "200", "\"name\":\"c\""),
     ];
     for (path, status, part) in cases {
-        let answer = get(port, path).await;
-        let told = answer.split(' ').nth(1).unwrap();
-        assert!(told == status && answer.contains(part), "{path}: {answer}");
+        let answer = http_get(port, path).await;
+        let actual_status = answer.split(' ').nth(1).unwrap();
+        assert!(actual_status == status && answer.contains(part), "{path}: {answer}");
         assert!(!answer.contains("root:"), "{path}");
     }
 }
 
 #[tokio::test]
 async fn bearer_tokens_only_allow_metrics() {
-    let port = server_for(Caller::Anonymous, Arc::new(FakeRuntime::new())).await;
+    let port = start_server_for_caller(Caller::Anonymous, Arc::new(FakeRuntime::new())).await;
     let cases = [
         ("/metrics", Some("reader"), 200),
         ("/metrics/cadvisor", Some("reader"), 200),

@@ -23,9 +23,9 @@ use skiff_client::Api;
 use tokio::time::Instant;
 
 /// Lifetime of a cached result.
-const LIFE: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of cached results.
-const REMEMBERED: usize = 256;
+const MAX_CACHED_VERDICTS: usize = 256;
 
 /// Result of a review.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,22 +47,26 @@ pub trait Reviewer: Send + Sync + 'static {
 }
 
 /// Digest of token and subresource.
-type Question = [u8; 32];
+type CacheKey = [u8; 32];
 
 /// Sends reviews to the API server, authenticated as the node.
 pub struct ApiReviewer {
     client: kube::Client,
     node: String,
-    known: Mutex<HashMap<Question, (Instant, Verdict)>>,
+    cache: Mutex<HashMap<CacheKey, (Instant, Verdict)>>,
 }
 
 impl ApiReviewer {
     /// Reviews access to `node` with its client.
     pub fn new(client: kube::Client, node: &str) -> Self {
-        Self { client, node: node.to_owned(), known: Mutex::default() }
+        Self { client, node: node.to_owned(), cache: Mutex::default() }
     }
 
-    async fn ask(&self, token: &str, subresource: &str) -> Result<Verdict, kube::Error> {
+    async fn review_with_api_server(
+        &self,
+        token: &str,
+        subresource: &str,
+    ) -> Result<Verdict, kube::Error> {
         let params = PostParams::default();
         let spec = TokenReviewSpec { token: Some(token.to_owned()), ..Default::default() };
         let review = TokenReview { spec, ..Default::default() };
@@ -72,7 +76,7 @@ impl ApiReviewer {
             return Ok(Verdict::Unknown);
         };
         let review = SubjectAccessReview {
-            spec: access(user, &self.node, subresource),
+            spec: access_review_spec(user, &self.node, subresource),
             ..Default::default()
         };
         let reviews: Api<SubjectAccessReview> = Api::all(self.client.clone());
@@ -85,33 +89,33 @@ impl ApiReviewer {
 #[async_trait]
 impl Reviewer for ApiReviewer {
     async fn review(&self, token: &str, subresource: &str) -> Result<Verdict, kube::Error> {
-        let question: Question = Sha256::new()
+        let cache_key: CacheKey = Sha256::new()
             .chain_update(subresource)
             .chain_update([0])
             .chain_update(token)
             .finalize()
             .into();
-        let known = self.known.lock().get(&question).copied();
-        if let Some((at, verdict)) = known
-            && at.elapsed() < LIFE
+        let cached = self.cache.lock().get(&cache_key).copied();
+        if let Some((cached_at, verdict)) = cached
+            && cached_at.elapsed() < CACHE_TTL
         {
             return Ok(verdict);
         }
-        let verdict = self.ask(token, subresource).await?;
-        let mut known = self.known.lock();
-        if known.len() >= REMEMBERED {
-            known.retain(|_, (at, _)| at.elapsed() < LIFE);
+        let verdict = self.review_with_api_server(token, subresource).await?;
+        let mut cache = self.cache.lock();
+        if cache.len() >= MAX_CACHED_VERDICTS {
+            cache.retain(|_, (cached_at, _)| cached_at.elapsed() < CACHE_TTL);
         }
         // Many different tokens within a minute are probably guesses; they are not
         // cached.
-        if known.len() < REMEMBERED {
-            known.insert(question, (Instant::now(), verdict));
+        if cache.len() < MAX_CACHED_VERDICTS {
+            cache.insert(cache_key, (Instant::now(), verdict));
         }
         Ok(verdict)
     }
 }
 
-fn access(user: UserInfo, node: &str, subresource: &str) -> SubjectAccessReviewSpec {
+fn access_review_spec(user: UserInfo, node: &str, subresource: &str) -> SubjectAccessReviewSpec {
     let attributes = ResourceAttributes {
         verb: Some("get".to_owned()),
         version: Some("v1".to_owned()),
@@ -131,7 +135,7 @@ fn access(user: UserInfo, node: &str, subresource: &str) -> SubjectAccessReviewS
 }
 
 /// The Node subresource for a path, as in the kubelet.
-pub(super) fn subresource(path: &str) -> &'static str {
+pub(super) fn subresource_for_path(path: &str) -> &'static str {
     match path {
         "/pods" | "/pods/" => "pods",
         "/stats/summary" => "stats",
@@ -140,8 +144,8 @@ pub(super) fn subresource(path: &str) -> &'static str {
 }
 
 /// Reviews a token. As in the kubelet, `nodes/proxy` includes `nodes/pods`.
-pub(super) async fn review(
-    reviewer: &Shared,
+pub(super) async fn authorize_token(
+    reviewer: &SharedReviewer,
     token: &str,
     subresource: &str,
 ) -> Result<Verdict, kube::Error> {
@@ -152,10 +156,10 @@ pub(super) async fn review(
 }
 
 /// The bearer token of a request.
-pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
+pub(super) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token.trim())
 }
 
 /// The reviewer in the request's extensions.
-pub(super) type Shared = Arc<dyn Reviewer>;
+pub(super) type SharedReviewer = Arc<dyn Reviewer>;

@@ -13,11 +13,11 @@ use skiff_websocket::{Socket, Upgrade, is_websocket, tokens};
 
 /// Maximum size of a WebSocket message, as in Kubernetes. Some programs send a whole
 /// file as one message.
-const MESSAGE_BYTES: usize = 32 << 20;
-pub(super) const STREAM_VERSION: &str = "x-stream-protocol-version";
+const MAX_MESSAGE_BYTES: usize = 32 << 20;
+pub(super) const STREAM_VERSION_HEADER: &str = "x-stream-protocol-version";
 
 /// An upgrade requested by a client.
-pub(super) enum Asked {
+pub(super) enum RequestedUpgrade {
     /// WebSocket with this subprotocol.
     WebSocket(Upgrade, &'static str),
     /// SPDY; resolves to the connection after the response is sent.
@@ -25,7 +25,7 @@ pub(super) enum Asked {
 }
 
 /// Response to a request that cannot be upgraded.
-pub(super) type Refusal = Box<Response>;
+pub(super) type UpgradeRejection = Box<Response>;
 
 /// A mistake in the query of exec, attach or port-forward.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -42,34 +42,41 @@ pub(super) enum InvalidQuery {
 
 /// Parses the upgrade request. `web` and `spdy` are the supported subprotocols,
 /// preferred first; an empty name matches a client that names none.
-pub(super) fn asked(
+pub(super) fn negotiate_upgrade(
     request: Request,
     web: &[&'static str],
     spdy: &[&'static str],
-) -> Result<Asked, Refusal> {
+) -> Result<RequestedUpgrade, UpgradeRejection> {
     let (mut parts, _) = request.into_parts();
     if tokens(&parts.headers, "upgrade").any(|name| name.eq_ignore_ascii_case("SPDY/3.1")) {
-        let Some(protocol) = choose(&parts.headers, STREAM_VERSION, spdy) else {
-            return Err(unacceptable(spdy));
+        let Some(protocol) = choose_subprotocol(&parts.headers, STREAM_VERSION_HEADER, spdy) else {
+            return Err(unsupported_subprotocol_response(spdy));
         };
         return match parts.extensions.remove::<hyper::upgrade::OnUpgrade>() {
-            Some(upgrade) => Ok(Asked::Spdy(upgrade, protocol)),
-            None => Err(refuse("the connection cannot be upgraded")),
+            Some(upgrade) => Ok(RequestedUpgrade::Spdy(upgrade, protocol)),
+            None => Err(bad_request("the connection cannot be upgraded")),
         };
     }
     if is_websocket(&parts.headers) {
-        return websocket(&mut parts, web);
+        return negotiate_websocket(&mut parts, web);
     }
-    Err(refuse("Upgrade request required"))
+    Err(bad_request("Upgrade request required"))
 }
 
-fn websocket(parts: &mut Parts, web: &[&'static str]) -> Result<Asked, Refusal> {
-    let Some(protocol) = choose(&parts.headers, header::SEC_WEBSOCKET_PROTOCOL.as_str(), web)
+fn negotiate_websocket(
+    parts: &mut Parts,
+    web: &[&'static str],
+) -> Result<RequestedUpgrade, UpgradeRejection> {
+    let Some(protocol) =
+        choose_subprotocol(&parts.headers, header::SEC_WEBSOCKET_PROTOCOL.as_str(), web)
     else {
-        return Err(refuse(&format!("unable to upgrade: one of {} is required", named(web))));
+        return Err(bad_request(&format!(
+            "unable to upgrade: one of {} is required",
+            format_subprotocol_list(web)
+        )));
     };
-    let invalid = || refuse("a WebSocket needs a GET with Sec-WebSocket-Key and version 13");
-    Ok(Asked::WebSocket(Upgrade::requested(parts).ok_or_else(invalid)?, protocol))
+    let invalid = || bad_request("a WebSocket needs a GET with Sec-WebSocket-Key and version 13");
+    Ok(RequestedUpgrade::WebSocket(Upgrade::requested(parts).ok_or_else(invalid)?, protocol))
 }
 
 /// Serves an upgraded connection in a guarded task. It ends with the connection, which the server
@@ -81,28 +88,28 @@ pub(super) fn spawn_connection(
     tokio::spawn(guard(Work::Connection, move || object.to_owned(), serve).map(drop).boxed());
 }
 
-type WebHandler = Box<dyn FnOnce(Socket, &'static str) -> BoxFuture<'static, ()> + Send>;
+type WebSocketHandler = Box<dyn FnOnce(Socket, &'static str) -> BoxFuture<'static, ()> + Send>;
 type SpdyHandler = Box<dyn FnOnce(TokioIo<Upgraded>) -> BoxFuture<'static, ()> + Send>;
 
-impl Asked {
+impl RequestedUpgrade {
     /// Responds with status 101 and runs one of the two handlers on the connection.
-    pub(super) fn answer<W, S, WF, SF>(self, web: W, spdy: S) -> Response
+    pub(super) fn accept_with_handlers<W, S, WF, SF>(self, web: W, spdy: S) -> Response
     where
         W: FnOnce(Socket, &'static str) -> WF + Send + 'static,
         S: FnOnce(TokioIo<Upgraded>) -> SF + Send + 'static,
         WF: Future<Output = ()> + Send + 'static,
         SF: Future<Output = ()> + Send + 'static,
     {
-        self.answer_boxed(
+        self.accept_with_boxed_handlers(
             Box::new(|socket, protocol| web(socket, protocol).boxed()),
             Box::new(|connection| spdy(connection).boxed()),
         )
     }
 
-    fn answer_boxed(self, web: WebHandler, spdy: SpdyHandler) -> Response {
+    fn accept_with_boxed_handlers(self, web: WebSocketHandler, spdy: SpdyHandler) -> Response {
         match self {
             Self::WebSocket(upgrade, protocol) => {
-                upgrade.accept(protocol, MESSAGE_BYTES, move |socket| web(socket, protocol))
+                upgrade.accept(protocol, MAX_MESSAGE_BYTES, move |socket| web(socket, protocol))
             }
             Self::Spdy(upgrade, protocol) => {
                 spawn_connection("a stream to a container", async move {
@@ -114,7 +121,7 @@ impl Asked {
                 let headers = [
                     ("connection", "Upgrade"),
                     ("upgrade", "SPDY/3.1"),
-                    (STREAM_VERSION, protocol),
+                    (STREAM_VERSION_HEADER, protocol),
                 ];
                 (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
             }
@@ -122,32 +129,38 @@ impl Asked {
     }
 }
 
-/// The first of `ours` that the client offers.
-fn choose(headers: &HeaderMap, name: &str, ours: &[&'static str]) -> Option<&'static str> {
+/// The first of `supported` that the client offers.
+fn choose_subprotocol(
+    headers: &HeaderMap,
+    name: &str,
+    supported: &[&'static str],
+) -> Option<&'static str> {
     let offered = Vec::from_iter(tokens(headers, name));
     let has_none = offered.iter().all(|name| name.is_empty());
-    ours.iter().copied().find(|protocol| match *protocol {
+    supported.iter().copied().find(|protocol| match *protocol {
         "" => has_none,
         named => offered.contains(&named),
     })
 }
 
 /// The named subprotocols, for a message.
-fn named(ours: &[&str]) -> String {
-    let named: Vec<&str> = ours.iter().copied().filter(|name| !name.is_empty()).collect();
-    named.join(", ")
+fn format_subprotocol_list(supported: &[&str]) -> String {
+    let names: Vec<&str> = supported.iter().copied().filter(|name| !name.is_empty()).collect();
+    names.join(", ")
 }
 
-fn refuse(why: &str) -> Refusal {
-    Box::new((StatusCode::BAD_REQUEST, why.to_owned()).into_response())
+fn bad_request(message: &str) -> UpgradeRejection {
+    Box::new((StatusCode::BAD_REQUEST, message.to_owned()).into_response())
 }
 
 /// 403 with the supported subprotocols, so that clients can fall back.
-fn unacceptable(ours: &[&'static str]) -> Refusal {
-    let mut response =
-        (StatusCode::FORBIDDEN, format!("unable to upgrade: one of {} is required", named(ours)))
-            .into_response();
-    for protocol in ours {
+fn unsupported_subprotocol_response(supported: &[&'static str]) -> UpgradeRejection {
+    let mut response = (
+        StatusCode::FORBIDDEN,
+        format!("unable to upgrade: one of {} is required", format_subprotocol_list(supported)),
+    )
+        .into_response();
+    for protocol in supported {
         let value = header::HeaderValue::from_static(protocol);
         response.headers_mut().append("x-accepted-stream-protocol-versions", value);
     }
@@ -163,12 +176,15 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.append("p", "v4.channel.k8s.io, channel.k8s.io".parse().unwrap());
         headers.append("p", "v5.channel.k8s.io".parse().unwrap());
-        let ours = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
-        assert_eq!(choose(&headers, "p", &ours), Some("v5.channel.k8s.io"));
-        assert_eq!(choose(&headers, "p", &ours[1..]), Some("v4.channel.k8s.io"));
-        assert_eq!(choose(&headers, "p", &["other"]), None);
-        assert_eq!(choose(&HeaderMap::new(), "p", &ours), None);
-        assert_eq!(choose(&HeaderMap::new(), "p", &["v5.channel.k8s.io", ""]), Some(""));
-        assert_eq!(choose(&headers, "p", &["other", ""]), None);
+        let supported = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
+        assert_eq!(choose_subprotocol(&headers, "p", &supported), Some("v5.channel.k8s.io"));
+        assert_eq!(choose_subprotocol(&headers, "p", &supported[1..]), Some("v4.channel.k8s.io"));
+        assert_eq!(choose_subprotocol(&headers, "p", &["other"]), None);
+        assert_eq!(choose_subprotocol(&HeaderMap::new(), "p", &supported), None);
+        assert_eq!(
+            choose_subprotocol(&HeaderMap::new(), "p", &["v5.channel.k8s.io", ""]),
+            Some("")
+        );
+        assert_eq!(choose_subprotocol(&headers, "p", &["other", ""]), None);
     }
 }

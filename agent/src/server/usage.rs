@@ -11,10 +11,10 @@ use axum::{
 
 use super::backend::{Backend, BackendError};
 
-type Node = Arc<dyn Backend>;
+type SharedBackend = Arc<dyn Backend>;
 
-pub(super) async fn summary(
-    State(node): State<Node>,
+pub(super) async fn serve_stats_summary(
+    State(node): State<SharedBackend>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, BackendError> {
     let dir = node.volumes_dir().parent().unwrap_or(node.volumes_dir());
@@ -24,30 +24,36 @@ pub(super) async fn summary(
     Ok(Json(summary?).into_response())
 }
 
-pub(super) async fn metrics(State(node): State<Node>) -> Response {
+pub(super) async fn serve_agent_metrics(State(node): State<SharedBackend>) -> Response {
     let volumes = node.meter().volume_metrics().await;
     let version = skiff_metrics::page([skiff_metrics::build_info(crate::node::KUBELET_VERSION)]);
-    prometheus([node.metrics(), volumes, version].concat())
+    prometheus_response([node.metrics(), volumes, version].concat())
 }
 
-pub(super) async fn probes(State(node): State<Node>) -> Response {
-    prometheus(node.meter().probes())
+pub(super) async fn serve_probe_metrics(State(node): State<SharedBackend>) -> Response {
+    prometheus_response(node.meter().probe_metrics())
 }
 
-pub(super) async fn health() -> Response {
+pub(super) async fn serve_health_metrics() -> Response {
     let checks = skiff_metrics::Family::gauge("kubernetes_healthcheck", "1 if the check passes.");
-    prometheus(skiff_metrics::page([checks.with(&[("name", "ping"), ("type", "healthz")], 1)]))
+    prometheus_response(skiff_metrics::page([
+        checks.with(&[("name", "ping"), ("type", "healthz")], 1)
+    ]))
 }
 
-pub(super) async fn resources(State(node): State<Node>) -> Result<Response, BackendError> {
-    Ok(prometheus(node.meter().resources().await?))
+pub(super) async fn serve_resource_metrics(
+    State(node): State<SharedBackend>,
+) -> Result<Response, BackendError> {
+    Ok(prometheus_response(node.meter().resources().await?))
 }
 
-pub(super) async fn cadvisor(State(node): State<Node>) -> Result<Response, BackendError> {
+pub(super) async fn serve_cadvisor_metrics(
+    State(node): State<SharedBackend>,
+) -> Result<Response, BackendError> {
     let dir = node.volumes_dir().parent().unwrap_or(node.volumes_dir());
-    Ok(prometheus(node.meter().cadvisor(dir).await?))
+    Ok(prometheus_response(node.meter().cadvisor(dir).await?))
 }
 
-fn prometheus(text: String) -> Response {
+fn prometheus_response(text: String) -> Response {
     ([(header::CONTENT_TYPE, skiff_metrics::CONTENT_TYPE)], text).into_response()
 }

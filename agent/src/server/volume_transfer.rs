@@ -25,14 +25,14 @@ use tokio_util::io::ReaderStream;
 
 use super::upgrade::spawn_connection;
 use crate::tls::{Caller, CallingNode};
-use crate::volume::transfer::{Progress, Transfers};
+use crate::volume::transfer::{ReceivedBytes, VolumeTransfers};
 
 /// Pause between two reports of progress.
-const PULSE: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for the sender of an archive to read the last report and leave.
-const LINGER: Duration = Duration::from_secs(5);
+const CLOSE_DELAY: Duration = Duration::from_secs(5);
 
-type Shared = State<Arc<Transfers>>;
+type TransfersState = State<Arc<VolumeTransfers>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -44,88 +44,95 @@ struct Asked {
     overwrite: bool,
 }
 
-pub(super) fn router(transfers: Arc<Transfers>) -> Router {
+pub(super) fn volume_transfer_router(transfers: Arc<VolumeTransfers>) -> Router {
     Router::new()
-        .route("/localVolumes", get(list))
-        .route("/diskThresholds", get(thresholds))
-        .route("/localVolumes/{name}/room", get(room))
-        .route("/localVolumes/{name}/usage", get(usage))
-        .route("/localVolumes/{name}/hasFiles", get(has_files))
-        .route("/localVolumes/{name}/fetch", put(fetch))
-        .route("/localVolumes/{name}/import", post(import))
-        .route("/localVolumes/{name}/copy", delete(remove_copy))
-        .route_layer(middleware::from_fn(super::only_the_api_server))
-        .route("/localVolumes/{name}/tar", get(export))
-        .route_layer(middleware::from_fn(super::request_log::log))
-        .route_layer(middleware::from_fn(super::nodes_too))
+        .route("/localVolumes", get(list_volumes))
+        .route("/diskThresholds", get(disk_eviction_thresholds))
+        .route("/localVolumes/{name}/room", get(available_space))
+        .route("/localVolumes/{name}/usage", get(measure_volume_usage))
+        .route("/localVolumes/{name}/hasFiles", get(volume_has_files))
+        .route("/localVolumes/{name}/fetch", put(fetch_volume_data))
+        .route("/localVolumes/{name}/import", post(import_volume))
+        .route("/localVolumes/{name}/copy", delete(remove_volume_copy))
+        .route_layer(middleware::from_fn(super::require_api_server))
+        .route("/localVolumes/{name}/tar", get(export_volume))
+        .route_layer(middleware::from_fn(super::request_log::log_request))
+        .route_layer(middleware::from_fn(super::require_api_server_or_node))
         .with_state(transfers)
 }
 
 /// Answers with the names as a JSON array.
-async fn list(State(volumes): Shared) -> impl IntoResponse {
-    let names = volumes.list().await;
+async fn list_volumes(State(volumes): TransfersState) -> impl IntoResponse {
+    let names = volumes.list_volumes_on_disk().await;
     names.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 /// Answers with the free bytes at which pods are evicted, by directory.
-async fn thresholds(State(volumes): Shared) -> impl IntoResponse {
-    let disks = volumes.space.disks().await.into_iter();
+async fn disk_eviction_thresholds(State(volumes): TransfersState) -> impl IntoResponse {
+    let disks = volumes.space.disk_thresholds().await.into_iter();
     Json(serde_json::Value::from_iter(
         disks.map(|disk| (disk.dir.display().to_string(), disk.bytes)),
     ))
 }
 
 /// Answers with the bytes that new content of the volume may take.
-async fn room(State(volumes): Shared, Path(name): Path<String>) -> impl IntoResponse {
-    let left = volumes.room_for(&name).await;
-    left.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+async fn available_space(
+    State(volumes): TransfersState,
+    Path(name): Path<String>,
+) -> impl IntoResponse {
+    let available = volumes.available_bytes_for(&name).await;
+    available.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-async fn usage(State(volumes): Shared, Path(name): Path<String>) -> Body {
-    answer(Progress::default(), async move { volumes.measure(&name).await.map(Report::Done) })
+async fn measure_volume_usage(State(volumes): TransfersState, Path(name): Path<String>) -> Body {
+    progress_report_body(ReceivedBytes::default(), async move {
+        volumes.estimate_volume_size(&name).await.map(Report::Done)
+    })
 }
 
 /// Answers with 1 or 0.
-async fn has_files(State(volumes): Shared, Path(name): Path<String>) -> Body {
+async fn volume_has_files(State(volumes): TransfersState, Path(name): Path<String>) -> Body {
     let work = async move { volumes.has_files(&name).await.map(u64::from).map(Report::Done) };
-    answer(Progress::default(), work)
+    progress_report_body(ReceivedBytes::default(), work)
 }
 
-async fn fetch(
-    State(volumes): Shared,
+async fn fetch_volume_data(
+    State(volumes): TransfersState,
     Path(name): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(query): Query<Asked>,
 ) -> Body {
-    let progress = Progress::default();
-    answer(progress.clone(), async move { volumes.fetch(&name, &asked.transfer, &progress).await })
+    let progress = ReceivedBytes::default();
+    progress_report_body(progress.clone(), async move {
+        volumes.fetch_volume(&name, &query.transfer, &progress).await
+    })
 }
 
-async fn remove_copy(State(volumes): Shared, Path(name): Path<String>) -> Body {
-    let work = async move { volumes.remove_copy(&name).await.map(|()| Report::Done(0)) };
-    answer(Progress::default(), work)
+async fn remove_volume_copy(State(volumes): TransfersState, Path(name): Path<String>) -> Body {
+    let work = async move { volumes.remove_spare_copy(&name).await.map(|()| Report::Done(0)) };
+    progress_report_body(ReceivedBytes::default(), work)
 }
 
 /// The volume's archive, for the API server or the node to which it goes.
-async fn export(
-    State(volumes): Shared,
+async fn export_volume(
+    State(volumes): TransfersState,
     Path(name): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(query): Query<Asked>,
     Extension(caller): Extension<Caller>,
     Extension(CallingNode(node)): Extension<CallingNode>,
 ) -> Result<Body, (StatusCode, String)> {
     if caller != Caller::ApiServer {
-        let checked = volumes.check_reader(&name, &asked.target, &node).await;
+        let checked = volumes.authorize_reading_node(&name, &query.target, &node).await;
         checked.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}")))?;
     }
-    let archive = volumes.export(&name).await;
+    let archive = volumes.export_archive(&name).await;
     archive.map(Body::from_stream).map_err(|error| (StatusCode::CONFLICT, format!("{error:#}")))
 }
 
 /// Takes an archive on an upgraded connection, because `kube` cannot stream a request's body.
-async fn import(
-    State(volumes): Shared,
+async fn import_volume(
+    State(volumes): TransfersState,
     Path(name): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(query): Query<Asked>,
     mut request: Request,
 ) -> Response {
     if !request.headers().contains_key(header::UPGRADE) {
@@ -134,19 +141,26 @@ async fn import(
     let upgrade = hyper::upgrade::on(&mut request);
     spawn_connection("an import into a volume", async move {
         if let Ok(connection) = upgrade.await {
-            receive(volumes, name, asked, connection).await;
+            receive_archive(volumes, name, query, connection).await;
         }
     });
     let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")];
     (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }
 
-async fn receive(volumes: Arc<Transfers>, name: String, asked: Asked, connection: Upgraded) {
+async fn receive_archive(
+    volumes: Arc<VolumeTransfers>,
+    name: String,
+    query: Asked,
+    connection: Upgraded,
+) {
     let (input, mut output) = tokio::io::split(TokioIo::new(connection));
     let archive = ReaderStream::with_capacity(input, 256 << 10);
-    let progress = Progress::default();
-    let mut lines = reports(progress.clone(), async move {
-        volumes.import(&name, &asked.transfer, asked.overwrite, archive.boxed(), &progress).await
+    let progress = ReceivedBytes::default();
+    let mut lines = progress_report_lines(progress.clone(), async move {
+        volumes
+            .import_archive(&name, &query.transfer, query.overwrite, archive.boxed(), &progress)
+            .await
     });
     while let Some(line) = lines.next().await {
         if output.write_all(line.as_bytes()).await.is_err() || output.flush().await.is_err() {
@@ -154,24 +168,24 @@ async fn receive(volumes: Arc<Transfers>, name: String, asked: Asked, connection
         }
     }
     // Closing with unread data resets the connection, which may discard the report.
-    tokio::time::sleep(LINGER).await;
+    tokio::time::sleep(CLOSE_DELAY).await;
 }
 
-fn answer(
-    progress: Progress,
+fn progress_report_body(
+    progress: ReceivedBytes,
     work: impl Future<Output = anyhow::Result<Report>> + Send + 'static,
 ) -> Body {
-    Body::from_stream(reports(progress, work).map(Ok::<_, Infallible>))
+    Body::from_stream(progress_report_lines(progress, work).map(Ok::<_, Infallible>))
 }
 
 /// Runs `work` while the lines of its progress and result are read.
-fn reports(
-    progress: Progress,
+fn progress_report_lines(
+    progress: ReceivedBytes,
     work: impl Future<Output = anyhow::Result<Report>> + Send + 'static,
 ) -> BoxStream<'static, String> {
     let reports = futures::stream::unfold(Some((work.boxed(), progress)), |state| async move {
         let (mut work, progress) = state?;
-        let result = tokio::time::timeout(PULSE, &mut work).await;
+        let result = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await;
         Some(match result {
             Ok(Ok(report)) => (report, None),
             Ok(Err(error)) => (Report::Failed(format!("{error:#}")), None),

@@ -10,47 +10,52 @@ use axum::{Extension, Json};
 use serde_json::json;
 
 use super::backend::Backend;
-use super::master::Master;
-use crate::volume::local::Stored;
-use crate::volume::{blocking, persistent};
+use super::master::VolumeRequestVerifier;
+use crate::volume::local::StoredVolume;
+use crate::volume::{persistent, run_blocking};
 
 /// `PUT /localVolumes/NAME/size/BYTES` creates or expands the volume. A failure is a `Status`;
 /// 409 means that the file system grows when no pod uses it.
-pub(super) async fn set_size(
+pub(super) async fn set_volume_size(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<Master>>,
+    master: Option<Extension<VolumeRequestVerifier>>,
     Path((name, bytes)): Path<(String, u64)>,
 ) -> Response {
     let reserve = async {
-        let mut volume = Stored::named(&name, node.volumes_dir())?;
+        let mut volume = StoredVolume::from_name(&name, node.volumes_dir())?;
         if let Some(master) = master {
-            volume = Stored::of(&master.confirm_size(&name, bytes).await?, node.volumes_dir())?;
+            volume = StoredVolume::from_object(
+                &master.confirm_size(&name, bytes).await?,
+                node.volumes_dir(),
+            )?;
         }
-        blocking(move || volume.reserve(bytes)).await
+        run_blocking(move || volume.create_or_expand(bytes)).await
     };
-    answer(reserve.await)
+    result_to_response(reserve.await)
 }
 
 /// `DELETE /localVolumes/NAME`. Succeeds for a missing volume.
-pub(super) async fn remove(
+pub(super) async fn remove_volume(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<Master>>,
+    master: Option<Extension<VolumeRequestVerifier>>,
     Path(name): Path<String>,
 ) -> Response {
     let remove = async {
-        let volume = Stored::named(&name, node.volumes_dir())?;
+        let volume = StoredVolume::from_name(&name, node.volumes_dir())?;
         if let Some(master) = master
             && let Err(refusal) = master.confirm_deletion(&name).await
         {
-            return blocking(move || volume.find()).await?.map_or(Ok(()), |_| Err(refusal));
+            return run_blocking(move || volume.find_and_mount())
+                .await?
+                .map_or(Ok(()), |_| Err(refusal));
         }
         persistent::remove(&name, node.volumes_dir()).await
     };
-    answer(remove.await)
+    result_to_response(remove.await)
 }
 
-fn answer(done: io::Result<()>) -> Response {
-    let Err(error) = done else {
+fn result_to_response(result: io::Result<()>) -> Response {
+    let Err(error) = result else {
         return StatusCode::NO_CONTENT.into_response();
     };
     let code = match error.kind() {

@@ -22,7 +22,7 @@ use tokio::{
 use tokio_util::io::ReaderStream;
 
 use super::byte_queue;
-use super::exec::{Incoming, Outgoing, read_size};
+use super::exec::{Incoming, Outgoing, parse_terminal_size};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -36,21 +36,21 @@ const PIPE_BYTES: usize = 64 << 10;
 
 /// Encoding of channel number and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(super) enum ChannelEncoding {
     /// Binary message: the number as one byte, then the data.
     Binary,
     /// Text message, for old browsers: the number as a digit, then the data in base64.
     Base64,
 }
 
-impl Framing {
+impl ChannelEncoding {
     /// The framing of a subprotocol.
-    pub(super) fn of(protocol: &str) -> Self {
+    pub(super) fn for_subprotocol(protocol: &str) -> Self {
         if protocol.contains("base64.") { Self::Base64 } else { Self::Binary }
     }
 
     /// The message that carries `payload` on `channel`.
-    pub(super) fn message(self, channel: u8, payload: &[u8]) -> Message {
+    pub(super) fn encode_message(self, channel: u8, payload: &[u8]) -> Message {
         match self {
             Self::Binary => {
                 let mut frame = BytesMut::with_capacity(1 + payload.len());
@@ -68,7 +68,10 @@ impl Framing {
 
     /// Decodes a message; `None` if it has neither channel nor data. Old clients open
     /// the channels with an empty message.
-    pub(super) fn read(self, bytes: Bytes) -> Result<Option<(u8, Bytes)>, base64::DecodeError> {
+    pub(super) fn decode_message(
+        self,
+        bytes: Bytes,
+    ) -> Result<Option<(u8, Bytes)>, base64::DecodeError> {
         let Some(&first) = bytes.first() else { return Ok(None) };
         let payload = bytes.slice(1..);
         match self {
@@ -86,8 +89,8 @@ pub(super) const NOT_BASE64: &str = "a message is not base64";
 
 /// A protocol version of exec and attach.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Channels {
-    framing: Framing,
+pub(super) struct ExecSubprotocol {
+    framing: ChannelEncoding,
     /// Whether the client can close a single channel.
     can_close: bool,
     /// Whether the error channel reports a `Status`. The oldest versions report only
@@ -95,7 +98,7 @@ pub(super) struct Channels {
     sends_status: bool,
 }
 
-impl Channels {
+impl ExecSubprotocol {
     /// Subprotocol names, preferred first. The last one stands for a client that names
     /// none.
     pub(super) const NAMES: [&str; 6] = [
@@ -108,36 +111,37 @@ impl Channels {
     ];
 
     /// The version for one of [`Channels::NAMES`].
-    pub(super) fn of(name: &str) -> Self {
+    pub(super) fn from_name(name: &str) -> Self {
         Self {
-            framing: Framing::of(name),
+            framing: ChannelEncoding::for_subprotocol(name),
             can_close: name.starts_with("v5."),
             sends_status: name.starts_with('v'),
         }
     }
 
-    fn meaning(self, message: Bytes) -> Meaning {
-        let (channel, payload) = match self.framing.read(message) {
+    fn interpret_client_message(self, message: Bytes) -> ClientMessageAction {
+        let (channel, payload) = match self.framing.decode_message(message) {
             Ok(Some(read)) => read,
-            Ok(None) => return Meaning::Ignore,
-            Err(_) => return Meaning::Broken(NOT_BASE64),
+            Ok(None) => return ClientMessageAction::Ignore,
+            Err(_) => return ClientMessageAction::CloseWithError(NOT_BASE64),
         };
         match channel {
-            STDIN => Meaning::Pass(Incoming::Stdin(payload)),
-            RESIZE => read_size(&payload)
-                .map_or(Meaning::Ignore, |size| Meaning::Pass(Incoming::Resize(size))),
+            STDIN => ClientMessageAction::Forward(Incoming::Stdin(payload)),
+            RESIZE => parse_terminal_size(&payload).map_or(ClientMessageAction::Ignore, |size| {
+                ClientMessageAction::Forward(Incoming::Resize(size))
+            }),
             CLOSE if self.can_close => match payload[..] {
-                [STDIN] => Meaning::Pass(Incoming::StdinClosed),
-                [STDOUT | STDERR | ERROR | RESIZE] => Meaning::Ignore,
-                _ => Meaning::Broken("the close signal names no channel"),
+                [STDIN] => ClientMessageAction::Forward(Incoming::StdinClosed),
+                [STDOUT | STDERR | ERROR | RESIZE] => ClientMessageAction::Ignore,
+                _ => ClientMessageAction::CloseWithError("the close signal names no channel"),
             },
             // Some clients keep the connection alive with such messages.
-            _ => Meaning::Ignore,
+            _ => ClientMessageAction::Ignore,
         }
     }
 
     /// Encodes `piece`, if this version supports it.
-    fn message(self, piece: Outgoing) -> Option<Message> {
+    fn encode_outgoing(self, piece: Outgoing) -> Option<Message> {
         let (channel, payload) = match piece {
             Outgoing::Stdout(bytes) => (STDOUT, bytes),
             Outgoing::Stderr(bytes) => (STDERR, bytes),
@@ -148,57 +152,59 @@ impl Channels {
                 (ERROR, Bytes::copy_from_slice(why.as_bytes()))
             }
         };
-        Some(self.framing.message(channel, &payload))
+        Some(self.framing.encode_message(channel, &payload))
     }
 
     /// Runs the channels until the process has ended or the client disconnects.
-    pub(super) async fn run(
+    pub(super) async fn run_transport(
         self,
         socket: Socket,
         incoming: byte_queue::Sender<Incoming>,
         mut outgoing: mpsc::Receiver<Outgoing>,
     ) {
         let incoming = sink::unfold(incoming, move |incoming, message| async move {
-            match self.meaning(message) {
+            match self.interpret_client_message(message) {
                 // Fails if the process has ended, but its output is still being sent.
-                Meaning::Pass(piece) => _ = incoming.send(piece).await,
-                Meaning::Ignore => {}
-                Meaning::Broken(why) => return Err(why),
+                ClientMessageAction::Forward(piece) => _ = incoming.send(piece).await,
+                ClientMessageAction::Ignore => {}
+                ClientMessageAction::CloseWithError(why) => return Err(why),
             }
             Ok(incoming)
         });
         let outgoing = stream::poll_fn(move |context| outgoing.poll_recv(context));
-        let outgoing = outgoing.filter_map(move |piece| ready(self.message(piece)));
+        let outgoing = outgoing.filter_map(move |piece| ready(self.encode_outgoing(piece)));
         socket.run(outgoing.boxed(), Box::pin(incoming)).await;
     }
 }
 
 /// A decoded client message.
 #[derive(Debug, PartialEq, Eq)]
-enum Meaning {
-    Pass(Incoming),
+enum ClientMessageAction {
+    Forward(Incoming),
     Ignore,
-    Broken(&'static str),
+    CloseWithError(&'static str),
 }
 
 /// Sends a byte stream, such as a log, in whole messages without channels.
-pub(super) async fn send_all<E: std::fmt::Display>(
+pub(super) async fn send_byte_stream<E: std::fmt::Display>(
     socket: Socket,
-    framing: Framing,
+    framing: ChannelEncoding,
     pieces: impl Stream<Item = Result<Bytes, E>> + Send,
 ) {
     let messages = pieces.scan((), move |(), piece| {
         let piece = piece.inspect_err(|error| tracing::debug!(%error, "a stream ended early"));
         ready(piece.ok().map(|piece| match framing {
-            Framing::Binary => Message::Binary(piece),
-            Framing::Base64 => Message::text(BASE64_STANDARD.encode(piece)),
+            ChannelEncoding::Binary => Message::Binary(piece),
+            ChannelEncoding::Base64 => Message::text(BASE64_STANDARD.encode(piece)),
         }))
     });
     socket.send_all(messages.boxed()).await;
 }
 
 /// A WebSocket as a stream of concatenated messages, and the future that moves them.
-pub(super) fn byte_stream(socket: Socket) -> (impl skiff_http::Stream, impl Future<Output = ()>) {
+pub(super) fn websocket_to_byte_stream(
+    socket: Socket,
+) -> (impl skiff_http::Stream, impl Future<Output = ()>) {
     let (incoming, reader) = duplex(PIPE_BYTES);
     let (outgoing, writer) = duplex(PIPE_BYTES);
     let incoming = sink::unfold(incoming, |mut incoming, bytes: Bytes| async move {
@@ -225,35 +231,44 @@ mod tests {
     #[test]
     fn invalid_messages_close_the_connection() {
         let binary = |bytes: &'static [u8]| Message::Binary(Bytes::from_static(bytes));
-        let stdin = |text: &'static str| Meaning::Pass(Incoming::Stdin(text.into()));
+        let stdin = |text: &'static str| ClientMessageAction::Forward(Incoming::Stdin(text.into()));
         let size = TerminalSize { width: 2, height: 3 };
         let cases = [
             ("stdin", binary(b"\0hi"), V5, stdin("hi")),
             ("empty stdin", binary(b"\0"), V5, stdin("")),
-            ("nothing", binary(b""), V5, Meaning::Ignore),
+            ("nothing", binary(b""), V5, ClientMessageAction::Ignore),
             (
                 "resize",
                 binary(b"\x04{\"Width\":2,\"Height\":3}"),
                 V5,
-                Meaning::Pass(Incoming::Resize(size)),
+                ClientMessageAction::Forward(Incoming::Resize(size)),
             ),
             (
                 "lower case",
                 binary(b"\x04{\"width\":2,\"height\":3}"),
                 V4,
-                Meaning::Pass(Incoming::Resize(size)),
+                ClientMessageAction::Forward(Incoming::Resize(size)),
             ),
-            ("bad size", binary(b"\x04{}"), V5, Meaning::Ignore),
-            ("stdout from a client", binary(b"\x01x"), V5, Meaning::Ignore),
-            ("unknown channel", binary(b"\x09x"), V5, Meaning::Ignore),
-            ("close in v4", binary(b"\xff\0"), V4, Meaning::Ignore),
-            ("close of stdin", binary(b"\xff\0"), V5, Meaning::Pass(Incoming::StdinClosed)),
+            ("bad size", binary(b"\x04{}"), V5, ClientMessageAction::Ignore),
+            ("stdout from a client", binary(b"\x01x"), V5, ClientMessageAction::Ignore),
+            ("unknown channel", binary(b"\x09x"), V5, ClientMessageAction::Ignore),
+            ("close in v4", binary(b"\xff\0"), V4, ClientMessageAction::Ignore),
+            (
+                "close of stdin",
+                binary(b"\xff\0"),
+                V5,
+                ClientMessageAction::Forward(Incoming::StdinClosed),
+            ),
             ("stdin of old", binary(b"\0hi"), V1, stdin("hi")),
             ("in base64", Message::text("0aGk="), "v4.base64.channel.k8s.io", stdin("hi")),
             ("in base64, of old", Message::text("0"), "base64.channel.k8s.io", stdin("")),
         ];
         for (name, message, protocol, expected) in cases {
-            assert_eq!(Channels::of(protocol).meaning(message.into_data()), expected, "{name}");
+            assert_eq!(
+                ExecSubprotocol::from_name(protocol).interpret_client_message(message.into_data()),
+                expected,
+                "{name}"
+            );
         }
         let broken = [
             ("close of nothing", binary(b"\xff"), V5),
@@ -261,19 +276,20 @@ mod tests {
             ("not base64", Message::text("0!"), "base64.channel.k8s.io"),
         ];
         for (name, message, protocol) in broken {
-            let found = Channels::of(protocol).meaning(message.into_data());
-            assert!(matches!(found, Meaning::Broken(_)), "{name}: {found:?}");
+            let found =
+                ExecSubprotocol::from_name(protocol).interpret_client_message(message.into_data());
+            assert!(matches!(found, ClientMessageAction::CloseWithError(_)), "{name}: {found:?}");
         }
     }
 
     #[test]
     fn output_has_channel_numbers() {
         let binary = |bytes: &'static str| Some(Message::Binary(bytes.into()));
-        let told = |protocol, piece| Channels::of(protocol).message(piece);
-        assert_eq!(told(V5, Outgoing::Stdout("a".into())), binary("\x01a"));
-        assert_eq!(told(V4, Outgoing::Stderr("b".into())), binary("\x02b"));
-        assert_eq!(told("", Outgoing::Stdout("a".into())), binary("\x01a"));
-        let in_base64 = told("base64.channel.k8s.io", Outgoing::Stdout("hi".into()));
+        let encode = |protocol, piece| ExecSubprotocol::from_name(protocol).encode_outgoing(piece);
+        assert_eq!(encode(V5, Outgoing::Stdout("a".into())), binary("\x01a"));
+        assert_eq!(encode(V4, Outgoing::Stderr("b".into())), binary("\x02b"));
+        assert_eq!(encode("", Outgoing::Stdout("a".into())), binary("\x01a"));
+        let in_base64 = encode("base64.channel.k8s.io", Outgoing::Stdout("hi".into()));
         assert_eq!(in_base64, Some(Message::text("1aGk=")));
     }
 
@@ -281,16 +297,17 @@ mod tests {
     fn the_result_is_a_status_or_only_an_error_for_old_clients() {
         let success = serde_json::json!({"status": "Success"});
         let failure = serde_json::json!({"status": "Failure", "message": "no"});
-        let told = |protocol, end: &Value| {
-            let message = Channels::of(protocol).message(Outgoing::Status(end.clone()));
+        let encode = |protocol, end: &Value| {
+            let message =
+                ExecSubprotocol::from_name(protocol).encode_outgoing(Outgoing::Status(end.clone()));
             message.map(|message| message.into_data())
         };
         for protocol in [V5, V4] {
-            assert_eq!(told(protocol, &success), Some("\x03{\"status\":\"Success\"}".into()));
+            assert_eq!(encode(protocol, &success), Some("\x03{\"status\":\"Success\"}".into()));
         }
         for protocol in [V1, ""] {
-            assert_eq!(told(protocol, &success), None);
-            assert_eq!(told(protocol, &failure), Some("\x03no".into()));
+            assert_eq!(encode(protocol, &success), None);
+            assert_eq!(encode(protocol, &failure), Some("\x03no".into()));
         }
     }
 }

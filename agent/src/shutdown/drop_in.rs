@@ -35,7 +35,7 @@ impl DropIn {
              [Login]\nInhibitDelayMaxSec={}\n",
             delay.as_secs()
         );
-        let was_old = remove_file(&self.old_path)?;
+        let was_old = remove_file_if_exists(&self.old_path)?;
         if fs::read_to_string(&self.path).is_ok_and(|known| known == text) {
             return Ok(was_old);
         }
@@ -49,7 +49,7 @@ impl DropIn {
     /// Removes the file, and its directory if it is empty. Returns whether the file
     /// existed.
     pub fn remove(&self) -> io::Result<bool> {
-        let removed = [remove_file(&self.old_path)?, remove_file(&self.path)?];
+        let removed = [remove_file_if_exists(&self.old_path)?, remove_file_if_exists(&self.path)?];
         if removed == [false, false] {
             return Ok(false);
         }
@@ -61,7 +61,7 @@ impl DropIn {
 }
 
 /// Removes a file. Returns whether it existed.
-fn remove_file(path: &Path) -> io::Result<bool> {
+fn remove_file_if_exists(path: &Path) -> io::Result<bool> {
     match fs::remove_file(path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),

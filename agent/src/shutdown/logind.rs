@@ -37,17 +37,17 @@ impl Logind {
 
     /// The maximum delay of a shutdown.
     pub async fn longest_delay(&self) -> anyhow::Result<Duration> {
-        let micros: u64 = self.property("InhibitDelayMaxUSec").await?;
+        let micros: u64 = self.read_property("InhibitDelayMaxUSec").await?;
         Ok(Duration::from_micros(micros))
     }
 
     /// Whether a shutdown has begun.
     pub async fn is_shutting_down(&self) -> anyhow::Result<bool> {
-        self.property("PreparingForShutdown").await
+        self.read_property("PreparingForShutdown").await
     }
 
     /// Not cached, because logind does not signal changes of all properties.
-    async fn property<T>(&self, name: &str) -> anyhow::Result<T>
+    async fn read_property<T>(&self, name: &str) -> anyhow::Result<T>
     where
         T: TryFrom<zbus::zvariant::OwnedValue>,
         T::Error: Into<zbus::Error>,

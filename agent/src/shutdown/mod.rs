@@ -42,13 +42,13 @@ use crate::pod::workers::PodWorkers;
 
 /// Delay beyond the grace periods, for killing the last pods and reporting their
 /// status.
-const MARGIN: Duration = Duration::from_secs(2);
+const EXTRA_DELAY: Duration = Duration::from_secs(2);
 /// Number of checks whether logind has reloaded its settings, and the wait between
 /// them. logind handles the signal asynchronously.
-const RELOAD_LOOKS: u32 = 20;
-const RELOAD_WAIT: Duration = Duration::from_millis(100);
+const MAX_RELOAD_CHECKS: u32 = 20;
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Reason of the shutdown event; as in the kubelet.
-const EVENT: &str = reasons::NODE_SHUTDOWN;
+const EVENT_REASON: &str = reasons::NODE_SHUTDOWN;
 
 /// Ends the pods of one node when its machine shuts down.
 pub struct Shutdown {
@@ -93,9 +93,9 @@ impl Shutdown {
     pub async fn run(self, cancel: CancellationToken) {
         let work = async {
             if self.periods.is_off() {
-                return self.forget().await;
+                return self.remove_logind_settings().await;
             }
-            match self.work().await {
+            match self.handle_shutdowns().await {
                 Err(error) if *self.begun_tx.borrow() => {
                     info!("{error:#}, because the machine is shutting down")
                 }
@@ -111,18 +111,18 @@ impl Shutdown {
     }
 
     /// Removes the settings of an earlier start with grace periods.
-    async fn forget(&self) {
+    async fn remove_logind_settings(&self) {
         match self.drop_in.remove() {
             Ok(false) => {}
-            Ok(true) => reload(self.bus.as_deref()).await,
+            Ok(true) => reload_logind(self.bus.as_deref()).await,
             Err(error) => warn!(%error, "cannot remove the logind setting"),
         }
     }
 
-    async fn work(&self) -> anyhow::Result<()> {
+    async fn handle_shutdowns(&self) -> anyhow::Result<()> {
         let logind = Logind::connect(self.bus.as_deref()).await?;
         let mut notices = logind.notices().await?;
-        let periods = self.settle(&logind).await?;
+        let periods = self.ensure_logind_delay(&logind).await?;
         // A shutdown may have started before the subscription.
         let mut begun = logind.is_shutting_down().await?;
         let mut lock = None;
@@ -131,11 +131,11 @@ impl Shutdown {
             if begun {
                 self.record_event("Shutdown manager detected shutdown event");
                 tokio::select! {
-                    () = self.end_pods(&periods) => {
+                    () = self.stop_pods_by_priority(&periods) => {
                         lock = None;
-                        turned(&mut notices, begun).await?;
+                        wait_for_state_change(&mut notices, begun).await?;
                     }
-                    turned = turned(&mut notices, begun) => turned?,
+                    changed = wait_for_state_change(&mut notices, begun) => changed?,
                 }
                 self.record_event("Shutdown manager detected shutdown cancellation");
             } else {
@@ -143,7 +143,7 @@ impl Shutdown {
                     lock = Some(logind.delay_shutdowns().await?);
                     info!(seconds = periods.total().as_secs(), "shutdowns wait for pods");
                 }
-                turned(&mut notices, begun).await?;
+                wait_for_state_change(&mut notices, begun).await?;
             }
             begun = !begun;
         }
@@ -151,20 +151,20 @@ impl Shutdown {
 
     /// Extends logind's maximum delay to the grace periods. If logind grants less, the
     /// periods are shortened.
-    async fn settle(&self, logind: &Logind) -> anyhow::Result<GracePeriods> {
-        let wanted = self.periods.total().saturating_add(MARGIN);
+    async fn ensure_logind_delay(&self, logind: &Logind) -> anyhow::Result<GracePeriods> {
+        let wanted = self.periods.total().saturating_add(EXTRA_DELAY);
         let mut granted = logind.longest_delay().await?;
         if granted < wanted || self.drop_in.exists() {
             match self.drop_in.write(wanted) {
                 Ok(false) => {}
                 Ok(true) => {
                     logind.reload().await?;
-                    for _ in 0..RELOAD_LOOKS {
+                    for _ in 0..MAX_RELOAD_CHECKS {
                         granted = logind.longest_delay().await?;
                         if granted >= wanted {
                             break;
                         }
-                        sleep(RELOAD_WAIT).await;
+                        sleep(RELOAD_CHECK_INTERVAL).await;
                     }
                 }
                 Err(error) => warn!(%error, "cannot make logind wait for pods"),
@@ -178,30 +178,30 @@ impl Shutdown {
                 wanted, "logind allows a shorter delay than the grace periods; pods get less time"
             );
         }
-        Ok(self.periods.within(granted.saturating_sub(MARGIN)))
+        Ok(self.periods.shortened_to(granted.saturating_sub(EXTRA_DELAY)))
     }
 
     /// Ends the pods, one rank after the other. The last rank's time also applies to
     /// pods of earlier ranks that are still running.
-    async fn end_pods(&self, periods: &GracePeriods) {
+    async fn stop_pods_by_priority(&self, periods: &GracePeriods) {
         let pods = self.workers.pods();
-        let turns = plan::turns(periods, &pods);
-        let last = turns.len().saturating_sub(1);
+        let groups = plan::group_by_priority(periods, &pods);
+        let last = groups.len().saturating_sub(1);
         let mut disrupted = Vec::new();
-        for (number, turn) in turns.iter().enumerate() {
-            let until = Some(later(skiff_clock::now(), signed(turn.grace)));
-            let uids: Vec<_> = turn.pods.iter().map(|pod| uid(pod)).collect();
-            info!(pods = uids.len(), seconds = turn.grace.as_secs(), "ending pods");
+        for (number, group) in groups.iter().enumerate() {
+            let until = Some(later(skiff_clock::now(), signed(group.grace)));
+            let uids: Vec<_> = group.pods.iter().map(|pod| uid(pod)).collect();
+            info!(pods = uids.len(), seconds = group.grace.as_secs(), "ending pods");
             for uid in &uids {
                 self.workers.disrupt(uid, Disruption::Shutdown { until });
             }
-            let (patience, awaited) = if number == last {
+            let (time_limit, awaited) = if number == last {
                 disrupted.extend_from_slice(&uids);
-                (turn.grace.saturating_add(MARGIN), &disrupted)
+                (group.grace.saturating_add(EXTRA_DELAY), &disrupted)
             } else {
-                (turn.grace, &uids)
+                (group.grace, &uids)
             };
-            if timeout(patience, self.workers.all_over(awaited)).await.is_err() {
+            if timeout(time_limit, self.workers.all_over(awaited)).await.is_err() {
                 warn!("some pods did not end in their time");
             }
             disrupted.extend(uids);
@@ -211,12 +211,12 @@ impl Shutdown {
     fn record_event(&self, message: &str) {
         let mut node = Node::default();
         node.metadata.name = Some(self.node_name.clone());
-        self.recorder.node(&node, Severity::Normal, EVENT, message);
+        self.recorder.node(&node, Severity::Normal, EVENT_REASON, message);
     }
 }
 
 /// Waits until the shutdown state differs from `begun`.
-async fn turned(notices: &mut Notices, begun: bool) -> anyhow::Result<()> {
+async fn wait_for_state_change(notices: &mut Notices, begun: bool) -> anyhow::Result<()> {
     loop {
         if notices.next().await.context("the system bus is gone")?? != begun {
             return Ok(());
@@ -227,13 +227,13 @@ async fn turned(notices: &mut Notices, begun: bool) -> anyhow::Result<()> {
 /// Removes the installation's settings for logind.
 pub(crate) async fn teardown(conf_dir: PathBuf, instance: &str) -> std::io::Result<()> {
     if DropIn::new(&conf_dir, instance).remove()? {
-        reload(None).await;
+        reload_logind(None).await;
     }
     Ok(())
 }
 
 /// Makes logind reload its settings.
-async fn reload(bus: Option<&str>) {
+async fn reload_logind(bus: Option<&str>) {
     let reloaded = async { Logind::connect(bus).await?.reload().await };
     if let Err(error) = reloaded.await {
         // It reloads them at its next start.

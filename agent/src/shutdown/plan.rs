@@ -18,18 +18,21 @@ pub struct Turn<'a> {
 
 /// The turns of `pods`, lowest priority first. Skips ranks without pods and terminal
 /// pods.
-pub(super) fn turns<'a, P: AsRef<Pod>>(periods: &GracePeriods, pods: &'a [P]) -> Vec<Turn<'a>> {
-    let mut turns: Vec<_> =
+pub(super) fn group_by_priority<'a, P: AsRef<Pod>>(
+    periods: &GracePeriods,
+    pods: &'a [P],
+) -> Vec<Turn<'a>> {
+    let mut groups: Vec<_> =
         periods.ranks().iter().map(|rank| Turn { grace: rank.grace, pods: vec![] }).collect();
     for pod in pods.iter().map(AsRef::as_ref).filter(|pod| !is_terminal(pod)) {
         let priority = spec(pod).priority.unwrap_or(0);
-        let above = periods.ranks().partition_point(|rank| rank.priority <= priority);
-        if let Some(turn) = turns.get_mut(above.saturating_sub(1)) {
-            turn.pods.push(pod);
+        let ranks_at_or_below = periods.ranks().partition_point(|rank| rank.priority <= priority);
+        if let Some(group) = groups.get_mut(ranks_at_or_below.saturating_sub(1)) {
+            group.pods.push(pod);
         }
     }
-    turns.retain(|turn| !turn.pods.is_empty());
-    turns
+    groups.retain(|turn| !turn.pods.is_empty());
+    groups
 }
 
 #[cfg(test)]
@@ -40,14 +43,14 @@ mod tests {
 
     use super::*;
     use crate::config::grace_periods::Rank;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     const fn seconds(count: u64) -> Duration {
         Duration::from_secs(count)
     }
 
     fn pod(name: &str, priority: Option<i32>, phase: &str) -> Pod {
-        typed(json!({
+        from_json(json!({
             "metadata": {"name": name},
             "spec": {"containers": [], "priority": priority},
             "status": {"phase": phase},
@@ -60,7 +63,10 @@ mod tests {
             let names = turn.pods.iter().filter_map(|pod| pod.metadata.name.clone());
             names.collect::<Vec<_>>().join(" ")
         };
-        turns(periods, pods).iter().map(|turn| (turn.grace.as_secs(), names(turn))).collect()
+        group_by_priority(periods, pods)
+            .iter()
+            .map(|turn| (turn.grace.as_secs(), names(turn)))
+            .collect()
     }
 
     #[test]

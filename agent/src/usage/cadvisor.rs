@@ -15,14 +15,14 @@ use jiff::Timestamp;
 use skiff_api::pod::{container_named, uid};
 use skiff_metrics::{Family, Labels};
 
-use super::network::{self, Traffic};
-use super::{AT_ONCE, Meter, NodeUse};
+use super::network::{self, InterfaceTraffic};
+use super::{MAX_CONCURRENT_READS, Meter, NodeUsage};
 use crate::images::garbage_collection::Disk;
 use crate::runtime::{Container, Details, Result, State, Stats, labels};
 
 /// Usage of one container.
 #[derive(Debug, Clone)]
-struct Used {
+struct MeasuredContainer {
     container: Container,
     started: Timestamp,
     stats: Stats,
@@ -32,48 +32,53 @@ struct Used {
 impl Meter {
     /// Renders `/metrics/cadvisor`; disk usage is that of the file system of `dir`.
     pub async fn cadvisor(&self, dir: &Path) -> Result<String> {
-        let mut running = self.runtime.running(&self.wanted).await?;
+        let mut running = self.runtime.running(&self.container_selector).await?;
         let pods = self.workers.pods();
-        for one in &mut running {
+        for container in &mut running {
             // Containers are created from the image's id.
-            let pod = pods.iter().find(|pod| uid(pod) == one.label(labels::POD_UID));
-            let spec = pod.and_then(|pod| container_named(pod, one.label(labels::CONTAINER)));
+            let pod = pods.iter().find(|pod| uid(pod) == container.label(labels::POD_UID));
+            let spec = pod.and_then(|pod| container_named(pod, container.label(labels::CONTAINER)));
             if let Some(name) = spec.and_then(|spec| spec.image.clone()) {
-                one.image = name;
+                container.image = name;
             }
         }
         let used = futures::stream::iter(running.clone())
-            .map(|container| self.used_by(container))
-            .buffered(AT_ONCE)
+            .map(|container| self.measure_in_detail(container))
+            .buffered(MAX_CONCURRENT_READS)
             .filter_map(std::future::ready)
             .collect::<Vec<_>>()
             .await;
         let traffic = running.iter().flat_map(|sandbox| {
-            network::of_pod(sandbox).into_iter().map(move |traffic| (sandbox, traffic))
+            network::pod_traffic(sandbox).into_iter().map(move |traffic| (sandbox, traffic))
         });
         let traffic: Vec<_> = traffic.collect();
-        Ok(render(&used, &traffic, NodeUse::read(), Disk::of(dir)))
+        Ok(render(&used, &traffic, NodeUsage::read(), Disk::of(dir)))
     }
 
     /// `None` for a sandbox, and for a container that ended meanwhile.
-    async fn used_by(&self, container: Container) -> Option<Used> {
+    async fn measure_in_detail(&self, container: Container) -> Option<MeasuredContainer> {
         let State::Running { started, .. } = container.state else { return None };
         if container.label(labels::CONTAINER) == labels::SANDBOX {
             return None;
         }
         let details = self.runtime.details(&container.id).await.unwrap_or_default();
         let stats = self.runtime.stats(&container.id).await.ok()?;
-        Some(Used { container, started, stats, details })
+        Some(MeasuredContainer { container, started, stats, details })
     }
 }
 
 const WHOLE_MACHINE: Labels<'_> = &[("id", "/")];
 
 /// Adds a sample with the labels of a container, and one more.
-fn add(family: &mut Family, container: &Container, more: Option<(&str, &str)>, value: f64) {
+fn add_container_sample(
+    family: &mut Family,
+    container: &Container,
+    extra_label: Option<(&str, &str)>,
+    value: f64,
+) {
     let id = format!("/docker/{}", container.id);
     let name = container.label(labels::CONTAINER);
-    let mut all = vec![
+    let mut sample_labels = vec![
         ("container", if name == labels::SANDBOX { "" } else { name }),
         ("id", &id),
         ("image", &container.image),
@@ -81,99 +86,109 @@ fn add(family: &mut Family, container: &Container, more: Option<(&str, &str)>, v
         ("namespace", container.label(labels::POD_NAMESPACE)),
         ("pod", container.label(labels::POD_NAME)),
     ];
-    all.extend(more);
-    family.add(&all, value);
+    sample_labels.extend(extra_label);
+    family.add(&sample_labels, value);
 }
 
 /// The name, the description, and the value for a container.
-type Series = (&'static str, &'static str, fn(&Used) -> Option<f64>);
+type ContainerMetric = (&'static str, &'static str, fn(&MeasuredContainer) -> Option<f64>);
 
-const SERIES: [Series; 17] = [
-    ("container_memory_working_set_bytes", "Working set.", |one| {
-        Some(one.stats.memory_bytes as f64)
+const CONTAINER_METRICS: [ContainerMetric; 17] = [
+    ("container_memory_working_set_bytes", "Working set.", |usage| {
+        Some(usage.stats.memory_bytes as f64)
     }),
-    ("container_memory_usage_bytes", "Memory with cache.", |one| {
-        Some(one.stats.memory_usage_bytes as f64)
+    ("container_memory_usage_bytes", "Memory with cache.", |usage| {
+        Some(usage.stats.memory_usage_bytes as f64)
     }),
-    ("container_memory_rss", "Bytes of anonymous memory.", |one| {
-        Some(one.stats.memory_rss_bytes as f64)
+    ("container_memory_rss", "Bytes of anonymous memory.", |usage| {
+        Some(usage.stats.memory_rss_bytes as f64)
     }),
-    ("container_memory_cache", "Bytes of page cache.", |one| {
-        Some(one.stats.memory_cache_bytes as f64)
+    ("container_memory_cache", "Bytes of page cache.", |usage| {
+        Some(usage.stats.memory_cache_bytes as f64)
     }),
-    ("container_memory_swap", "Bytes in swap.", |one| Some(one.details.swap_bytes as f64)),
-    ("container_oom_events_total", "Kills for lack of memory.", |one| {
-        Some(one.details.oom_kills as f64)
+    ("container_memory_swap", "Bytes in swap.", |usage| Some(usage.details.swap_bytes as f64)),
+    ("container_oom_events_total", "Kills for lack of memory.", |usage| {
+        Some(usage.details.oom_kills as f64)
     }),
-    ("container_spec_memory_limit_bytes", "Limit.", |one| {
-        Some(one.container.limits.memory_bytes? as f64)
+    ("container_spec_memory_limit_bytes", "Limit.", |usage| {
+        Some(usage.container.limits.memory_bytes? as f64)
     }),
-    ("container_spec_cpu_shares", "CPU weight.", |one| {
-        Some(one.container.limits.cpu_shares? as f64)
+    ("container_spec_cpu_shares", "CPU weight.", |usage| {
+        Some(usage.container.limits.cpu_shares? as f64)
     }),
-    ("container_spec_cpu_quota", "CPU quota.", |one| {
-        Some(one.container.limits.cpu_quota_us? as f64)
+    ("container_spec_cpu_quota", "CPU quota.", |usage| {
+        Some(usage.container.limits.cpu_quota_us? as f64)
     }),
-    ("container_spec_cpu_period", "Period of the quota.", |one| with_quota(one, 100_000)),
-    ("container_cpu_cfs_periods_total", "Periods with work.", |one| {
-        with_quota(one, one.details.periods)
+    ("container_spec_cpu_period", "Period of the quota.", |usage| {
+        value_if_cpu_limited(usage, 100_000)
     }),
-    ("container_cpu_cfs_throttled_periods_total", "Periods that used up the quota.", |one| {
-        with_quota(one, one.details.throttled_periods)
+    ("container_cpu_cfs_periods_total", "Periods with work.", |usage| {
+        value_if_cpu_limited(usage, usage.details.periods)
     }),
-    ("container_cpu_cfs_throttled_seconds_total", "Time spent waiting for the quota.", |one| {
-        Some(with_quota(one, one.details.throttled_nanos)? / 1e9)
+    ("container_cpu_cfs_throttled_periods_total", "Periods that used up the quota.", |usage| {
+        value_if_cpu_limited(usage, usage.details.throttled_periods)
     }),
-    ("container_processes", "Processes.", |one| Some(one.details.processes as f64)),
-    ("container_threads", "Threads.", |one| Some(one.stats.processes as f64)),
-    ("container_start_time_seconds", "Start.", |one| {
-        Some(one.started.as_millisecond() as f64 / 1e3)
+    ("container_cpu_cfs_throttled_seconds_total", "Time spent waiting for the quota.", |usage| {
+        Some(value_if_cpu_limited(usage, usage.details.throttled_nanos)? / 1e9)
     }),
-    ("container_last_seen", "Time of this reading.", |one| Some(one.stats.at.as_second() as f64)),
+    ("container_processes", "Processes.", |usage| Some(usage.details.processes as f64)),
+    ("container_threads", "Threads.", |usage| Some(usage.stats.processes as f64)),
+    ("container_start_time_seconds", "Start.", |usage| {
+        Some(usage.started.as_millisecond() as f64 / 1e3)
+    }),
+    ("container_last_seen", "Time of this reading.", |usage| {
+        Some(usage.stats.at.as_second() as f64)
+    }),
 ];
 
-type NetworkSeries = (&'static str, &'static str, fn(&Traffic) -> u64);
+type NetworkMetric = (&'static str, &'static str, fn(&InterfaceTraffic) -> u64);
 
-const NETWORK: [NetworkSeries; 8] = [
-    ("container_network_receive_bytes_total", "Cumulative count of bytes received.", |one| {
-        one.received.bytes
+const NETWORK_METRICS: [NetworkMetric; 8] = [
+    ("container_network_receive_bytes_total", "Cumulative count of bytes received.", |traffic| {
+        traffic.received.bytes
     }),
-    ("container_network_receive_packets_total", "Cumulative count of packets received.", |one| {
-        one.received.packets
-    }),
-    ("container_network_receive_errors_total", "Cumulative count of errors received.", |one| {
-        one.received.errors
+    (
+        "container_network_receive_packets_total",
+        "Cumulative count of packets received.",
+        |traffic| traffic.received.packets,
+    ),
+    ("container_network_receive_errors_total", "Cumulative count of errors received.", |traffic| {
+        traffic.received.errors
     }),
     (
         "container_network_receive_packets_dropped_total",
         "Cumulative count of packets dropped received.",
-        |one| one.received.drops,
+        |traffic| traffic.received.drops,
     ),
-    ("container_network_transmit_bytes_total", "Cumulative count of bytes transmitted.", |one| {
-        one.sent.bytes
-    }),
+    (
+        "container_network_transmit_bytes_total",
+        "Cumulative count of bytes transmitted.",
+        |traffic| traffic.sent.bytes,
+    ),
     (
         "container_network_transmit_packets_total",
         "Cumulative count of packets transmitted.",
-        |one| one.sent.packets,
+        |traffic| traffic.sent.packets,
     ),
-    ("container_network_transmit_errors_total", "Cumulative count of errors transmitted.", |one| {
-        one.sent.errors
-    }),
+    (
+        "container_network_transmit_errors_total",
+        "Cumulative count of errors transmitted.",
+        |traffic| traffic.sent.errors,
+    ),
     (
         "container_network_transmit_packets_dropped_total",
         "Cumulative count of packets dropped transmitted.",
-        |one| one.sent.drops,
+        |traffic| traffic.sent.drops,
     ),
 ];
 
 /// A value that only containers with a CPU limit have.
-fn with_quota(one: &Used, value: u64) -> Option<f64> {
-    one.container.limits.cpu_quota_us.map(|_| value as f64)
+fn value_if_cpu_limited(usage: &MeasuredContainer, value: u64) -> Option<f64> {
+    usage.container.limits.cpu_quota_us.map(|_| value as f64)
 }
 
 /// Reads and writes by block device. `partitions` is the text of `/proc/partitions`.
-fn disks(used: &[Used], partitions: &str) -> [Family; 4] {
+fn block_io_metrics(used: &[MeasuredContainer], partitions: &str) -> [Family; 4] {
     let named = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
         [major, minor, _, name] => Some((format!("{major}:{minor}"), format!("/dev/{name}"))),
         _ => None,
@@ -185,12 +200,12 @@ fn disks(used: &[Used], partitions: &str) -> [Family; 4] {
         Family::counter("container_fs_reads_total", "Block I/O."),
         Family::counter("container_fs_writes_total", "Block I/O."),
     ];
-    for one in used {
-        for (device, io) in &one.details.disks {
+    for usage in used {
+        for (device, io) in &usage.details.disks {
             let device = Some(("device", names.get(device).unwrap_or(device).as_str()));
             let counters = [io.read_bytes, io.written_bytes, io.reads, io.writes];
             for (family, value) in families.iter_mut().zip(counters) {
-                add(family, &one.container, device, value as f64);
+                add_container_sample(family, &usage.container, device, value as f64);
             }
         }
     }
@@ -198,37 +213,47 @@ fn disks(used: &[Used], partitions: &str) -> [Family; 4] {
 }
 
 fn render(
-    used: &[Used],
-    traffic: &[(&Container, Traffic)],
-    node: NodeUse,
+    used: &[MeasuredContainer],
+    traffic: &[(&Container, InterfaceTraffic)],
+    node: NodeUsage,
     disk: Option<Disk>,
 ) -> String {
     let seconds = |nanos: u64| nanos as f64 / 1e9;
     let help = "Cumulative cpu time consumed in seconds.";
     let mut cpu = Family::counter("container_cpu_usage_seconds_total", help);
     cpu.add(&[("cpu", "total"), ("id", "/")], seconds(node.cpu_nanos));
-    for one in used {
-        add(&mut cpu, &one.container, Some(("cpu", "total")), seconds(one.stats.cpu_nanos));
+    for usage in used {
+        add_container_sample(
+            &mut cpu,
+            &usage.container,
+            Some(("cpu", "total")),
+            seconds(usage.stats.cpu_nanos),
+        );
     }
     let mut families = vec![cpu];
-    for (name, help, value) in SERIES {
+    for (name, help, value) in CONTAINER_METRICS {
         let start = if name.ends_with("_total") { Family::counter } else { Family::gauge };
         let mut family = start(name, help);
         if matches!(name, "container_memory_working_set_bytes" | "container_memory_usage_bytes") {
             family.add(WHOLE_MACHINE, node.working_set());
         }
-        for (one, value) in used.iter().filter_map(|one| Some((one, value(one)?))) {
-            add(&mut family, &one.container, None, value);
+        for usage in used {
+            if let Some(value) = value(usage) {
+                add_container_sample(&mut family, &usage.container, None, value);
+            }
         }
         families.push(family);
     }
-    families.extend(disks(used, &std::fs::read_to_string("/proc/partitions").unwrap_or_default()));
+    families.extend(block_io_metrics(
+        used,
+        &std::fs::read_to_string("/proc/partitions").unwrap_or_default(),
+    ));
 
-    for (name, help, value) in NETWORK {
+    for (name, help, value) in NETWORK_METRICS {
         let mut family = Family::counter(name, help);
-        for (sandbox, one) in traffic {
-            let interface = Some(("interface", one.interface.as_str()));
-            add(&mut family, sandbox, interface, value(one) as f64);
+        for (sandbox, counters) in traffic {
+            let interface = Some(("interface", counters.interface.as_str()));
+            add_container_sample(&mut family, sandbox, interface, value(counters) as f64);
         }
         families.push(family);
     }
@@ -272,16 +297,17 @@ mod tests {
         let started = Timestamp::from_second(5).unwrap();
         let io = crate::runtime::DiskIo { read_bytes: 1, written_bytes: 2, reads: 3, writes: 4 };
         let details = Details { disks: [("8:0".into(), io)].into(), ..Details::default() };
-        let used = [Used { container: found[0].clone(), started, stats, details }];
+        let used = [MeasuredContainer { container: found[0].clone(), started, stats, details }];
         let dev = "Inter-|   Receive  |  Transmit\n face |bytes packets errs drop fifo frame compressed multicast|bytes\n\
                    docker0: 9 9 9 9 9 9 9 9 9 9 9 9\n veth1: 9 9 9 9 9 9 9 9 9 9 9 9\n\
                    lo: 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9 9\n  eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n";
-        let traffic: Vec<_> = network::parse(dev).into_iter().map(|one| (&found[1], one)).collect();
+        let traffic: Vec<_> =
+            network::parse_net_dev(dev).into_iter().map(|traffic| (&found[1], traffic)).collect();
         assert_eq!(traffic.len(), 1);
-        let node = NodeUse { cpu_nanos: 7_000_000_000, memory_total: 100, memory_available: 40 };
+        let node = NodeUsage { cpu_nanos: 7_000_000_000, memory_total: 100, memory_available: 40 };
         let disk = Disk { capacity: 10, available: 4 };
         let text = render(&used, &traffic, node, Some(disk))
-            + &skiff_metrics::page(disks(&used, " 8  0  9 sda"));
+            + &skiff_metrics::page(block_io_metrics(&used, " 8  0  9 sda"));
 
         let id = &found[0].id;
         let web = format!(

@@ -31,19 +31,19 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, State, Stats, labels, processes};
 
 /// Minimum time between two readings for a rate.
-const WINDOW: Duration = Duration::from_secs(1);
+const MIN_WINDOW: Duration = Duration::from_secs(1);
 /// Time between two readings for a rate, if there are readings that far back: long
 /// enough for autoscalers not to follow every peak.
-const USUAL_WINDOW: Duration = Duration::from_secs(10);
+const PREFERRED_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum age of the earlier reading.
-const STALE: Duration = Duration::from_secs(60);
+const MAX_READING_AGE: Duration = Duration::from_secs(60);
 /// Number of cgroups that are read at the same time.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_READS: usize = 8;
 
 /// Measures resource usage on one node.
 pub struct Meter {
     runtime: Arc<dyn Runtime>,
-    wanted: BTreeMap<String, String>,
+    container_selector: BTreeMap<String, String>,
     node: String,
     workers: Arc<PodWorkers>,
     /// `DATA/pods`.
@@ -58,8 +58,8 @@ pub struct Meter {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Reading {
     at: Timestamp,
-    node: NodeUse,
-    containers: Vec<ContainerUse>,
+    node: NodeUsage,
+    containers: Vec<ContainerUsage>,
     /// CPU time by pod UID, with that of ended containers.
     pod_cpu_nanos: HashMap<String, u64>,
     /// Whether every running container was measured.
@@ -68,7 +68,7 @@ pub struct Reading {
 
 /// The machine's counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct NodeUse {
+struct NodeUsage {
     cpu_nanos: u64,
     memory_total: u64,
     memory_available: u64,
@@ -76,7 +76,7 @@ struct NodeUse {
 
 /// One container's counters.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ContainerUse {
+pub(crate) struct ContainerUsage {
     namespace: String,
     pod: String,
     pub(crate) uid: String,
@@ -90,7 +90,7 @@ impl Meter {
     pub fn new(runtime: Arc<dyn Runtime>, instance: &str, node: &str) -> Self {
         Self {
             runtime,
-            wanted: labels::of_node(instance, node),
+            container_selector: labels::of_node(instance, node),
             node: node.to_owned(),
             workers: Arc::default(),
             pods_dir: PathBuf::new(),
@@ -104,45 +104,47 @@ impl Meter {
         Self { workers, pods_dir: data_dir.join("pods"), ..self }
     }
 
-    async fn read(&self) -> Result<Reading> {
-        let mut running = self.runtime.running(&self.wanted).await?;
+    async fn take_reading(&self) -> Result<Reading> {
+        let mut running = self.runtime.running(&self.container_selector).await?;
         // The sandbox keeps a pod's total while its containers restart.
-        self.pod_cpu
-            .lock()
-            .retain(|uid, _| running.iter().any(|one| one.label(labels::POD_UID) == uid));
-        running.retain(|one| one.label(labels::CONTAINER) != labels::SANDBOX);
+        self.pod_cpu.lock().retain(|uid, _| {
+            running.iter().any(|container| container.label(labels::POD_UID) == uid)
+        });
+        running.retain(|container| container.label(labels::CONTAINER) != labels::SANDBOX);
         let measured: Vec<_> = futures::stream::iter(running)
             .map(|container| self.measure(container))
-            .buffered(AT_ONCE)
+            .buffered(MAX_CONCURRENT_READS)
             .filter_map(std::future::ready)
             .collect()
             .await;
-        let mut reading =
-            Reading { is_complete: measured.iter().all(Result::is_ok), ..Reading::of_node() };
+        let mut reading = Reading {
+            is_complete: measured.iter().all(Result::is_ok),
+            ..Reading::without_containers()
+        };
         let mut pod_cpu = self.pod_cpu.lock();
-        for one in measured.into_iter().flatten() {
-            let pod = pod_cpu.entry(one.uid.clone()).or_default();
-            pod.add(&one);
-            reading.pod_cpu_nanos.insert(one.uid.clone(), pod.total_nanos);
-            reading.containers.push(one);
+        for usage in measured.into_iter().flatten() {
+            let pod = pod_cpu.entry(usage.uid.clone()).or_default();
+            pod.add_reading(&usage);
+            reading.pod_cpu_nanos.insert(usage.uid.clone(), pod.total_nanos);
+            reading.containers.push(usage);
         }
         Ok(reading)
     }
 
     /// Counters of running containers.
-    pub(crate) async fn containers(&self) -> Result<Vec<ContainerUse>> {
-        Ok(self.read().await?.containers)
+    pub(crate) async fn container_usages(&self) -> Result<Vec<ContainerUsage>> {
+        Ok(self.take_reading().await?.containers)
     }
 
     /// `None` for a container that ended meanwhile.
-    async fn measure(&self, container: Container) -> Option<Result<ContainerUse>> {
+    async fn measure(&self, container: Container) -> Option<Result<ContainerUsage>> {
         let State::Running { pid, started } = container.state else { return None };
         let stats = match self.runtime.stats(&container.id).await {
             Ok(stats) => stats,
-            Err(error) => return processes::exists(pid).then_some(Err(error)),
+            Err(error) => return processes::process_exists(pid).then_some(Err(error)),
         };
         let label = |key| container.label(key).to_owned();
-        Some(Ok(ContainerUse {
+        Some(Ok(ContainerUsage {
             namespace: label(labels::POD_NAMESPACE),
             pod: label(labels::POD_NAME),
             uid: label(labels::POD_UID),
@@ -153,18 +155,18 @@ impl Meter {
     }
 
     /// Earlier readings, the preferred one first, and one of now.
-    async fn window(&self) -> Result<(Vec<Reading>, Reading)> {
+    async fn earlier_and_current_readings(&self) -> Result<(Vec<Reading>, Reading)> {
         let mut recent = self.recent.lock().await;
         let now = Timestamp::now();
-        recent.retain(|reading| elapsed(reading.at, now) < STALE);
-        let mut earlier = earlier(&recent, now).to_vec();
+        recent.retain(|reading| elapsed(reading.at, now) < MAX_READING_AGE);
+        let mut earlier = select_earlier_readings(&recent, now).to_vec();
         if earlier.is_empty() {
-            earlier.push(self.read().await?);
-            tokio::time::sleep(WINDOW).await;
+            earlier.push(self.take_reading().await?);
+            tokio::time::sleep(MIN_WINDOW).await;
         }
-        let now = self.read().await?;
+        let now = self.take_reading().await?;
         // Frequent requests do not need a reading each.
-        let is_apart = |last: &Reading| elapsed(last.at, now.at) >= USUAL_WINDOW / 2;
+        let is_apart = |last: &Reading| elapsed(last.at, now.at) >= PREFERRED_WINDOW / 2;
         if recent.last().is_none_or(is_apart) {
             recent.push(now.clone());
         }
@@ -177,15 +179,17 @@ impl Meter {
         let volumes = futures::future::join_all(pods.iter().map(|pod| self.volume_summary(pod)));
         let (summary, volumes) = tokio::join!(self.short_summary(dir), volumes);
         let mut summary = summary?;
-        let running = self.runtime.running(&self.wanted).await?;
+        let running = self.runtime.running(&self.container_selector).await?;
         let mut volumes: HashMap<_, _> = pods.iter().map(|pod| uid(pod)).zip(volumes).collect();
-        if let Some(network) = network::summary(&network::of_node(&running)) {
+        if let Some(network) = network::summary(&network::node_traffic(&running)) {
             summary.put(&["node", "network"], network);
         }
         for pod in summary.get_mut("pods").and_then(Value::as_array_mut).into_iter().flatten() {
             let uid = pod["podRef"]["uid"].as_str().unwrap_or_default().to_owned();
-            let own = running.iter().filter(|one| one.label(labels::POD_UID) == uid);
-            if let Some(network) = network::summary(&Vec::from_iter(own.flat_map(network::of_pod)))
+            let pod_containers =
+                running.iter().filter(|container| container.label(labels::POD_UID) == uid);
+            if let Some(network) =
+                network::summary(&Vec::from_iter(pod_containers.flat_map(network::pod_traffic)))
             {
                 pod.put(&["network"], network);
             }
@@ -197,46 +201,48 @@ impl Meter {
     }
 
     /// Renders `/metrics/probes`.
-    pub(crate) fn probes(&self) -> String {
+    pub(crate) fn probe_metrics(&self) -> String {
         crate::metrics::probes::render(&self.workers.pods())
     }
 
     /// The summary without volumes and network.
     pub(crate) async fn short_summary(&self, dir: &Path) -> Result<Value> {
-        let (earlier, now) = self.window().await?;
-        Ok(summary(&self.node, &earlier, &now, disk(dir)))
+        let (earlier, now) = self.earlier_and_current_readings().await?;
+        Ok(build_summary(&self.node, &earlier, &now, file_system_stats(dir)))
     }
 
     /// Renders `/metrics/resource`.
     pub async fn resources(&self) -> Result<String> {
-        Ok(resources(&self.read().await.unwrap_or_else(|_| Reading::of_node())))
+        Ok(render_resource_metrics(
+            &self.take_reading().await.unwrap_or_else(|_| Reading::without_containers()),
+        ))
     }
 }
 
 impl Reading {
     /// An incomplete reading, without containers.
-    fn of_node() -> Self {
-        Self { at: Timestamp::now(), node: NodeUse::read(), ..Self::default() }
+    fn without_containers() -> Self {
+        Self { at: Timestamp::now(), node: NodeUsage::read(), ..Self::default() }
     }
 
-    fn pod_cpu_nanos(&self, member: &ContainerUse) -> u64 {
+    fn pod_cpu_nanos(&self, member: &ContainerUsage) -> u64 {
         self.pod_cpu_nanos.get(&member.uid).copied().unwrap_or_default()
     }
 }
 
 /// The newest reading of the usual age, or else the oldest one; and the later ones, for
 /// containers that it lacks.
-fn earlier(recent: &[Reading], now: Timestamp) -> &[Reading] {
+fn select_earlier_readings(recent: &[Reading], now: Timestamp) -> &[Reading] {
     let is_before = |age: Duration| move |reading: &Reading| elapsed(reading.at, now) >= age;
-    let usual = recent.partition_point(is_before(USUAL_WINDOW)).saturating_sub(1);
-    recent.get(usual..recent.partition_point(is_before(WINDOW))).unwrap_or_default()
+    let usual = recent.partition_point(is_before(PREFERRED_WINDOW)).saturating_sub(1);
+    recent.get(usual..recent.partition_point(is_before(MIN_WINDOW))).unwrap_or_default()
 }
 
-impl NodeUse {
+impl NodeUsage {
     /// Reads `/proc`; unreadable values are zero.
     fn read() -> Self {
         let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-        let memory = crate::node::memory::read().unwrap_or_default();
+        let memory = crate::node::memory::read_meminfo().unwrap_or_default();
         Self::parse(&stat, &memory)
     }
 
@@ -246,7 +252,7 @@ impl NodeUse {
         let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1).take(8);
         let ticks: Vec<u64> = fields.filter_map(|field| field.parse().ok()).collect();
         let busy = ticks.iter().enumerate().filter(|(field, _)| !matches!(field, 3 | 4));
-        let bytes = |key| crate::node::meminfo(memory, key).unwrap_or_default();
+        let bytes = |key| crate::node::parse_meminfo_bytes(memory, key).unwrap_or_default();
         Self {
             cpu_nanos: busy.map(|(_, ticks)| ticks * 10_000_000).sum(),
             memory_total: bytes("MemTotal"),
@@ -260,22 +266,22 @@ impl NodeUse {
 }
 
 /// Number of processes and threads, and their maximum.
-fn pids(at: Timestamp) -> Value {
-    let Some(read) = crate::node::pids() else { return Value::Null };
+fn pid_stats(at: Timestamp) -> Value {
+    let Some(read) = crate::node::measure_pids() else { return Value::Null };
     json!({"time": at, "maxpid": read.all, "curproc": read.all.saturating_sub(read.left)})
 }
 
-fn disk(dir: &Path) -> Value {
-    let Ok(found) = statvfs(dir) else { return Value::Null };
-    let unit = found.fragment_size();
+fn file_system_stats(dir: &Path) -> Value {
+    let Ok(stats) = statvfs(dir) else { return Value::Null };
+    let unit = stats.fragment_size();
     json!({
         "time": Timestamp::now(),
-        "capacityBytes": found.blocks() * unit,
-        "availableBytes": found.blocks_available() * unit,
-        "usedBytes": found.blocks().saturating_sub(found.blocks_free()) * unit,
-        "inodes": found.files(),
-        "inodesFree": found.files_available(),
-        "inodesUsed": found.files().saturating_sub(found.files_free()),
+        "capacityBytes": stats.blocks() * unit,
+        "availableBytes": stats.blocks_available() * unit,
+        "usedBytes": stats.blocks().saturating_sub(stats.blocks_free()) * unit,
+        "inodes": stats.files(),
+        "inodesFree": stats.files_available(),
+        "inodesUsed": stats.files().saturating_sub(stats.files_free()),
     })
 }
 
@@ -289,13 +295,13 @@ fn nano_cores(before: u64, after: u64, from: Timestamp, to: Timestamp) -> u64 {
     u64::try_from(used * 1_000_000_000 / nanos).unwrap_or(u64::MAX)
 }
 
-fn summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value {
+fn build_summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value {
     let cpu = |at: Timestamp, rate: u64, total: u64| json!({"time": at, "usageNanoCores": rate, "usageCoreNanoSeconds": total});
     let memory = |at: Timestamp, bytes: u64| json!({"time": at, "usageBytes": bytes, "workingSetBytes": bytes});
     // Go's format of a duration. The kubelet's summary does not have this field.
     let window =
         |from: Timestamp, to: Timestamp| format!("{:.3}s", elapsed(from, to).as_secs_f64());
-    let mut pods: BTreeMap<&str, Vec<(&ContainerUse, u64, Timestamp)>> = BTreeMap::new();
+    let mut pods: BTreeMap<&str, Vec<(&ContainerUsage, u64, Timestamp)>> = BTreeMap::new();
     for container in &now.containers {
         // Usage of a container that started meanwhile counts from its start.
         let before = earlier.iter().flat_map(|reading| &reading.containers).find(|known| {
@@ -311,7 +317,7 @@ fn summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value
         .into_values()
         .map(|containers| {
             let first = containers[0].0;
-            let sum = |get: fn(&(&ContainerUse, u64, Timestamp)) -> u64| {
+            let sum = |get: fn(&(&ContainerUsage, u64, Timestamp)) -> u64| {
                 containers.iter().map(get).sum::<u64>()
             };
             let since = containers.iter().map(|(_, _, since)| *since).min().unwrap_or(now.at);
@@ -332,8 +338,8 @@ fn summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value
                 "startTime": containers.iter().map(|(container, ..)| container.started).min(),
                 "window": window(since, now.at),
                 "containers": items,
-                "cpu": cpu(now.at, sum(|one| one.1), now.pod_cpu_nanos(first)),
-                "memory": memory(now.at, sum(|one| one.0.stats.memory_bytes)),
+                "cpu": cpu(now.at, sum(|(_, rate, _)| *rate), now.pod_cpu_nanos(first)),
+                "memory": memory(now.at, sum(|(container, ..)| container.stats.memory_bytes)),
             })
         })
         .collect();
@@ -348,32 +354,33 @@ fn summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value
             "cpu": cpu(now.at, rate, now.node.cpu_nanos),
             "memory": node_memory,
             "fs": disk,
-            "rlimit": pids(now.at),
+            "rlimit": pid_stats(now.at),
         },
         "pods": pods,
     })
 }
 
-fn resources(reading: &Reading) -> String {
-    type Get = fn(&ContainerUse) -> f64;
-    let cpu: Get = |one| one.stats.cpu_nanos as f64 / 1e9;
-    let memory: Get = |one| one.stats.memory_bytes as f64;
-    let started: Get = |one| one.started.as_millisecond() as f64 / 1e3;
+fn render_resource_metrics(reading: &Reading) -> String {
+    type Get = fn(&ContainerUsage) -> f64;
+    let cpu: Get = |usage| usage.stats.cpu_nanos as f64 / 1e9;
+    let memory: Get = |usage| usage.stats.memory_bytes as f64;
+    let started: Get = |usage| usage.started.as_millisecond() as f64 / 1e3;
     let counter = |name, help: &str| Family::counter(name, &format!("[STABLE] {help}"));
     let gauge = |name, help: &str| Family::gauge(name, &format!("[STABLE] {help}"));
     let containers = |get: Get, mut family: Family| {
-        for one in &reading.containers {
+        for usage in &reading.containers {
             let labels =
-                [("container", &*one.name), ("namespace", &one.namespace), ("pod", &one.pod)];
-            family.add_at(&labels, get(one), one.stats.at.as_millisecond());
+                [("container", &*usage.name), ("namespace", &usage.namespace), ("pod", &usage.pod)];
+            family.add_at(&labels, get(usage), usage.stats.at.as_millisecond());
         }
         family
     };
-    let pods = |fold: &dyn Fn(f64, &ContainerUse) -> f64, mut family: Family| {
+    let pods = |fold: &dyn Fn(f64, &ContainerUsage) -> f64, mut family: Family| {
         let mut sums = BTreeMap::<_, f64>::new();
-        for one in &reading.containers {
-            let sum = sums.entry([("namespace", &*one.namespace), ("pod", &one.pod)]).or_default();
-            *sum = fold(*sum, one);
+        for usage in &reading.containers {
+            let sum =
+                sums.entry([("namespace", &*usage.namespace), ("pod", &usage.pod)]).or_default();
+            *sum = fold(*sum, usage);
         }
         for (labels, sum) in sums {
             family.add_at(&labels, sum, reading.at.as_millisecond());
@@ -416,14 +423,14 @@ fn resources(reading: &Reading) -> String {
             gauge("node_memory_working_set_bytes", "Current working set of the node in bytes"),
         ),
         pods(
-            &|_, one| reading.pod_cpu_nanos(one) as f64 / 1e9,
+            &|_, usage| reading.pod_cpu_nanos(usage) as f64 / 1e9,
             counter(
                 "pod_cpu_usage_seconds_total",
                 "Cumulative cpu time consumed by the pod in core-seconds",
             ),
         ),
         pods(
-            &|sum, one| sum + memory(one),
+            &|sum, usage| sum + memory(usage),
             gauge("pod_memory_working_set_bytes", "Current working set of the pod in bytes"),
         ),
         node(f64::from(!reading.is_complete), gauge("resource_scrape_error", error_help)),
@@ -435,8 +442,8 @@ mod tests {
     use super::*;
     use crate::pod::testing::at;
 
-    fn container(name: &str, started: i64, read: i64, cpu_nanos: u64) -> ContainerUse {
-        ContainerUse {
+    fn container(name: &str, started: i64, read: i64, cpu_nanos: u64) -> ContainerUsage {
+        ContainerUsage {
             namespace: "ns".into(),
             pod: "p".into(),
             uid: "u".into(),
@@ -452,8 +459,8 @@ mod tests {
         }
     }
 
-    fn reading(second: i64, cpu_nanos: u64, containers: Vec<ContainerUse>) -> Reading {
-        let node = NodeUse { cpu_nanos, memory_total: 100, memory_available: 40 };
+    fn reading(second: i64, cpu_nanos: u64, containers: Vec<ContainerUsage>) -> Reading {
+        let node = NodeUsage { cpu_nanos, memory_total: 100, memory_available: 40 };
         Reading { at: at(second), node, containers, ..Reading::default() }
     }
 
@@ -465,11 +472,14 @@ mod tests {
             4_000_000_000,
             vec![container("a", 0, 12, 2_000_000_000), container("new", 11, 12, 500_000_000)],
         );
-        let told = summary("n", &[earlier], &now, Value::Null);
-        assert_eq!(told["node"]["cpu"]["usageNanoCores"], 2_000_000_000u64);
-        assert_eq!(told["node"]["memory"]["workingSetBytes"], 60);
-        let pod = &told["pods"][0];
-        assert_eq!((&told["node"]["window"], &pod["window"]), (&json!("2.000s"), &json!("2.000s")));
+        let stats = build_summary("n", &[earlier], &now, Value::Null);
+        assert_eq!(stats["node"]["cpu"]["usageNanoCores"], 2_000_000_000u64);
+        assert_eq!(stats["node"]["memory"]["workingSetBytes"], 60);
+        let pod = &stats["pods"][0];
+        assert_eq!(
+            (&stats["node"]["window"], &pod["window"]),
+            (&json!("2.000s"), &json!("2.000s"))
+        );
         assert_eq!(pod["containers"][0]["cpu"]["usageNanoCores"], 500_000_000);
         assert_eq!(pod["containers"][1]["cpu"]["usageNanoCores"], 500_000_000, "since its start");
         assert_eq!(pod["cpu"]["usageNanoCores"], 1_000_000_000);
@@ -491,7 +501,7 @@ mod tests {
             (vec![8, 3, 0], vec![8, 3]),
         ] {
             let recent = readings(&ages);
-            let found = earlier(&recent, at(100)).iter();
+            let found = select_earlier_readings(&recent, at(100)).iter();
             let found: Vec<i64> = found.map(|reading| 100 - reading.at.as_second()).collect();
             assert_eq!(found, expected, "{ages:?}");
         }
@@ -499,8 +509,11 @@ mod tests {
 
     #[test]
     fn metrics_have_container_labels() {
-        let text =
-            resources(&reading(10, 1_500_000_000, vec![container("a", 0, 10, 2_000_000_000)]));
+        let text = render_resource_metrics(&reading(
+            10,
+            1_500_000_000,
+            vec![container("a", 0, 10, 2_000_000_000)],
+        ));
         let lines = [
             "container_cpu_usage_seconds_total{container=\"a\",namespace=\"ns\",pod=\"p\"} 2 10000",
             "node_cpu_usage_seconds_total 1.5 10000",
@@ -513,13 +526,13 @@ mod tests {
 
     #[test]
     fn idle_time_does_not_count_as_usage() {
-        let used = NodeUse::parse(
+        let used = NodeUsage::parse(
             "cpu  1 2 3 1000 50 4 5 6 7 8\n",
             "MemTotal: 2 kB\nMemAvailable: 1 kB\n",
         );
         assert_eq!(
             used,
-            NodeUse { cpu_nanos: 210_000_000, memory_total: 2048, memory_available: 1024 }
+            NodeUsage { cpu_nanos: 210_000_000, memory_total: 2048, memory_available: 1024 }
         );
     }
 
@@ -549,17 +562,17 @@ mod tests {
             memory.set_down(down);
             assert!(meter.resources().await.unwrap().contains(line), "{line}");
         }
-        let told = meter.summary(Path::new("/")).await.unwrap();
-        let names: Vec<_> = told["pods"][0]["containers"]
+        let stats = meter.summary(Path::new("/")).await.unwrap();
+        let names: Vec<_> = stats["pods"][0]["containers"]
             .as_array()
             .unwrap()
             .iter()
-            .map(|one| one["name"].clone())
+            .map(|container| container["name"].clone())
             .collect();
         assert_eq!(names, ["web"]);
-        assert!(told["node"]["fs"]["capacityBytes"].as_u64().unwrap() > 0);
-        let [processes, most] = ["curproc", "maxpid"].map(|key| &told["node"]["rlimit"][key]);
-        assert!((1..most.as_u64().unwrap()).contains(&processes.as_u64().unwrap()), "{told}");
+        assert!(stats["node"]["fs"]["capacityBytes"].as_u64().unwrap() > 0);
+        let [processes, most] = ["curproc", "maxpid"].map(|key| &stats["node"]["rlimit"][key]);
+        assert!((1..most.as_u64().unwrap()).contains(&processes.as_u64().unwrap()), "{stats}");
         let other = Meter::new(Arc::new(FakeRuntime::new()), "i", "n")
             .summary(Path::new("/"))
             .await
@@ -578,7 +591,7 @@ mod tests {
             ("a", 1, 50, 57),
             ("a", 9, 3, 58),
         ] {
-            pod.add(&container(name, started, 10, nanos));
+            pod.add_reading(&container(name, started, 10, nanos));
             assert_eq!(pod.total_nanos, total);
         }
     }

@@ -11,7 +11,7 @@ use crate::runtime::{Container, State, labels};
 
 /// Counters of one interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Traffic {
+pub(super) struct InterfaceTraffic {
     pub(super) interface: String,
     pub(super) received: Counters,
     pub(super) sent: Counters,
@@ -27,31 +27,31 @@ pub(super) struct Counters {
 }
 
 /// The counters of a pod, if the container is its sandbox and has a network of its own.
-pub(super) fn of_pod(sandbox: &Container) -> Vec<Traffic> {
-    let (State::Running { pid, .. }, labels::SANDBOX) =
-        (&sandbox.state, sandbox.label(labels::CONTAINER))
-    else {
+pub(super) fn pod_traffic(sandbox: &Container) -> Vec<InterfaceTraffic> {
+    let State::Running { pid, .. } = &sandbox.state else { return Vec::new() };
+    if sandbox.label(labels::CONTAINER) != labels::SANDBOX {
         return Vec::new();
-    };
-    let network = |of: &str| std::fs::metadata(format!("/proc/{of}/ns/net")).map(|meta| meta.ino());
-    match (network("self"), network(&pid.to_string())) {
-        (Ok(own), Ok(pods)) if own != pods => {}
+    }
+    let namespace_inode =
+        |process: &str| std::fs::metadata(format!("/proc/{process}/ns/net")).map(|meta| meta.ino());
+    match (namespace_inode("self"), namespace_inode(&pid.to_string())) {
+        (Ok(node_inode), Ok(pod_inode)) if node_inode != pod_inode => {}
         _ => return Vec::new(),
     }
-    parse(&read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
+    parse_net_dev(&read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
 }
 
 /// The counters of the node, without its ends of containers' veth pairs.
-pub(super) fn of_node(containers: &[Container]) -> Vec<Traffic> {
-    let uids = containers.iter().map(|one| one.label(labels::POD_UID));
-    let of_pods: Vec<_> = uids.map(skiff_pod_network::interface_name).collect();
-    let mut all = parse(&read_to_string("/proc/self/net/dev").unwrap_or_default());
-    all.retain(|one| !of_pods.contains(&one.interface));
+pub(super) fn node_traffic(containers: &[Container]) -> Vec<InterfaceTraffic> {
+    let uids = containers.iter().map(|container| container.label(labels::POD_UID));
+    let pod_interfaces: Vec<_> = uids.map(skiff_pod_network::interface_name).collect();
+    let mut all = parse_net_dev(&read_to_string("/proc/self/net/dev").unwrap_or_default());
+    all.retain(|traffic| !pod_interfaces.contains(&traffic.interface));
     all
 }
 
 /// Skips loopback and Docker's interfaces, as cAdvisor does. A pod may run a Docker too.
-pub(super) fn parse(dev: &str) -> Vec<Traffic> {
+pub(super) fn parse_net_dev(dev: &str) -> Vec<InterfaceTraffic> {
     let lines = dev.lines().filter_map(|line| line.split_once(':'));
     let interfaces = lines.filter_map(|(interface, numbers)| {
         let numbers: Vec<u64> = numbers.split_whitespace().map_while(|n| n.parse().ok()).collect();
@@ -59,7 +59,11 @@ pub(super) fn parse(dev: &str) -> Vec<Traffic> {
             let &[bytes, packets, errors, drops] = numbers.get(column..)?.first_chunk()?;
             Some(Counters { bytes, packets, errors, drops })
         };
-        Some(Traffic { interface: interface.trim().to_owned(), received: from(0)?, sent: from(8)? })
+        Some(InterfaceTraffic {
+            interface: interface.trim().to_owned(),
+            received: from(0)?,
+            sent: from(8)?,
+        })
     });
     let is_inner =
         |name: &str| name == "lo" || name.starts_with("veth") || name.starts_with("docker");
@@ -68,16 +72,17 @@ pub(super) fn parse(dev: &str) -> Vec<Traffic> {
 
 /// The field `network` of the summary. Its own counters are those of `eth0`, or else of the
 /// busiest interface.
-pub(super) fn summary(all: &[Traffic]) -> Option<Value> {
-    let fields = |one: &Traffic| {
+pub(super) fn summary(all: &[InterfaceTraffic]) -> Option<Value> {
+    let fields = |traffic: &InterfaceTraffic| {
         json!({
-            "name": one.interface,
-            "rxBytes": one.received.bytes, "rxErrors": one.received.errors,
-            "txBytes": one.sent.bytes, "txErrors": one.sent.errors,
+            "name": traffic.interface,
+            "rxBytes": traffic.received.bytes, "rxErrors": traffic.received.errors,
+            "txBytes": traffic.sent.bytes, "txErrors": traffic.sent.errors,
         })
     };
-    let mut main =
-        fields(all.iter().max_by_key(|one| (one.interface == "eth0", one.received.bytes))?);
+    let mut main = fields(
+        all.iter().max_by_key(|traffic| (traffic.interface == "eth0", traffic.received.bytes))?,
+    );
     main.put(&["time"], json!(Timestamp::now()));
     main.put(&["interfaces"], Value::from_iter(all.iter().map(fields)));
     Some(main)

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use jiff::Timestamp;
 
-use super::ContainerUse;
+use super::ContainerUsage;
 
 /// The CPU time of one pod.
 #[derive(Default)]
@@ -19,16 +19,17 @@ pub(super) struct PodCpu {
 
 impl PodCpu {
     /// Takes in a reading. Those of concurrent requests may come out of order.
-    pub(super) fn add(&mut self, one: &ContainerUse) {
-        let (started, counted) = self.last.entry(one.name.clone()).or_default();
-        if one.started < *started {
+    pub(super) fn add_reading(&mut self, usage: &ContainerUsage) {
+        let (started, counted) = self.last.entry(usage.name.clone()).or_default();
+        if usage.started < *started {
             return;
         }
-        if *started != one.started {
-            (*started, *counted) = (one.started, 0);
+        if *started != usage.started {
+            *started = usage.started;
+            *counted = 0;
         }
-        let more = one.stats.cpu_nanos.saturating_sub(*counted);
-        *counted += more;
-        self.total_nanos += more;
+        let increase = usage.stats.cpu_nanos.saturating_sub(*counted);
+        *counted += increase;
+        self.total_nanos += increase;
     }
 }

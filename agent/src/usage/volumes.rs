@@ -17,8 +17,8 @@ use skiff_metrics::Family;
 use tokio::time::timeout;
 
 use super::Meter;
-use crate::tree_size::Tree;
-use crate::volume::driver::Usage;
+use crate::tree_size::TreeSize;
+use crate::volume::driver::StorageUsage;
 use crate::volume::{mounts, volume_path};
 
 /// Well below the ten seconds for which Prometheus waits.
@@ -28,26 +28,27 @@ impl Meter {
     /// Renders the series about volumes in `/metrics`.
     pub(crate) async fn volume_metrics(&self) -> String {
         let pods = self.workers.pods();
-        let measured = join_all(pods.iter().map(|pod| self.of_drivers(pod))).await;
+        let measured = join_all(pods.iter().map(|pod| self.driver_volume_usage(pod))).await;
         // Pods may share a claim, and Prometheus refuses a series twice.
         let mut claims = BTreeMap::new();
         for (pod, volumes) in pods.iter().zip(measured) {
-            let of_claim = |(name, usage): (String, Usage)| Some((claim(pod, &name)?, usage));
+            let of_claim =
+                |(name, usage): (String, StorageUsage)| Some((claim_of_volume(pod, &name)?, usage));
             claims.extend(volumes.into_iter().filter_map(of_claim));
         }
-        type Get = fn(&Usage) -> u64;
+        type Get = fn(&StorageUsage) -> u64;
         let series: [(&str, &str, Get); 6] = [
-            ("kubelet_volume_stats_capacity_bytes", "Size of the volume's file system.", |one| {
-                one.capacity_bytes
+            ("kubelet_volume_stats_capacity_bytes", "Size of the volume's file system.", |usage| {
+                usage.capacity_bytes
             }),
-            ("kubelet_volume_stats_available_bytes", "Free space.", |one| one.available_bytes),
-            ("kubelet_volume_stats_used_bytes", "Used space of the file system.", |one| {
-                one.used_bytes
+            ("kubelet_volume_stats_available_bytes", "Free space.", |usage| usage.available_bytes),
+            ("kubelet_volume_stats_used_bytes", "Used space of the file system.", |usage| {
+                usage.used_bytes
             }),
-            ("kubelet_volume_stats_inodes", "Inodes of the file system.", |one| one.inodes),
-            ("kubelet_volume_stats_inodes_free", "Free inodes.", |one| one.inodes_free),
-            ("kubelet_volume_stats_inodes_used", "Used inodes of the file system.", |one| {
-                one.inodes_used
+            ("kubelet_volume_stats_inodes", "Inodes of the file system.", |usage| usage.inodes),
+            ("kubelet_volume_stats_inodes_free", "Free inodes.", |usage| usage.inodes_free),
+            ("kubelet_volume_stats_inodes_used", "Used inodes of the file system.", |usage| {
+                usage.inodes_used
             }),
         ];
         let families = series.map(|(name, help, get)| {
@@ -58,7 +59,7 @@ impl Meter {
             }
             family
         });
-        let number = |phases: &[&str]| -> usize {
+        let count_volumes = |phases: &[&str]| -> usize {
             let of_pod = |pod: &Pod| {
                 let phase = pod.status.as_ref()?.phase.as_deref()?;
                 spec(pod).volumes.as_ref().map(Vec::len).filter(|_| phases.contains(&phase))
@@ -67,15 +68,16 @@ impl Meter {
         };
         let help = "Volumes of running pods; desired are those of pending pods too.";
         let total = Family::gauge("volume_manager_total_volumes", help)
-            .with(&[("state", "actual_state_of_world")], number(&["Running"]))
-            .with(&[("state", "desired_state_of_world")], number(&["Running", "Pending"]));
+            .with(&[("state", "actual_state_of_world")], count_volumes(&["Running"]))
+            .with(&[("state", "desired_state_of_world")], count_volumes(&["Running", "Pending"]));
         skiff_metrics::page(families.into_iter().filter(Family::has_samples).chain([total]))
     }
 
     /// The field `volume` of a pod in the summary.
     pub(super) async fn volume_summary(&self, pod: &Pod) -> Vec<Value> {
-        let (of_drivers, of_pod) = tokio::join!(self.of_drivers(pod), self.of_directories(pod));
-        let item = |(name, usage): (String, Usage)| {
+        let (driver_volumes, empty_dirs) =
+            tokio::join!(self.driver_volume_usage(pod), self.empty_dir_usage(pod));
+        let item = |(name, usage): (String, StorageUsage)| {
             let mut item = json!({
                 "time": Timestamp::now(),
                 "name": name,
@@ -86,45 +88,48 @@ impl Meter {
                 "inodesFree": usage.inodes_free,
                 "inodesUsed": usage.inodes_used,
             });
-            if let Some((namespace, claim)) = claim(pod, &name) {
+            if let Some((namespace, claim)) = claim_of_volume(pod, &name) {
                 item.put(&["pvcRef"], json!({"namespace": namespace, "name": claim}));
             }
             item
         };
-        of_drivers.into_iter().chain(of_pod).map(item).collect()
+        driver_volumes.into_iter().chain(empty_dirs).map(item).collect()
     }
 
-    async fn of_drivers(&self, pod: &Pod) -> Vec<(String, Usage)> {
+    async fn driver_volume_usage(&self, pod: &Pod) -> Vec<(String, StorageUsage)> {
         let pod_dir = self.pods_dir.join(uid(pod));
-        timeout(USAGE_TIMEOUT, self.workers.drivers.usage(&pod_dir)).await.unwrap_or_default()
+        timeout(USAGE_TIMEOUT, self.workers.drivers.measure_usage(&pod_dir))
+            .await
+            .unwrap_or_default()
     }
 
     /// Counts the files of the pod's `emptyDir`s.
-    async fn of_directories(&self, pod: &Pod) -> Vec<(String, Usage)> {
-        let mut found = Vec::new();
+    async fn empty_dir_usage(&self, pod: &Pod) -> Vec<(String, StorageUsage)> {
+        let mut usages = Vec::new();
         let pod_dir = self.pods_dir.join(uid(pod));
-        let all = spec(pod).volumes.as_deref();
+        let volumes = spec(pod).volumes.as_deref();
         let deadline = skiff_clock::after(tokio::time::Instant::now(), USAGE_TIMEOUT);
-        for volume in all.unwrap_or_default() {
+        for volume in volumes.unwrap_or_default() {
             let dir = volume_path(&pod_dir, &volume.name);
             if volume.empty_dir.is_some()
-                && let Ok(Ok(usage)) = tokio::time::timeout_at(deadline, count(&dir)).await
+                && let Ok(Ok(usage)) =
+                    tokio::time::timeout_at(deadline, measure_directory(&dir)).await
             {
-                found.push((volume.name.clone(), usage));
+                usages.push((volume.name.clone(), usage));
             }
         }
-        found
+        usages
     }
 }
 
-async fn count(dir: &Path) -> std::io::Result<Usage> {
-    let disk = Usage::of_file_system(dir).await?;
-    let tree = mounts::may_hang(dir, USAGE_TIMEOUT, Tree::of).await?;
-    Ok(Usage { used_bytes: tree.bytes, inodes_used: tree.files, ..disk })
+async fn measure_directory(dir: &Path) -> std::io::Result<StorageUsage> {
+    let disk = StorageUsage::of_file_system(dir).await?;
+    let tree = mounts::run_with_hang_timeout(dir, USAGE_TIMEOUT, TreeSize::measure).await?;
+    Ok(StorageUsage { used_bytes: tree.bytes, inodes_used: tree.files, ..disk })
 }
 
 /// Namespace and name of the claim behind a pod's volume.
-fn claim<'a>(pod: &'a Pod, volume: &str) -> Option<(&'a str, String)> {
-    let volume = spec(pod).volumes.iter().flatten().find(|one| one.name == volume)?;
+fn claim_of_volume<'a>(pod: &'a Pod, volume: &str) -> Option<(&'a str, String)> {
+    let volume = spec(pod).volumes.iter().flatten().find(|candidate| candidate.name == volume)?;
     Some((pod.metadata.namespace.as_deref()?, claim_name(pod.metadata.name.as_deref()?, volume)?))
 }

@@ -6,22 +6,29 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::Container;
 
 use super::record::{Ready, Record};
-use super::{hanging, mount_target};
+use super::{hanging, normalize_mount_path};
 use crate::error::StepError;
 use crate::runtime::{ContainerSpec, DeviceRequest, Mount};
 
 /// The volumes that drivers have set up for a pod, by name.
-pub(crate) struct Access(Vec<(String, Ready)>);
+pub(crate) struct DriverVolumeAccess(Vec<(String, Ready)>);
 
-impl Access {
+impl DriverVolumeAccess {
     /// Checks the container's volumes. Docker would start it on the empty directory below a
     /// lost mount, and would hang on one without a server.
-    pub(crate) async fn check(container: &Container, pod_dir: &Path) -> Result<Self, StepError> {
-        let records = Record::all(pod_dir)?;
-        let all = Self(records.into_iter().filter_map(|it| Some((it.volume, it.ready?))).collect());
+    pub(crate) async fn check_volumes(
+        container: &Container,
+        pod_dir: &Path,
+    ) -> Result<Self, StepError> {
+        let records = Record::read_all(pod_dir)?;
+        let completed =
+            records.into_iter().filter_map(|record| Some((record.volume, record.ready?)));
+        let all = Self(completed.collect());
         for (name, ready) in &all.0 {
-            let is_mounted = container.volume_mounts.iter().flatten().any(|it| it.name == *name);
-            let is_device = container.volume_devices.iter().flatten().any(|it| it.name == *name);
+            let is_mounted =
+                container.volume_mounts.iter().flatten().any(|mount| mount.name == *name);
+            let is_device =
+                container.volume_devices.iter().flatten().any(|device| device.name == *name);
             if is_mounted && ready.is_block {
                 return Err(format!("volume {name} has volumeMode Block; use volumeDevices").into());
             }
@@ -34,29 +41,35 @@ impl Access {
                 return Err(format!("volume {name} has lost its mount, and is set up again").into());
             }
             if is_mounted && ready.is_mount {
-                let answer = hanging::probe(&ready.path).await;
-                answer.map_err(|error| format!("volume {name}: {error}; check its server"))?;
+                let checked = hanging::check_mount_responds(&ready.path).await;
+                checked.map_err(|error| format!("volume {name}: {error}; check its server"))?;
             }
         }
         Ok(all)
     }
 
     /// Adds the volumes' groups and the container's `volumeDevices` to its parameters.
-    pub(crate) fn grant(&self, container: &Container, spec: &mut ContainerSpec) {
+    pub(crate) fn add_groups_and_devices(&self, container: &Container, spec: &mut ContainerSpec) {
         for (name, ready) in &self.0 {
             let group = ready.group.map(i64::from).filter(|group| !spec.groups.contains(group));
             spec.groups.extend(group);
-            for device in container.volume_devices.iter().flatten().filter(|it| it.name == *name) {
+            for device in
+                container.volume_devices.iter().flatten().filter(|device| device.name == *name)
+            {
                 let source = ready.path.to_string_lossy().into_owned();
-                let target = mount_target(&device.device_path);
+                let target = normalize_mount_path(&device.device_path);
                 let read_only = ready.read_only;
                 if spec.privileged {
                     // It gets all devices of the host, whose own `/dev/xvda` would win over a
                     // device of that name, but not over a mount.
-                    spec.mounts.push(Mount::private(&ready.path, target, read_only));
+                    spec.mounts.push(Mount::without_propagation(&ready.path, target, read_only));
                 } else {
                     let permissions = if read_only { "r" } else { "rwm" };
-                    spec.devices.push(DeviceRequest::node(&source, &target, permissions));
+                    spec.devices.push(DeviceRequest::for_device_file(
+                        &source,
+                        &target,
+                        permissions,
+                    ));
                 }
             }
         }

@@ -19,65 +19,65 @@ use std::path::Path;
 use parking_lot::Mutex;
 
 use super::mounts::ensure_dir;
-use super::ownership::give_to_group;
+use super::ownership::apply_group_recursively;
 use super::payload::Files;
-use super::subpath::MOUNT_POINT;
-use crate::error::tolerate;
+use super::subpath::MOUNT_POINT_MODE_BIT;
+use crate::error::ignore_error_kind;
 
-const DATA: &str = "..data";
-const DATA_NEXT: &str = "..data_tmp";
+const DATA_LINK: &str = "..data";
+const NEW_DATA_LINK: &str = "..data_tmp";
 
 /// Whether `dir` has been written.
-pub(super) fn is_written(dir: &Path) -> bool {
-    dir.join(DATA).exists()
+pub(super) fn has_current_version(dir: &Path) -> bool {
+    dir.join(DATA_LINK).exists()
 }
 
 /// Updates `dir` to contain exactly `files`. Does nothing if they are unchanged.
-pub(super) fn write(dir: &Path, files: &Files, group: Option<i64>) -> io::Result<()> {
+pub(super) fn write_atomically(dir: &Path, files: &Files, group: Option<i64>) -> io::Result<()> {
     let mut cleaned = Files::new();
     for (path, file) in files {
-        cleaned.insert(clean(path)?, file.clone());
+        cleaned.insert(normalize_item_path(path)?, file.clone());
     }
     let files = &cleaned;
     // A pod's set-up and a refresh may overlap, and each would remove the other's version.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock();
-    let old = fs::read_link(dir.join(DATA)).ok();
+    let old_version = fs::read_link(dir.join(DATA_LINK)).ok();
     // Otherwise every failed attempt would leave a version behind.
-    remove_others(dir, &old.clone().unwrap_or_default().to_string_lossy())?;
-    if old.as_ref().is_some_and(|old| holds(&dir.join(old), files)) {
+    remove_other_versions(dir, &old_version.clone().unwrap_or_default().to_string_lossy())?;
+    if old_version.as_ref().is_some_and(|old| contains_exactly(&dir.join(old), files)) {
         // An earlier update may have stopped after it replaced the link.
-        return show(dir, files);
+        return update_visible_links(dir, files);
     }
     // The kubelet's pattern, by which programs skip these directories.
     let now = jiff::Timestamp::now();
     let version = format!("..{}.{:09}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond());
-    let next = dir.join(&version);
-    ensure_dir(&next, 0o755)?;
+    let version_dir = dir.join(&version);
+    ensure_dir(&version_dir, 0o755)?;
     for (path, file) in files {
-        let at = next.join(path);
-        if let Some(parent) = at.parent() {
+        let file_path = version_dir.join(path);
+        if let Some(parent) = file_path.parent() {
             ensure_dir(parent, 0o755)?;
         }
-        fs::write(&at, &file.content)?;
-        fs::set_permissions(&at, Permissions::from_mode(file.mode & 0o7777))?;
+        fs::write(&file_path, &file.content)?;
+        fs::set_permissions(&file_path, Permissions::from_mode(file.mode & 0o7777))?;
         if file.user.is_some() {
-            chown(&at, file.user, None)?;
+            chown(&file_path, file.user, None)?;
         }
     }
     if let Some(group) = group {
-        give_to_group(dir, group, true)?;
+        apply_group_recursively(dir, group, true)?;
     }
-    let pending = dir.join(DATA_NEXT);
-    tolerate(io::ErrorKind::NotFound, fs::remove_file(&pending))?;
-    symlink(&version, &pending)?;
-    fs::rename(&pending, dir.join(DATA))?;
-    show(dir, files)?;
-    remove_others(dir, &version)
+    let new_link = dir.join(NEW_DATA_LINK);
+    ignore_error_kind(io::ErrorKind::NotFound, fs::remove_file(&new_link))?;
+    symlink(&version, &new_link)?;
+    fs::rename(&new_link, dir.join(DATA_LINK))?;
+    update_visible_links(dir, files)?;
+    remove_other_versions(dir, &version)
 }
 
 /// The path without `.` and redundant slashes.
-fn clean(path: &str) -> io::Result<String> {
+fn normalize_item_path(path: &str) -> io::Result<String> {
     let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     // `..` would leave the volume or collide with internal names.
     let is_reserved = parts.first().is_none_or(|first| first.starts_with(".."));
@@ -88,7 +88,7 @@ fn clean(path: &str) -> io::Result<String> {
 }
 
 /// Removes all other versions, including incomplete ones.
-fn remove_others(dir: &Path, version: &str) -> io::Result<()> {
+fn remove_other_versions(dir: &Path, version: &str) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -101,12 +101,12 @@ fn remove_others(dir: &Path, version: &str) -> io::Result<()> {
 }
 
 /// Creates a link for the first part of every path, and removes outdated links.
-fn show(dir: &Path, files: &Files) -> io::Result<()> {
+fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
     let wanted: BTreeSet<_> = files.keys().filter_map(|path| path.split('/').next()).collect();
     for name in &wanted {
         let link = dir.join(name);
         if fs::symlink_metadata(&link).is_err() {
-            symlink(Path::new(DATA).join(name), &link)?;
+            symlink(Path::new(DATA_LINK).join(name), &link)?;
         }
     }
     for entry in fs::read_dir(dir)? {
@@ -125,29 +125,29 @@ fn show(dir: &Path, files: &Files) -> io::Result<()> {
 }
 
 /// Whether the directory has exactly these files.
-fn holds(dir: &Path, files: &Files) -> bool {
-    let same = files.iter().all(|(path, file)| {
-        let at = dir.join(path);
-        let fits = fs::metadata(&at).is_ok_and(|meta| {
+fn contains_exactly(dir: &Path, files: &Files) -> bool {
+    let all_files_match = files.iter().all(|(path, file)| {
+        let file_path = dir.join(path);
+        let has_mode_and_owner = fs::metadata(&file_path).is_ok_and(|meta| {
             // `fsGroup` may have added permissions.
             let wanted = file.mode & 0o777;
             meta.permissions().mode() & wanted == wanted
                 && file.user.is_none_or(|user| meta.uid() == user)
         });
-        fits && fs::read(&at).is_ok_and(|content| content == file.content)
+        has_mode_and_owner && fs::read(&file_path).is_ok_and(|content| content == file.content)
     });
-    same && count(dir).is_ok_and(|count| count == files.len())
+    all_files_match && count_files(dir).is_ok_and(|count| count == files.len())
 }
 
 /// Counts files without mount points, which are no reason for a new version.
-fn count(dir: &Path) -> io::Result<usize> {
+fn count_files(dir: &Path) -> io::Result<usize> {
     let mut total = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let found = entry.metadata()?;
-        if found.is_dir() {
-            total += count(&entry.path())?;
-        } else if found.mode() & MOUNT_POINT == 0 {
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() {
+            total += count_files(&entry.path())?;
+        } else if metadata.mode() & MOUNT_POINT_MODE_BIT == 0 {
             total += 1;
         }
     }
@@ -159,7 +159,7 @@ mod tests {
     use super::super::payload::FileContent;
     use super::*;
 
-    fn files(entries: &[(&str, &str)]) -> Files {
+    fn files_from_texts(entries: &[(&str, &str)]) -> Files {
         let file =
             |text: &str| FileContent { content: text.as_bytes().to_vec(), mode: 0o640, user: None };
         entries.iter().map(|(path, text)| ((*path).to_owned(), file(text))).collect()
@@ -177,29 +177,32 @@ mod tests {
                     user: None,
                 };
                 let files: Files = (0..20).map(|name| (name.to_string(), file.clone())).collect();
-                scope.spawn(move || write(dir, &files, None).unwrap());
+                scope.spawn(move || write_atomically(dir, &files, None).unwrap());
             }
         });
-        assert_eq!(count(&dir.join(DATA)).unwrap(), 20);
+        assert_eq!(count_files(&dir.join(DATA_LINK)).unwrap(), 20);
     }
 
     #[test]
     fn updates_are_atomic() {
         let dir = tempfile::tempdir().unwrap();
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).ok();
-        write(dir.path(), &files(&[("a", "1"), ("sub/b", "2")]), None).unwrap();
+        write_atomically(dir.path(), &files_from_texts(&[("a", "1"), ("sub/b", "2")]), None)
+            .unwrap();
         assert_eq!((read("a"), read("sub/b")), (Some("1".into()), Some("2".into())));
         assert_eq!(fs::metadata(dir.path().join("a")).unwrap().permissions().mode() & 0o777, 0o640);
 
-        let version = fs::read_link(dir.path().join(DATA)).unwrap();
-        write(dir.path(), &files(&[("a", "1"), ("sub/b", "2")]), None).unwrap();
+        let version = fs::read_link(dir.path().join(DATA_LINK)).unwrap();
+        write_atomically(dir.path(), &files_from_texts(&[("a", "1"), ("sub/b", "2")]), None)
+            .unwrap();
         assert_eq!(
-            fs::read_link(dir.path().join(DATA)).unwrap(),
+            fs::read_link(dir.path().join(DATA_LINK)).unwrap(),
             version,
             "nothing changed, nothing written"
         );
 
-        write(dir.path(), &files(&[("./a", "3"), ("c/", "4")]), None).unwrap();
+        write_atomically(dir.path(), &files_from_texts(&[("./a", "3"), ("c/", "4")]), None)
+            .unwrap();
         assert_eq!(
             (read("a"), read("sub/b"), read("c")),
             (Some("3".into()), None, Some("4".into()))
@@ -210,42 +213,45 @@ mod tests {
     #[test]
     fn interrupted_updates_are_completed() {
         let dir = tempfile::tempdir().unwrap();
-        let wanted = files(&[("a", "1"), ("b", "2")]);
-        write(dir.path(), &wanted, None).unwrap();
+        let wanted = files_from_texts(&[("a", "1"), ("b", "2")]);
+        write_atomically(dir.path(), &wanted, None).unwrap();
         // Stopped after the link was replaced, and before.
         fs::remove_file(dir.path().join("b")).unwrap();
-        write(dir.path(), &wanted, None).unwrap();
+        write_atomically(dir.path(), &wanted, None).unwrap();
         assert_eq!(fs::read_to_string(dir.path().join("b")).unwrap(), "2");
         fs::create_dir(dir.path().join("..123")).unwrap();
-        symlink("..123", dir.path().join(DATA_NEXT)).unwrap();
-        write(dir.path(), &files(&[("a", "3")]), None).unwrap();
+        symlink("..123", dir.path().join(NEW_DATA_LINK)).unwrap();
+        write_atomically(dir.path(), &files_from_texts(&[("a", "3")]), None).unwrap();
         let mut names: Vec<_> = fs::read_dir(dir.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         names.sort();
-        let version = fs::read_link(dir.path().join(DATA)).unwrap();
-        assert_eq!(names, [version.to_str().unwrap(), DATA, "a"]);
+        let version = fs::read_link(dir.path().join(DATA_LINK)).unwrap();
+        assert_eq!(names, [version.to_str().unwrap(), DATA_LINK, "a"]);
     }
 
     #[test]
     fn mount_points_outlast_a_refresh_without_changes() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let wanted = files(&[("sub/a", "1")]);
-        write(dir, &wanted, None).unwrap();
+        let wanted = files_from_texts(&[("sub/a", "1")]);
+        write_atomically(dir, &wanted, None).unwrap();
         let point = Path::new("sub/key");
         super::super::subpath::ensure_mount_point(dir, point, &dir.join("sub/a")).unwrap();
-        write(dir, &wanted, None).unwrap();
+        write_atomically(dir, &wanted, None).unwrap();
         assert!(dir.join(point).is_file());
     }
 
     #[test]
     fn failed_updates_do_not_pile_up() {
         let dir = tempfile::tempdir().unwrap();
-        write(dir.path(), &files(&[("a", "1")]), None).unwrap();
+        write_atomically(dir.path(), &files_from_texts(&[("a", "1")]), None).unwrap();
         let fail = || {
-            assert!(write(dir.path(), &files(&[("a", "2"), ("a/b", "3")]), None).is_err());
+            assert!(
+                write_atomically(dir.path(), &files_from_texts(&[("a", "2"), ("a/b", "3")]), None)
+                    .is_err()
+            );
             fs::read_dir(dir.path()).unwrap().count()
         };
         let entries = fail();
@@ -257,7 +263,10 @@ mod tests {
     fn paths_stay_inside() {
         let dir = tempfile::tempdir().unwrap();
         for path in ["../x", "/x", "a/../../x", "..data", "..x", "./..data", "."] {
-            assert!(write(dir.path(), &files(&[(path, "1")]), None).is_err(), "{path}");
+            assert!(
+                write_atomically(dir.path(), &files_from_texts(&[(path, "1")]), None).is_err(),
+                "{path}"
+            );
         }
     }
 }

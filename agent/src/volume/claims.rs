@@ -8,31 +8,35 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use skiff_client::Api;
 use tokio::sync::Notify;
 
-use super::{blocking, local, mounts, persistent};
+use super::{local, mounts, persistent, run_blocking};
 
 /// The claims by volume. Every release purges this directory whole.
-const DIR: &str = "agent/shared";
-const FILE: &str = "claims.json";
+const CLAIMS_DIR: &str = "agent/shared";
+const CLAIMS_FILE: &str = "claims.json";
 
 /// The volumes that a purge of `data_dir` erases, as `NAMESPACE/CLAIM` or else `pv/NAME`.
 pub fn on_disk(data_dir: &Path) -> Vec<String> {
     let dir = persistent::volumes_dir(data_dir);
-    let claims = read(data_dir);
+    let claims = read_claims_file(data_dir);
     let mut erased = skiff_files::data_dir::entries(data_dir).unwrap_or_default();
     erased.retain(|path| !path.is_symlink());
-    let names = local::list(&dir).unwrap_or_default().into_iter().filter(|name| {
+    let names = local::list_volume_names(&dir).unwrap_or_default().into_iter().filter(|name| {
         erased.contains(&dir.join(name)) || erased.contains(&dir.join(format!("{name}.img")))
     });
-    let shown = |name| claims.get(&name).cloned().unwrap_or_else(|| format!("pv/{name}"));
-    Vec::from_iter(names.map(shown).collect::<BTreeSet<_>>())
+    let display_name = |name| claims.get(&name).cloned().unwrap_or_else(|| format!("pv/{name}"));
+    Vec::from_iter(names.map(display_name).collect::<BTreeSet<_>>())
 }
 
 /// Notes the claims of all volumes, and then those of new ones whenever `changed` is notified.
-pub(super) async fn keep(client: &kube::Client, data_dir: &Path, changed: &Notify) {
+pub(super) async fn keep_claims_file_updated(
+    client: &kube::Client,
+    data_dir: &Path,
+    changed: &Notify,
+) {
     let api = Api::all(client.clone());
-    let mut asked = BTreeSet::new();
+    let mut requested_volumes = BTreeSet::new();
     loop {
-        if let Err(error) = ensure(&api, data_dir, &mut asked).await {
+        if let Err(error) = ensure_claims_file(&api, data_dir, &mut requested_volumes).await {
             tracing::warn!(%error, "claims of the volumes not noted");
         }
         changed.notified().await;
@@ -40,40 +44,42 @@ pub(super) async fn keep(client: &kube::Client, data_dir: &Path, changed: &Notif
 }
 
 /// The volume's claim as `NAMESPACE/CLAIM`.
-pub(super) fn of(volume: &PersistentVolume) -> Option<String> {
+pub(super) fn claim_name_of(volume: &PersistentVolume) -> Option<String> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?))
 }
 
-async fn ensure(
+async fn ensure_claims_file(
     api: &Api<PersistentVolume>,
     data_dir: &Path,
-    asked: &mut BTreeSet<String>,
+    requested_volumes: &mut BTreeSet<String>,
 ) -> io::Result<()> {
     let volumes = persistent::volumes_dir(data_dir);
-    let before = read(data_dir);
-    let names = blocking(move || local::list(&volumes)).await?;
-    asked.retain(|name| names.contains(name) && before.contains_key(name));
+    let stored_claims = read_claims_file(data_dir);
+    let names = run_blocking(move || local::list_volume_names(&volumes)).await?;
+    requested_volumes.retain(|name| names.contains(name) && stored_claims.contains_key(name));
     let mut claims = BTreeMap::new();
     for name in names {
-        let volume = if asked.insert(name.clone()) { api.get(&name).await.ok() } else { None };
-        let claim = volume.as_ref().and_then(of).or_else(|| before.get(&name).cloned());
+        let volume =
+            if requested_volumes.insert(name.clone()) { api.get(&name).await.ok() } else { None };
+        let claim =
+            volume.as_ref().and_then(claim_name_of).or_else(|| stored_claims.get(&name).cloned());
         claims.extend(claim.map(|claim| (name, claim)));
     }
-    if claims == before {
+    if claims == stored_claims {
         return Ok(());
     }
-    let dir = data_dir.join(DIR);
+    let dir = data_dir.join(CLAIMS_DIR);
     let text = serde_json::to_vec(&claims)?;
-    blocking(move || {
+    run_blocking(move || {
         mounts::ensure_dir(&dir, 0o700)?;
-        skiff_files::replace(&dir.join(FILE), &text, skiff_files::Access::Private)
+        skiff_files::replace(&dir.join(CLAIMS_FILE), &text, skiff_files::Access::Private)
     })
     .await
 }
 
-fn read(data_dir: &Path) -> BTreeMap<String, String> {
-    let text = std::fs::read(data_dir.join(DIR).join(FILE)).unwrap_or_default();
+fn read_claims_file(data_dir: &Path) -> BTreeMap<String, String> {
+    let text = std::fs::read(data_dir.join(CLAIMS_DIR).join(CLAIMS_FILE)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
@@ -95,7 +101,9 @@ mod tests {
         let path = format!("/api/v1/persistentvolumes/{bound}");
         fake.put(&path, json!({"spec": {"claimRef": {"namespace": "db", "name": "data"}}}));
         for _start in 0..2 {
-            ensure(&Api::all(fake.client()), dir.path(), &mut BTreeSet::new()).await.unwrap();
+            ensure_claims_file(&Api::all(fake.client()), dir.path(), &mut BTreeSet::new())
+                .await
+                .unwrap();
             assert_eq!(on_disk(dir.path()), ["db/data".to_owned(), format!("pv/{orphan}")]);
             fake.remove(&path);
         }

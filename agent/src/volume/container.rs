@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
 
-use super::{NoMount, Prepared, Volumes, blocking, mounts, subpath};
-use crate::env::{EnvError, expand, value_of};
+use super::{NoMount, Prepared, Volumes, mounts, run_blocking, subpath};
+use crate::env::{EnvError, expand, variable_value};
 use crate::runtime::{Mount, Propagation};
 
 /// The mounts of one container, in the order of its spec.
@@ -17,55 +17,55 @@ pub async fn container_mounts(
     env: &[(String, String)],
     pod_dir: &Path,
 ) -> Result<Vec<Mount>, NoMount> {
-    let wrong = |message| NoMount { reason: "CreateContainerConfigError", message };
-    let mut found: Vec<Mount> = Vec::new();
+    let config_error = |message| NoMount { reason: "CreateContainerConfigError", message };
+    let mut resolved_mounts: Vec<Mount> = Vec::new();
     let mut projections = BTreeMap::new();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
         let volume = volumes.paths.get(&mount.name).ok_or_else(|| {
-            wrong(format!(
+            config_error(format!(
                 "cannot find volume \"{}\" to mount into container \"{}\"",
                 mount.name, container.name
             ))
         })?;
-        let sub = match (&mount.sub_path, &mount.sub_path_expr) {
+        let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
             (Some(sub), _) if !sub.is_empty() => Some(sub.clone()),
             (_, Some(expression)) if !expression.is_empty() => {
-                Some(expanded(expression, env).map_err(|error| wrong(error.0))?)
+                Some(expand_sub_path_expr(expression, env).map_err(|error| config_error(error.0))?)
             }
             _ => None,
         };
-        let what = if sub.is_some() { "subPath for volumeMount" } else { "volumeMount" };
-        let place = pod_dir.join("subpaths").join(&mount.name).join(&container.name);
-        let target = mount_target(&mount.mount_path);
+        let subject = if sub_path.is_some() { "subPath for volumeMount" } else { "volumeMount" };
+        let bind_dir = pod_dir.join("subpaths").join(&mount.name).join(&container.name);
+        let target = normalize_mount_path(&mount.mount_path);
         // ConfigMaps, Secrets and the like are read-only for containers, not for the agent.
         let is_projection =
             volume.read_only && !volume.of_image && volume.path.starts_with(pod_dir);
         if is_projection {
             projections
-                .insert(target.clone(), volume.path.join(sub.as_deref().unwrap_or_default()));
+                .insert(target.clone(), volume.path.join(sub_path.as_deref().unwrap_or_default()));
         }
         let create = is_projection || !volume.read_only;
-        let path = source_of(
+        let path = prepare_mount_source(
             volume,
-            sub,
+            sub_path,
             create,
             is_recursive_read_only(mount),
-            place.join(index.to_string()),
+            bind_dir.join(index.to_string()),
         )
         .await
         .map_err(|error| {
             let name = &mount.name;
             let container = &container.name;
-            let failed = wrong(format!(
-                "failed to prepare {what} {name:?} of container {container:?}: {error}"
+            let failed = config_error(format!(
+                "failed to prepare {subject} {name:?} of container {container:?}: {error}"
             ));
             // An image never changes, so a retry would not help.
             let reason = if volume.of_image { "CreateContainerError" } else { failed.reason };
             NoMount { reason, ..failed }
         })?;
         // `/a` and `/a/` pass validation, but Docker refuses the pair.
-        found.retain(|earlier| earlier.target != target);
-        found.push(Mount {
+        resolved_mounts.retain(|earlier| earlier.target != target);
+        resolved_mounts.push(Mount {
             source: path.to_string_lossy().into_owned(),
             target,
             read_only: volume.read_only || mount.read_only == Some(true),
@@ -76,16 +76,18 @@ pub async fn container_mounts(
             },
         });
     }
-    for NestedMount { root, sub, source } in nested(&found, &projections) {
+    for NestedMount { root, sub, source } in find_nested_mounts(&resolved_mounts, &projections) {
         let failed = format!("cannot create the mount point {sub:?} in {root:?}");
-        let make = move || subpath::ensure_mount_point(&root, &sub, &source);
-        blocking(make).await.map_err(|error| wrong(format!("{failed}: {error}")))?;
+        let create_mount_point = move || subpath::ensure_mount_point(&root, &sub, &source);
+        run_blocking(create_mount_point)
+            .await
+            .map_err(|error| config_error(format!("{failed}: {error}")))?;
     }
-    Ok(found)
+    Ok(resolved_mounts)
 }
 
 /// A path in a container, absolute and without redundant slashes.
-pub(crate) fn mount_target(path: &str) -> String {
+pub(crate) fn normalize_mount_path(path: &str) -> String {
     let path: PathBuf = Path::new("/").join(path).components().collect();
     path.to_string_lossy().into_owned()
 }
@@ -101,24 +103,27 @@ struct NestedMount {
 
 /// Mounts directly inside one of the `projections`, where the runtime cannot create their
 /// mount points.
-fn nested(mounts: &[Mount], projections: &BTreeMap<String, PathBuf>) -> Vec<NestedMount> {
-    let inside = |inner: &Mount| {
+fn find_nested_mounts(
+    mounts: &[Mount],
+    projections: &BTreeMap<String, PathBuf>,
+) -> Vec<NestedMount> {
+    let as_nested_mount = |inner: &Mount| {
         let target = Path::new(&inner.target);
-        let mounted_at = |dir: &Path| mounts.iter().find(|one| Path::new(&one.target) == dir);
+        let mounted_at = |dir: &Path| mounts.iter().find(|mount| Path::new(&mount.target) == dir);
         let outer = &target.ancestors().skip(1).find_map(mounted_at)?.target;
         let sub = target.strip_prefix(outer).ok()?.to_owned();
         let root = projections.get(outer)?.clone();
         Some(NestedMount { root, sub, source: PathBuf::from(&inner.source) })
     };
-    mounts.iter().filter_map(inside).collect()
+    mounts.iter().filter_map(as_nested_mount).collect()
 }
 
 /// Expands a `subPathExpr`. Every variable must have a value: an empty one would mount the
 /// parent directory, with the files of other pods.
-fn expanded(expression: &str, env: &[(String, String)]) -> Result<String, EnvError> {
+fn expand_sub_path_expr(expression: &str, env: &[(String, String)]) -> Result<String, EnvError> {
     let missing = RefCell::new(None);
     let path = expand(expression, |name| {
-        let value = value_of(env, name);
+        let value = variable_value(env, name);
         if value.as_ref().is_none_or(String::is_empty) {
             missing.replace(Some(name.to_owned()));
         }
@@ -130,28 +135,28 @@ fn expanded(expression: &str, env: &[(String, String)]) -> Result<String, EnvErr
     }
 }
 
-/// The path that Docker mounts: the volume itself or, in `place`, a part of it or a
+/// The path that Docker mounts: the volume itself or, in `bind_target`, a part of it or a
 /// recursively read-only copy.
-async fn source_of(
+async fn prepare_mount_source(
     volume: &Prepared,
     sub: Option<String>,
     create: bool,
-    deep: bool,
-    place: PathBuf,
+    is_recursively_read_only: bool,
+    bind_target: PathBuf,
 ) -> std::io::Result<PathBuf> {
-    if sub.is_none() && !deep {
+    if sub.is_none() && !is_recursively_read_only {
         return Ok(volume.path.clone());
     }
     let root = volume.path.clone();
-    blocking(move || {
+    run_blocking(move || {
         match sub {
-            Some(sub) => subpath::bind(&root, Path::new(&sub), &place, create)?,
-            None => subpath::bind_whole(&root, &place)?,
+            Some(sub) => subpath::bind_sub_path(&root, Path::new(&sub), &bind_target, create)?,
+            None => subpath::bind_whole_volume(&root, &bind_target)?,
         }
-        if deep {
-            mounts::make_read_only(&place)?;
+        if is_recursively_read_only {
+            mounts::make_mounts_read_only(&bind_target)?;
         }
-        Ok(place)
+        Ok(bind_target)
     })
     .await
 }
@@ -179,7 +184,7 @@ mod tests {
         ];
         for (expression, expected) in cases {
             assert_eq!(
-                expanded(expression, &env).map_err(|error| error.0),
+                expand_sub_path_expr(expression, &env).map_err(|error| error.0),
                 expected,
                 "{expression}"
             );
@@ -189,14 +194,14 @@ mod tests {
     #[tokio::test]
     async fn projections_get_mount_points_that_survive_updates() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |path: &str| dir.path().join(path);
-        std::fs::create_dir(at("conf")).unwrap();
-        std::fs::create_dir(at("data")).unwrap();
-        std::fs::write(at("file"), "").unwrap();
+        let path_in_dir = |path: &str| dir.path().join(path);
+        std::fs::create_dir(path_in_dir("conf")).unwrap();
+        std::fs::create_dir(path_in_dir("data")).unwrap();
+        std::fs::write(path_in_dir("file"), "").unwrap();
         let paths = ["conf", "data", "file"].map(|name| {
             (
                 name.to_owned(),
-                Prepared { path: at(name), read_only: name == "conf", of_image: false },
+                Prepared { path: path_in_dir(name), read_only: name == "conf", of_image: false },
             )
         });
         let volumes = Volumes { paths: paths.into(), ..Volumes::default() };
@@ -209,13 +214,16 @@ mod tests {
         ];
         let mounts =
             mounts.map(|(name, path)| serde_json::json!({"name": name, "mountPath": path}));
-        let container =
-            crate::pod::testing::typed(serde_json::json!({"name": "c", "volumeMounts": mounts}));
-        let found = container_mounts(&container, &volumes, &[], dir.path()).await.unwrap();
-        let targets: Vec<_> = found.iter().map(|mount| mount.target.as_str()).collect();
+        let container = crate::pod::testing::from_json(
+            serde_json::json!({"name": "c", "volumeMounts": mounts}),
+        );
+        let resolved_mounts =
+            container_mounts(&container, &volumes, &[], dir.path()).await.unwrap();
+        let targets: Vec<_> = resolved_mounts.iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(targets, ["/app/a/b", "/app", "/app/f", "/app/a/b/c"]);
-        crate::volume::atomic::write(&at("conf"), &BTreeMap::new(), None).unwrap();
-        assert!(at("conf/a/b").is_dir() && at("conf/f").is_file());
-        assert!(!at("conf/a/b/c").exists() && !at("data/c").exists());
+        crate::volume::atomic::write_atomically(&path_in_dir("conf"), &BTreeMap::new(), None)
+            .unwrap();
+        assert!(path_in_dir("conf/a/b").is_dir() && path_in_dir("conf/f").is_file());
+        assert!(!path_in_dir("conf/a/b/c").exists() && !path_in_dir("data/c").exists());
     }
 }

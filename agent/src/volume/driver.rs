@@ -16,41 +16,45 @@ use crate::error::StepError;
 #[async_trait]
 pub(crate) trait Driver: Send + Sync {
     /// The driver's unique directory name, such as `kubernetes.io~nfs`.
-    fn plugin(&self) -> &'static str;
+    fn plugin_name(&self) -> &'static str;
 
     /// Whether the volume is of this kind.
-    fn handles(&self, source: Source<'_>) -> bool;
+    fn handles(&self, source: VolumeSource<'_>) -> bool;
 
     /// Makes the volume available. Must be repeatable: it is called again after a restart of
     /// agent or machine, at `renew_at`, and if the mount is lost. The pod's end drops the call.
-    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, StepError>;
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError>;
 
     /// Undoes every `set_up` that began, even a failed one, without the Pod object. No
     /// container uses the volume. Afterwards the caller unmounts and removes `place.dir`.
-    async fn tear_down(&self, _place: &Place) -> Result<(), StepError> {
+    async fn tear_down(&self, _place: &VolumeLocation) -> Result<(), StepError> {
         Ok(())
     }
 
     /// The usage of the volume that `set_up` put at `path`; `None` if it has no figures.
-    async fn usage(&self, _place: &Place, path: &Path) -> Result<Option<Usage>, StepError> {
+    async fn usage(
+        &self,
+        _place: &VolumeLocation,
+        path: &Path,
+    ) -> Result<Option<StorageUsage>, StepError> {
         // `statfs` of a device would describe `/dev`.
         if super::on_node::is_block_device(path).await? {
             return Ok(None);
         }
-        Ok(Some(Usage::of_file_system(path).await?))
+        Ok(Some(StorageUsage::of_file_system(path).await?))
     }
 }
 
 /// The description of a volume.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Source<'a> {
+pub(crate) enum VolumeSource<'a> {
     /// The pod describes it.
     Inline(&'a Volume),
     /// The pod has a claim that is bound to it.
     Persistent(&'a PersistentVolume),
 }
 
-impl<'a> Source<'a> {
+impl<'a> VolumeSource<'a> {
     /// The spec of a PersistentVolume.
     pub(crate) fn spec(self) -> Option<&'a PersistentVolumeSpec> {
         match self {
@@ -72,7 +76,7 @@ impl<'a> Source<'a> {
 
 /// The place of one volume of one pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct VolumeLocation {
     pub(crate) pod_uid: String,
     /// The name of the PersistentVolume, or of an inline volume.
     pub(crate) name: String,
@@ -81,10 +85,10 @@ pub(crate) struct Place {
 }
 
 /// A pod's request for a volume.
-pub(crate) struct Request<'a> {
+pub(crate) struct SetUpRequest<'a> {
     pub(crate) pod: &'a Pod,
-    pub(crate) source: Source<'a>,
-    pub(crate) place: &'a Place,
+    pub(crate) source: VolumeSource<'a>,
+    pub(crate) place: &'a VolumeLocation,
     /// Whether the pod asks for its claim read-only. The source may have its own flag.
     pub(crate) read_only: bool,
     pub(crate) data_dir: &'a Path,
@@ -94,13 +98,13 @@ pub(crate) struct Request<'a> {
 
 /// A volume that is set up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Mounted {
+pub(crate) struct MountedVolume {
     /// The directory or block device, in the machine's mount namespace.
     pub(crate) path: PathBuf,
     /// Whether containers may only read it, whatever the pod asks.
     pub(crate) read_only: bool,
     /// Whether the caller applies the pod's `fsGroup`.
-    pub(crate) fs_group: bool,
+    pub(crate) needs_fs_group: bool,
     /// Whether the caller gives the files SELinux labels, where containers need them.
     pub(crate) relabel: bool,
     /// Time of the next `set_up`.
@@ -109,7 +113,7 @@ pub(crate) struct Mounted {
 
 /// Space and inodes of a volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub(crate) struct StorageUsage {
     pub(crate) capacity_bytes: u64,
     pub(crate) available_bytes: u64,
     pub(crate) used_bytes: u64,
@@ -118,19 +122,20 @@ pub(crate) struct Usage {
     pub(crate) inodes_used: u64,
 }
 
-impl Usage {
+impl StorageUsage {
     /// Asks the file system of `path`. That always reaches the server of a network mount.
     pub(crate) async fn of_file_system(path: &Path) -> std::io::Result<Self> {
-        let ask = |path: &Path| Ok(rustix::fs::statvfs(path)?);
-        let found = mounts::may_hang(path, mounts::ANSWER, ask).await?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        let read_stats = |path: &Path| Ok(rustix::fs::statvfs(path)?);
+        let stats =
+            mounts::run_with_hang_timeout(path, mounts::RESPONSE_TIMEOUT, read_stats).await?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         Ok(Self {
-            capacity_bytes: bytes(found.f_blocks),
-            available_bytes: bytes(found.f_bavail),
-            used_bytes: bytes(found.f_blocks.saturating_sub(found.f_bfree)),
-            inodes: found.f_files,
-            inodes_free: found.f_ffree,
-            inodes_used: found.f_files.saturating_sub(found.f_ffree),
+            capacity_bytes: bytes(stats.f_blocks),
+            available_bytes: bytes(stats.f_bavail),
+            used_bytes: bytes(stats.f_blocks.saturating_sub(stats.f_bfree)),
+            inodes: stats.f_files,
+            inodes_free: stats.f_ffree,
+            inodes_used: stats.f_files.saturating_sub(stats.f_ffree),
         })
     }
 }

@@ -28,7 +28,7 @@ pub(super) enum Medium {
 
 /// The medium for `source`. The size in memory is limited by the pod's memory limit and
 /// by the node's allocatable memory.
-pub(super) fn medium(
+pub(super) fn resolve_medium(
     pod: &Pod,
     source: &EmptyDirVolumeSource,
     allocatable: &BTreeMap<String, Quantity>,
@@ -47,7 +47,7 @@ pub(super) fn medium(
             Ok(Medium::Memory { size_bytes: limits.into_iter().flatten().min() })
         }
         other => match other.strip_prefix("HugePages") {
-            Some("") => page_of(pod).map(Medium::HugePages),
+            Some("") => requested_huge_page_size(pod).map(Medium::HugePages),
             Some(page) => {
                 let size = page.strip_prefix('-').map(|size| Quantity(size.into()));
                 bytes(size.as_ref())
@@ -60,10 +60,11 @@ pub(super) fn medium(
 }
 
 /// The only huge page size that the pod's containers request.
-fn page_of(pod: &Pod) -> Result<i64, StepError> {
+fn requested_huge_page_size(pod: &Pod) -> Result<i64, StepError> {
     let spec = spec(pod);
-    let all = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let requests = all.filter_map(|one| one.resources.as_ref()?.requests.as_ref());
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let requests =
+        containers.filter_map(|container| container.resources.as_ref()?.requests.as_ref());
     let mut sizes: Vec<i64> = requests
         .flat_map(|requests| requests.keys())
         .filter_map(|name| parse_quantity(&Quantity(name.strip_prefix("hugepages-")?.into())))
@@ -72,15 +73,15 @@ fn page_of(pod: &Pod) -> Result<i64, StepError> {
     sizes.sort_unstable();
     sizes.dedup();
     match sizes[..] {
-        [one] => Ok(one),
+        [size] => Ok(size),
         [] => Err("medium HugePages needs a container that requests huge pages".into()),
         _ => Err("medium HugePages can't be used with requests of multiple page sizes".into()),
     }
 }
 
 /// Creates the directory, for `group` if there is one.
-pub(super) fn ensure(dir: &Path, medium: &Medium, group: Option<u32>) -> io::Result<()> {
-    mounts::ensure_dir_of(dir, mode(0o777, group), group)?;
+pub(super) fn ensure_empty_dir(dir: &Path, medium: &Medium, group: Option<u32>) -> io::Result<()> {
+    mounts::ensure_dir_with_group(dir, mode_with_group_access(0o777, group), group)?;
     // Like /tmp, memory-backed directories are writable for all with the sticky bit:
     // users cannot remove each other's files.
     let options = |mode| {
@@ -93,21 +94,22 @@ pub(super) fn ensure(dir: &Path, medium: &Medium, group: Option<u32>) -> io::Res
     match medium {
         Medium::Disk => Ok(()),
         Medium::Memory { size_bytes } => {
-            let mut options = options(mode(0o1777, group));
+            let mut options = options(mode_with_group_access(0o1777, group));
             if let Some(size) = size_bytes {
                 options.push_str(&format!(",size={size}"));
             }
             mounts::ensure_tmpfs(dir, &options)
         }
         Medium::HugePages(page) => {
-            let options = format!("{},pagesize={page}", options(mode(0o777, group)));
+            let options =
+                format!("{},pagesize={page}", options(mode_with_group_access(0o777, group)));
             mounts::ensure_mount(dir, "hugetlbfs", &options)
         }
     }
 }
 
 /// The setgid bit passes a directory's group on to new files.
-fn mode(mode: u32, group: Option<u32>) -> u32 {
+fn mode_with_group_access(mode: u32, group: Option<u32>) -> u32 {
     if group.is_some() { mode | 0o2770 } else { mode }
 }
 
@@ -139,12 +141,14 @@ mod tests {
             (json!({"medium": "Tape"}), vec![json!({})], Err(())),
         ];
         for (source, resources, expected) in cases {
-            let containers: Vec<Value> =
-                resources.iter().map(|own| json!({"name": "c", "resources": own})).collect();
+            let containers: Vec<Value> = resources
+                .iter()
+                .map(|resources| json!({"name": "c", "resources": resources}))
+                .collect();
             let pod = serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap();
             let given = serde_json::from_value(source.clone()).unwrap();
-            let found = medium(&pod, &given, &allocatable);
-            assert_eq!(found.map_err(drop), expected, "{source} with {resources:?}");
+            let resolved = resolve_medium(&pod, &given, &allocatable);
+            assert_eq!(resolved.map_err(drop), expected, "{source} with {resources:?}");
         }
     }
 
@@ -155,13 +159,13 @@ mod tests {
         let group = nix::unistd::getegid().as_raw();
         // Left over from an interrupted attempt.
         fs::create_dir(parent.path().join(".skiff-new-directory")).unwrap();
-        ensure(&dir, &Medium::Disk, Some(group)).unwrap();
-        let found = fs::metadata(&dir).unwrap();
-        assert_eq!((found.permissions().mode() & 0o7777, found.gid()), (0o2777, group));
+        ensure_empty_dir(&dir, &Medium::Disk, Some(group)).unwrap();
+        let metadata = fs::metadata(&dir).unwrap();
+        assert_eq!((metadata.permissions().mode() & 0o7777, metadata.gid()), (0o2777, group));
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1);
 
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
-        ensure(&dir, &Medium::Disk, Some(group)).unwrap();
+        ensure_empty_dir(&dir, &Medium::Disk, Some(group)).unwrap();
         assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o7777, 0o700);
     }
 }

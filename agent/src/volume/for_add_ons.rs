@@ -10,14 +10,18 @@ use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use tracing::warn;
 
-use super::mount_points::{below, is_mount_point, is_shared, outermost};
-use super::mounts::{ANSWER, detach_tree, in_host_namespace, may_hang, unmount};
+use super::mount_points::{
+    is_mount_point, is_on_shared_mount, mounts_below, outermost_mount_points,
+};
+use super::mounts::{
+    RESPONSE_TIMEOUT, detach_and_remove_tree, in_host_namespace, run_with_hang_timeout, unmount,
+};
 use crate::error::StepError;
 use crate::layout::Layout;
 use crate::runtime::{Mount, Propagation};
 
 /// File in the kubelet's directory: Skiff has bound that to itself.
-const BOUND: &str = ".skiff-bound";
+const SELF_BIND_MARKER: &str = ".skiff-bound";
 
 /// The place where log collectors' charts expect Docker's logs.
 const DOCKER_LOGS: &str = "/var/lib/docker/containers";
@@ -29,7 +33,8 @@ impl KubeletDir {
     /// Creates the directories on a shared mount. Most pods run without them, so a failure
     /// is only logged.
     pub(crate) fn open(data_dir: &Path) -> Self {
-        let share = |layout: Layout| in_host_namespace(|| bind_shared(&layout.kubelet_dir()));
+        let share =
+            |layout: Layout| in_host_namespace(|| ensure_on_shared_mount(&layout.kubelet_dir()));
         if let Err(error) = Layout::create(data_dir).and_then(share) {
             warn!(%error, "the kubelet's directories are not set up; add-ons may fail");
         }
@@ -41,33 +46,35 @@ impl KubeletDir {
     pub(crate) async fn remove(data_dir: &Path) -> io::Result<()> {
         let layout = Layout::of(data_dir);
         for uid in layout.stray_pods(data_dir) {
-            let kept = Box::pin(super::csi::keep_stray_data(&layout, &uid)).await;
-            kept.map_err(|error| io::Error::other(format!("{error:#}")))?;
-            detach_tree(&layout.pod_dir(&uid)).await?;
+            let rescued = Box::pin(super::csi::rescue_files_outside_volumes(&layout, &uid)).await;
+            rescued.map_err(|error| io::Error::other(format!("{error:#}")))?;
+            detach_and_remove_tree(&layout.pod_dir(&uid)).await?;
         }
         if !layout.has_kubelet() {
-            super::hanging::detach_mounts(&layout.staging()).await?;
+            super::hanging::detach_mounts(&layout.staging_dir()).await?;
         }
         let dir = layout.kubelet_dir();
         let work = move |dir: &Path| {
-            crate::layout::logs::prune(&layout)?;
+            crate::layout::logs::prune_log_links(&layout)?;
             if !layout.has_kubelet() {
-                outermost(&layout.staging())?.iter().try_for_each(|point| unmount(point))?;
+                outermost_mount_points(&layout.staging_dir())?
+                    .iter()
+                    .try_for_each(|point| unmount(point))?;
             }
-            if !unbind(dir)? {
+            if !remove_self_bind_mount(dir)? {
                 warn!("{} stays, because something is mounted in it", dir.display());
                 return Ok(());
             }
             layout.remove()
         };
-        may_hang(&dir, ANSWER.saturating_mul(3), work).await
+        run_with_hang_timeout(&dir, RESPONSE_TIMEOUT.saturating_mul(3), work).await
     }
 }
 
 impl Drop for KubeletDir {
     fn drop(&mut self) {
         if fs::read_dir(self.0.pods()).is_ok_and(|mut pods| pods.next().is_none())
-            && let Err(error) = in_host_namespace(|| unbind(&self.0.kubelet_dir()))
+            && let Err(error) = in_host_namespace(|| remove_self_bind_mount(&self.0.kubelet_dir()))
         {
             warn!(%error, "the kubelet's directory stays mounted");
         }
@@ -75,36 +82,36 @@ impl Drop for KubeletDir {
 }
 
 /// Puts `dir` on a shared mount, if possible one of its own, so that `/` stays as it is.
-fn bind_shared(dir: &Path) -> io::Result<()> {
+fn ensure_on_shared_mount(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
-    if is_shared(&dir)? {
+    if is_on_shared_mount(&dir)? {
         return Ok(());
     }
     // A mount on top would hide those in it.
-    if below(&dir)?.is_empty() {
-        fs::write(dir.join(BOUND), "")?;
+    if mounts_below(&dir)?.is_empty() {
+        fs::write(dir.join(SELF_BIND_MARKER), "")?;
         mount(Some(&dir), &dir, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     }
-    make_shared(&dir)
+    make_mount_shared(&dir)
 }
 
 /// Undoes [`bind_shared`]. Returns false, and does nothing, if `dir` has other mounts.
-fn unbind(dir: &Path) -> io::Result<bool> {
+fn remove_self_bind_mount(dir: &Path) -> io::Result<bool> {
     let Ok(dir) = dir.canonicalize() else { return Ok(true) };
-    if below(&dir)?.iter().any(|(point, _)| *point != dir) {
+    if mounts_below(&dir)?.iter().any(|(point, _)| *point != dir) {
         return Ok(false);
     }
-    if dir.join(BOUND).exists() {
+    if dir.join(SELF_BIND_MARKER).exists() {
         if is_mount_point(&dir)? {
             unmount(&dir)?;
         }
-        skiff_files::remove_tree(&dir.join(BOUND))?;
+        skiff_files::remove_tree(&dir.join(SELF_BIND_MARKER))?;
     }
     Ok(true)
 }
 
 /// Makes the mount that holds `path` shared.
-fn make_shared(path: &Path) -> io::Result<()> {
+fn make_mount_shared(path: &Path) -> io::Result<()> {
     for dir in path.canonicalize()?.ancestors() {
         match mount(None::<&str>, dir, None::<&str>, MsFlags::MS_SHARED, None::<&str>) {
             // Not a mount point.
@@ -117,35 +124,44 @@ fn make_shared(path: &Path) -> io::Result<()> {
 
 /// Prepares the machine for the mounts of a container, and adds those that it needs to read
 /// logs. `logs_dir` is the runtime's.
-pub(crate) async fn complete(
+pub(crate) async fn prepare_propagation_and_log_mounts(
     mounts: &mut Vec<Mount>,
     data_dir: &Path,
     logs_dir: Option<PathBuf>,
 ) -> Result<(), StepError> {
     for Mount { source, propagation, .. } in mounts.iter() {
         if *propagation != Propagation::Private {
-            may_hang(Path::new(source), ANSWER, make_shared).await.map_err(|error| {
-                StepError::during(
-                    format!("mountPropagation needs {source} on a shared mount"),
-                    error,
-                )
+            let shared =
+                run_with_hang_timeout(Path::new(source), RESPONSE_TIMEOUT, make_mount_shared).await;
+            shared.map_err(|error| {
+                let step = format!("mountPropagation needs {source} on a shared mount");
+                StepError::during(step, error)
             })?;
         }
     }
-    let more = for_logs(mounts, &Layout::of(data_dir).log_dir(), logs_dir.as_deref());
+    let log_mounts = plan_log_mounts(mounts, &Layout::of(data_dir).log_dir(), logs_dir.as_deref());
     // Docker cannot create a mount point in a read-only mount, and must not in the host's.
-    mounts.extend(more.into_iter().filter(|(_, needed)| needed.is_dir()).map(|(mount, _)| mount));
+    mounts.extend(
+        log_mounts.into_iter().filter(|(_, needed)| needed.is_dir()).map(|(mount, _)| mount),
+    );
     Ok(())
 }
 
 /// Mounts of logs that are not where the container looks: beside a real kubelet, or in another
 /// `data-root`. Each comes with a directory that it needs on the machine.
-fn for_logs(mounts: &[Mount], log_dir: &Path, logs_dir: Option<&Path>) -> Vec<(Mount, PathBuf)> {
-    let mut more: Vec<(Mount, PathBuf)> = Vec::new();
+fn plan_log_mounts(
+    mounts: &[Mount],
+    log_dir: &Path,
+    logs_dir: Option<&Path>,
+) -> Vec<(Mount, PathBuf)> {
+    let mut log_mounts: Vec<(Mount, PathBuf)> = Vec::new();
     let mut add = |source: &Path, target: &Path, needed: &Path| {
         let target = target.display().to_string();
-        if mounts.iter().chain(more.iter().map(|(one, _)| one)).all(|one| one.target != target) {
-            more.push((Mount::private(source, target, true), needed.to_owned()));
+        let planned_mounts = log_mounts.iter().map(|(mount, _)| mount);
+        let is_target_free =
+            mounts.iter().chain(planned_mounts).all(|mount| mount.target != target);
+        if is_target_free {
+            log_mounts.push((Mount::without_propagation(source, target, true), needed.to_owned()));
         }
     };
     for mount in mounts {
@@ -156,13 +172,13 @@ fn for_logs(mounts: &[Mount], log_dir: &Path, logs_dir: Option<&Path>) -> Vec<(M
                 add(&log_dir.join(part), &target.join(part), &source.join(part));
             }
         }
-        if let Some(real) =
-            logs_dir.filter(|real| source == Path::new(DOCKER_LOGS) && source != *real)
+        if let Some(runtime_logs) = logs_dir
+            .filter(|runtime_logs| source == Path::new(DOCKER_LOGS) && source != *runtime_logs)
         {
-            add(real, real, real);
+            add(runtime_logs, runtime_logs, runtime_logs);
         }
     }
-    more
+    log_mounts
 }
 
 #[cfg(test)]
@@ -181,8 +197,8 @@ mod tests {
             let target = "/in".into();
             let propagation = Propagation::Private;
             let mounts = [Mount { source, target, read_only: false, propagation }];
-            let more = for_logs(&mounts, Path::new(log_dir), Some(Path::new(docker)));
-            let more = more.iter().map(|(one, _)| format!("{}:{}", one.source, one.target));
+            let more = plan_log_mounts(&mounts, Path::new(log_dir), Some(Path::new(docker)));
+            let more = more.iter().map(|(mount, _)| format!("{}:{}", mount.source, mount.target));
             assert_eq!(Vec::from_iter(more).join(" "), expected, "{path}");
         }
     }
@@ -199,7 +215,7 @@ mod tests {
         fs::create_dir(volume).unwrap();
         fs::write(&file, "").unwrap();
         let bound = layout.pod_dir(&"a".repeat(32)).join("volumes/a~b/c");
-        crate::volume::mounts::bind(volume, &bound).await.unwrap();
+        crate::volume::mounts::bind_mount_with_timeout(volume, &bound).await.unwrap();
         KubeletDir::remove(root.path()).await.unwrap();
         assert!(file.exists() && !layout.kubelet_dir().exists());
     }
@@ -219,14 +235,16 @@ mod tests {
         let test = move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
             mount(none, "/", none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none).unwrap();
-            (0..2).for_each(|_| bind_shared(&dir).unwrap());
-            assert!(is_shared(&inner).unwrap() && !is_shared(&root).unwrap());
+            (0..2).for_each(|_| ensure_on_shared_mount(&dir).unwrap());
+            assert!(is_on_shared_mount(&inner).unwrap() && !is_on_shared_mount(&root).unwrap());
             mount(Some("tmpfs"), &inner, Some("tmpfs"), MsFlags::empty(), none).unwrap();
-            assert!(!unbind(&dir).unwrap());
+            assert!(!remove_self_bind_mount(&dir).unwrap());
             unmount(&inner).unwrap();
-            assert!(unbind(&dir).unwrap() && below(&dir).unwrap().is_empty());
-            make_shared(&inner).unwrap();
-            assert!(is_shared(&root).unwrap());
+            assert!(
+                remove_self_bind_mount(&dir).unwrap() && mounts_below(&dir).unwrap().is_empty()
+            );
+            make_mount_shared(&inner).unwrap();
+            assert!(is_on_shared_mount(&root).unwrap());
         };
         std::thread::spawn(test).join().unwrap();
     }

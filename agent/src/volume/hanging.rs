@@ -22,33 +22,33 @@ use parking_lot::Mutex;
 use skiff_panics::{Work, catch};
 use tokio::time::timeout;
 
-use super::blocking;
-use super::mount_points::{below, outermost};
-use super::mounts::{in_host_namespace, make_private, remove_tree};
+use super::mount_points::{mounts_below, outermost_mount_points};
+use super::mounts::{in_host_namespace, make_mounts_private, unmount_and_remove_tree};
+use super::run_blocking;
 
 /// Time after which a file system counts as hanging.
-pub(crate) const ANSWER: Duration = Duration::from_secs(10);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `work` in the machine's mount namespace; `TimedOut` after `limit`. Calls for one
 /// `path` take turns, so a hanging mount costs one thread however often it is asked.
-pub(crate) async fn may_hang<T: Send + 'static>(
+pub(crate) async fn run_with_hang_timeout<T: Send + 'static>(
     path: &Path,
     limit: Duration,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    run_in_turn(path, limit, Box::new(work)).await
+    run_under_path_lock(path, limit, Box::new(work)).await
 }
 
 /// Boxed, so that [`run_in_turn`] is compiled once for each type of result.
-type PathWork<T> = Box<dyn FnOnce(&Path) -> io::Result<T> + Send>;
+type PathOperation<T> = Box<dyn FnOnce(&Path) -> io::Result<T> + Send>;
 
-async fn run_in_turn<T: Send + 'static>(
+async fn run_under_path_lock<T: Send + 'static>(
     path: &Path,
     limit: Duration,
-    work: PathWork<T>,
+    work: PathOperation<T>,
 ) -> io::Result<T> {
     let run = async {
-        let turn = turn_of(path).lock_owned().await;
+        let path_guard = lock_for_path(path).lock_owned().await;
         let path = path.to_owned();
         let (done_tx, done_rx) = tokio::sync::oneshot::channel();
         std::thread::Builder::new().name("volume".into()).spawn(move || {
@@ -56,35 +56,36 @@ async fn run_in_turn<T: Send + 'static>(
                 let caught = catch(Work::Pod, || path.display().to_string(), || work(&path));
                 caught.map_err(|bug| io::Error::other(bug.to_string()))?
             });
-            drop(turn);
+            drop(path_guard);
             // The caller may have given up.
             let _ = done_tx.send(done);
         })?;
         done_rx.await.map_err(io::Error::other)?
     };
-    timeout(limit, run).await.unwrap_or_else(|_| Err(late(path.display(), limit)))
+    timeout(limit, run).await.unwrap_or_else(|_| Err(timeout_error(path.display(), limit)))
 }
 
-fn turn_of(path: &Path) -> Arc<tokio::sync::Mutex<()>> {
-    type Turns = HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>;
-    static TURNS: LazyLock<Mutex<Turns>> = LazyLock::new(Mutex::default);
-    let mut turns = TURNS.lock();
-    turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-    turns.entry(path.to_owned()).or_default().clone()
+fn lock_for_path(path: &Path) -> Arc<tokio::sync::Mutex<()>> {
+    type PathLocks = HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>;
+    static PATH_LOCKS: LazyLock<Mutex<PathLocks>> = LazyLock::new(Mutex::default);
+    let mut locks = PATH_LOCKS.lock();
+    // Forget the locks that no caller uses any more.
+    locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+    locks.entry(path.to_owned()).or_default().clone()
 }
 
-fn late(who: impl std::fmt::Display, limit: Duration) -> io::Error {
+fn timeout_error(who: impl std::fmt::Display, limit: Duration) -> io::Error {
     io::Error::new(ErrorKind::TimedOut, format!("{who} gave no answer in {} s", limit.as_secs()))
 }
 
 /// Fails if the mount at `path` hangs, is stale, or has lost its FUSE daemon.
-pub(super) async fn probe(path: &Path) -> io::Result<()> {
+pub(super) async fn check_mount_responds(path: &Path) -> io::Result<()> {
     // No client answers `statfs` from its cache.
-    let ask = |path: &Path| match nix::sys::statvfs::statvfs(path) {
+    let read_stats = |path: &Path| match nix::sys::statvfs::statvfs(path) {
         Err(error @ (Errno::ESTALE | Errno::ENOTCONN)) => Err(io::Error::from(error)),
         _ => Ok(()),
     };
-    may_hang(path, ANSWER, ask).await
+    run_with_hang_timeout(path, RESPONSE_TIMEOUT, read_stats).await
 }
 
 /// Runs a program in the machine's mount namespace and returns its output; `NotFound` if it
@@ -107,7 +108,7 @@ pub(crate) async fn run_on_host(
     .map_err(|error| io::Error::new(error.kind(), format!("cannot run {program}: {error}")))?;
     let mut group = KillOnDrop(child.id().map(|id| Pid::from_raw(id.cast_signed())));
     let output = timeout(limit, child.wait_with_output()).await;
-    let output = output.map_err(|_| late(program, limit))??;
+    let output = output.map_err(|_| timeout_error(program, limit))??;
     group.0.take();
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
@@ -130,10 +131,10 @@ impl Drop for KillOnDrop {
 }
 
 /// Like [`remove_tree`], for a directory that may hold network mounts.
-pub(crate) async fn detach_tree(dir: &Path) -> io::Result<()> {
+pub(crate) async fn detach_and_remove_tree(dir: &Path) -> io::Result<()> {
     detach_mounts(dir).await?;
     let dir = dir.to_owned();
-    blocking(move || remove_tree(&dir)).await
+    run_blocking(move || unmount_and_remove_tree(&dir)).await
 }
 
 /// Tries to unmount everything at and below `dir`, in child processes.
@@ -143,18 +144,18 @@ pub(crate) async fn detach_tree(dir: &Path) -> io::Result<()> {
 pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
     let searched = dir.to_owned();
     let find = move || {
-        let points = outermost(&searched)?;
-        points.iter().try_for_each(|point| make_private(point))?;
+        let points = outermost_mount_points(&searched)?;
+        points.iter().try_for_each(|point| make_mounts_private(point))?;
         Ok(points)
     };
     let detach = |point: PathBuf| async move {
         // Lazy, without a helper, and without looking at the path.
         let args = [OsStr::new("-lic"), point.as_os_str()];
-        if let Err(error) = run_on_host("umount", &args, ANSWER).await {
+        if let Err(error) = run_on_host("umount", &args, RESPONSE_TIMEOUT).await {
             tracing::debug!(%error, ?point, "unmount not confirmed");
         }
     };
-    let points = blocking(move || in_host_namespace(find)).await?;
+    let points = run_blocking(move || in_host_namespace(find)).await?;
     futures::future::join_all(points.into_iter().map(detach)).await;
     Ok(())
 }
@@ -163,7 +164,10 @@ pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
 /// killed process ends only after its writes. Data that the server has not taken is lost.
 pub(crate) async fn aborting_hung_mounts<T>(dir: &Path, work: impl Future<Output = T>) -> T {
     let abort = |(point, _): (PathBuf, String)| async move {
-        if probe(&point).await.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+        if check_mount_responds(&point)
+            .await
+            .is_err_and(|error| error.kind() == ErrorKind::TimedOut)
+        {
             tracing::warn!(?point, "the volume's server does not answer, aborting its requests");
             let force = move || {
                 // Keeps the mount busy, and so in place for the next round.
@@ -171,14 +175,14 @@ pub(crate) async fn aborting_hung_mounts<T>(dir: &Path, work: impl Future<Output
                 let _held = nix::fcntl::open(&point, flags, nix::sys::stat::Mode::empty())?;
                 Ok(umount2(&point, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW)?)
             };
-            let _busy = blocking(move || in_host_namespace(force)).await;
+            let _busy = run_blocking(move || in_host_namespace(force)).await;
         }
     };
     let mut work = std::pin::pin!(work);
     loop {
         let round = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            let points = in_host_namespace(|| below(dir)).unwrap_or_default();
+            let points = in_host_namespace(|| mounts_below(dir)).unwrap_or_default();
             futures::future::join_all(points.into_iter().map(abort)).await;
         };
         tokio::select! {
@@ -202,12 +206,12 @@ mod tests {
         let (go_tx, go_rx) = std::sync::mpsc::channel::<()>();
         let hung = Path::new("/hung");
         let other = Path::new("/other");
-        let first = may_hang(hung, SHORT, move |_| Ok(go_rx.recv().is_ok())).await;
+        let first = run_with_hang_timeout(hung, SHORT, move |_| Ok(go_rx.recv().is_ok())).await;
         assert_eq!(first.unwrap_err().kind(), ErrorKind::TimedOut);
-        assert!(may_hang(hung, SHORT, |_| Ok(())).await.is_err());
-        may_hang(other, Duration::MAX, |_| Ok(())).await.unwrap();
+        assert!(run_with_hang_timeout(hung, SHORT, |_| Ok(())).await.is_err());
+        run_with_hang_timeout(other, Duration::MAX, |_| Ok(())).await.unwrap();
         drop(go_tx);
-        may_hang(hung, Duration::MAX, |_| Ok(())).await.unwrap();
+        run_with_hang_timeout(hung, Duration::MAX, |_| Ok(())).await.unwrap();
     }
 
     #[tokio::test]
@@ -235,11 +239,13 @@ mod tests {
         let fuse = std::fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", fuse.as_raw_fd());
         ensure_mount(&point, "fuse", &options).unwrap();
-        let asked = may_hang(&point, SHORT, |path| Ok(rustix::fs::statvfs(path).is_ok())).await;
-        assert_eq!(asked.unwrap_err().kind(), ErrorKind::TimedOut);
+        let stat_result =
+            run_with_hang_timeout(&point, SHORT, |path| Ok(rustix::fs::statvfs(path).is_ok()))
+                .await;
+        assert_eq!(stat_result.unwrap_err().kind(), ErrorKind::TimedOut);
         assert!(is_mounted(&point).await.unwrap());
         skiff_files::tree::walk(&pod, |_| Ok(false), |_, _| Ok(())).unwrap();
-        detach_tree(&pod).await.unwrap();
+        detach_and_remove_tree(&pod).await.unwrap();
         assert!(!pod.exists());
     }
 }

@@ -16,44 +16,44 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::OFlags;
 
-use super::first_copy::{Record, open};
-use super::subpath::{open_beneath, path_of};
+use super::first_copy::{FirstCopyRecord, open_no_follow};
+use super::subpath::{descriptor_path, open_beneath};
 
 /// The container's start waits for the search, so the search gives up after this time.
-pub(super) const SEARCH_TIME: Duration = Duration::from_secs(5);
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Directories below this depth are not compared, because each level keeps files open.
 const MAX_DEPTH: usize = 32;
 
 /// A file below `image_dir` that is missing or different in `root`/`sub`, although no pod has
 /// changed it there. The container has other mounts at the relative paths `mounted`.
-pub(super) fn find(
+pub(super) fn find_hidden_file(
     root: &Path,
     sub: &Path,
     image_dir: &Path,
     mounted: &[PathBuf],
 ) -> io::Result<Option<PathBuf>> {
     let claim_dir = File::from(open_beneath(root, sub, false)?);
-    let filled_at = Record::read(&claim_dir).map(|record| record.filled_at);
-    let search = Search { image_dir, mounted, filled_at, began: Instant::now() };
-    search.in_directory(&claim_dir, Path::new(""))
+    let filled_at = FirstCopyRecord::read(&claim_dir).map(|record| record.filled_at);
+    let search = HiddenFileSearch { image_dir, mounted, filled_at, started_at: Instant::now() };
+    search.search_directory(&claim_dir, Path::new(""))
 }
 
-struct Search<'a> {
+struct HiddenFileSearch<'a> {
     image_dir: &'a Path,
     mounted: &'a [PathBuf],
     /// The time of the first copy, if the claim has a record of it.
     filled_at: Option<SystemTime>,
-    began: Instant,
+    started_at: Instant,
 }
 
-impl Search<'_> {
+impl HiddenFileSearch<'_> {
     /// Compares the image's directory at the relative `path` with `claim_dir`.
-    fn in_directory(&self, claim_dir: &File, path: &Path) -> io::Result<Option<PathBuf>> {
+    fn search_directory(&self, claim_dir: &File, path: &Path) -> io::Result<Option<PathBuf>> {
         if path.components().count() > MAX_DEPTH {
             return Ok(None);
         }
         for entry in fs::read_dir(self.image_dir.join(path))? {
-            if self.began.elapsed() > SEARCH_TIME {
+            if self.started_at.elapsed() > SEARCH_TIMEOUT {
                 break;
             }
             let entry = entry?;
@@ -62,7 +62,10 @@ impl Search<'_> {
                 continue;
             }
             let in_image = entry.metadata()?;
-            let on_claim = match open(&path_of(claim_dir).join(entry.file_name()), OFlags::PATH) {
+            let on_claim = match open_no_follow(
+                &descriptor_path(claim_dir).join(entry.file_name()),
+                OFlags::PATH,
+            ) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     // If a pod had deleted the file, it would have changed the directory.
                     if self.is_unchanged(claim_dir, &in_image)? {
@@ -73,11 +76,11 @@ impl Search<'_> {
                 opened => opened?,
             };
             if in_image.is_dir() && on_claim.metadata()?.is_dir() {
-                if let Some(hidden) = self.in_directory(&on_claim, &file)? {
+                if let Some(hidden) = self.search_directory(&on_claim, &file)? {
                     return Ok(Some(hidden));
                 }
             } else if self.is_unchanged(&on_claim, &in_image)?
-                && differs(&on_claim, &entry.path(), &in_image)?
+                && differs_from_image_file(&on_claim, &entry.path(), &in_image)?
             {
                 return Ok(Some(file));
             }
@@ -104,7 +107,7 @@ impl Search<'_> {
         if !metadata.is_dir() {
             return Ok(true);
         }
-        for entry in fs::read_dir(path_of(on_claim))? {
+        for entry in fs::read_dir(descriptor_path(on_claim))? {
             let child = entry?.metadata()?;
             // An empty file may be a mount point.
             if child.is_file() && child.len() > 0 && was_written_in_place(&child) {
@@ -124,7 +127,11 @@ fn was_written_in_place(file: &Metadata) -> bool {
 }
 
 /// Whether two files differ in their type or content. Symbolic links are not followed.
-fn differs(on_claim: &File, image_path: &Path, in_image: &Metadata) -> io::Result<bool> {
+fn differs_from_image_file(
+    on_claim: &File,
+    image_path: &Path,
+    in_image: &Metadata,
+) -> io::Result<bool> {
     let metadata = on_claim.metadata()?;
     if metadata.file_type() != in_image.file_type() {
         return Ok(true);
@@ -140,7 +147,7 @@ fn differs(on_claim: &File, image_path: &Path, in_image: &Metadata) -> io::Resul
     if metadata.len() != in_image.len() {
         return Ok(true);
     }
-    let mut claim_reader = BufReader::new(File::open(path_of(on_claim))?);
+    let mut claim_reader = BufReader::new(File::open(descriptor_path(on_claim))?);
     let mut image_reader = BufReader::new(File::open(image_path)?);
     loop {
         let claim_bytes = claim_reader.fill_buf()?;
@@ -163,12 +170,12 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::volume::first_copy::{self, RECORD, Source};
+    use crate::volume::first_copy::{self, CopySource, RECORD_ATTRIBUTE};
 
     type Files<'a> = &'a [(&'a str, &'a str)];
 
     /// An image's directory with these files, all modified at `time`.
-    fn image(files: Files<'_>, time: SystemTime) -> TempDir {
+    fn create_image_dir(files: Files<'_>, time: SystemTime) -> TempDir {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = dir.path().join(name);
@@ -203,11 +210,12 @@ mod tests {
                 let claim = tempfile::tempdir().unwrap();
                 let data = Path::new("data");
                 let dir = claim.path().join(data);
-                let first = image(first, SystemTime::now() - hour);
-                let source = Source { dir: first.path().into(), image_id: Some("first".into()) };
-                first_copy::ensure(claim.path(), data, &source, None, &|| true).unwrap();
+                let first = create_image_dir(first, SystemTime::now() - hour);
+                let source =
+                    CopySource { dir: first.path().into(), image_id: Some("first".into()) };
+                first_copy::ensure_first_copy(claim.path(), data, &source, None, &|| true).unwrap();
                 if !has_record {
-                    let _ = rustix::fs::removexattr(&dir, RECORD);
+                    let _ = rustix::fs::removexattr(&dir, RECORD_ATTRIBUTE);
                 }
                 // The clock of a file system is coarse, so the pod's times are set explicitly.
                 let later = SystemTime::now() + hour;
@@ -219,8 +227,9 @@ mod tests {
                 // Without a record and creation times, only the order of the writes can tell.
                 let knows_creation = dir.metadata().unwrap().created().is_ok();
                 let built = if knows_creation { later + hour } else { later - hour / 2 };
-                let next = image(next, built);
-                let hidden = find(claim.path(), data, next.path(), &["mounted".into()]).unwrap();
+                let next = create_image_dir(next, built);
+                let hidden =
+                    find_hidden_file(claim.path(), data, next.path(), &["mounted".into()]).unwrap();
                 assert_eq!(hidden, expected.map(PathBuf::from), "{name}, record: {has_record}");
             }
         }

@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use skiff_api::messages::HOST_PATH;
 use skiff_api::pod::spec;
 
-use super::mounts::{ANSWER, may_hang};
+use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 use crate::layout::Layout;
 
 /// The place of a pod's host path on this node.
-pub(super) fn place(pod_dir: &Path, path: &str) -> PathBuf {
+pub(super) fn resolve_host_path(pod_dir: &Path, path: &str) -> PathBuf {
     Layout::of(super::data_dir_of(pod_dir)).on_host(path)
 }
 
@@ -28,26 +28,31 @@ pub(crate) async fn restore_host_paths(
 ) -> io::Result<()> {
     for volume in spec(pod).volumes.iter().flatten() {
         let is_mounted =
-            container.volume_mounts.iter().flatten().any(|one| one.name == volume.name);
+            container.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name);
         if let Some(host) = volume.host_path.clone().filter(|_| is_mounted) {
             let kind = host.type_;
             let restore = move |path: &Path| match path.try_exists()? {
                 true => Ok(()),
-                false => ensure(path, kind.as_deref()),
+                false => ensure_host_path(path, kind.as_deref()),
             };
-            may_hang(&place(pod_dir, &host.path), ANSWER, restore).await?;
+            run_with_hang_timeout(
+                &resolve_host_path(pod_dir, &host.path),
+                RESPONSE_TIMEOUT,
+                restore,
+            )
+            .await?;
         }
     }
     Ok(())
 }
 
 /// Checks the path, or creates it if the type requires that.
-pub(super) fn ensure(path: &Path, kind: Option<&str>) -> io::Result<()> {
+pub(super) fn ensure_host_path(path: &Path, kind: Option<&str>) -> io::Result<()> {
     let kind = kind.unwrap_or_default();
-    let failed = |doing: &str, error: io::Error| {
-        io::Error::new(error.kind(), format!("cannot {doing} {}: {error}", path.display()))
+    let failed = |action: &str, error: io::Error| {
+        io::Error::new(error.kind(), format!("cannot {action} {}: {error}", path.display()))
     };
-    let made = match kind {
+    let created = match kind {
         // Docker refuses to mount a missing path; with the kubelet, the runtime creates
         // a directory.
         "" | "DirectoryOrCreate" if !path.exists() => {
@@ -57,24 +62,28 @@ pub(super) fn ensure(path: &Path, kind: Option<&str>) -> io::Result<()> {
         "" => return Ok(()),
         _ => None,
     };
-    if let Some(made) = made {
-        return made.map_err(|error| failed("make", error));
+    if let Some(created) = created {
+        return created.map_err(|error| failed("make", error));
     }
-    let found = match fs::metadata(path) {
+    let file_type = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         other => Some(other.map_err(|error| failed("look at", error))?.file_type()),
     };
-    let (fits, noun) = match kind {
+    let (has_expected_type, noun) = match kind {
         "Directory" | "DirectoryOrCreate" => {
-            (found.is_some_and(|found| found.is_dir()), "a directory")
+            (file_type.is_some_and(|actual| actual.is_dir()), "a directory")
         }
-        "File" | "FileOrCreate" => (found.is_some_and(|found| found.is_file()), "a file"),
-        "Socket" => (found.is_some_and(|found| found.is_socket()), "a socket file"),
-        "CharDevice" => (found.is_some_and(|found| found.is_char_device()), "a character device"),
-        "BlockDevice" => (found.is_some_and(|found| found.is_block_device()), "a block device"),
+        "File" | "FileOrCreate" => (file_type.is_some_and(|actual| actual.is_file()), "a file"),
+        "Socket" => (file_type.is_some_and(|actual| actual.is_socket()), "a socket file"),
+        "CharDevice" => {
+            (file_type.is_some_and(|actual| actual.is_char_device()), "a character device")
+        }
+        "BlockDevice" => {
+            (file_type.is_some_and(|actual| actual.is_block_device()), "a block device")
+        }
         other => return Err(io::Error::other(format!("{other} is an invalid volume type"))),
     };
-    if fits {
+    if has_expected_type {
         return Ok(());
     }
     Err(io::Error::other(format!(
@@ -90,9 +99,9 @@ mod tests {
     #[test]
     fn types_are_checked_or_created() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        fs::write(at("file"), "").unwrap();
-        fs::create_dir(at(".made")).unwrap();
+        let path_in_dir = |name: &str| dir.path().join(name);
+        fs::write(path_in_dir("file"), "").unwrap();
+        fs::create_dir(path_in_dir(".made")).unwrap();
         let cases = [
             ("file", Some("File"), true),
             ("file", Some("Directory"), false),
@@ -107,15 +116,20 @@ mod tests {
             ("anything", None, true),
             ("file", Some("Nonsense"), false),
         ];
-        for (name, kind, fits) in cases {
-            assert_eq!(ensure(&at(name), kind).is_ok(), fits, "{name} as {kind:?}");
+        for (name, kind, is_accepted) in cases {
+            assert_eq!(
+                ensure_host_path(&path_in_dir(name), kind).is_ok(),
+                is_accepted,
+                "{name} as {kind:?}"
+            );
         }
     }
 
     #[test]
     fn errors_name_the_path() {
         for kind in [None, Some("DirectoryOrCreate"), Some("FileOrCreate")] {
-            let refused = ensure(Path::new("/proc/skiff/there"), kind).unwrap_err().to_string();
+            let refused =
+                ensure_host_path(Path::new("/proc/skiff/there"), kind).unwrap_err().to_string();
             assert!(refused.starts_with("cannot make /proc/skiff/there: "), "{refused}");
         }
     }

@@ -24,13 +24,13 @@ use skiff_files::remove_tree;
 use tokio::io::AsyncWriteExt;
 
 use super::mounts::ensure_dir;
-use super::{blocking, volume_path};
+use super::{run_blocking, volume_path};
 use crate::runtime::Tar;
 
 /// Name prefix that deletes a file of a lower layer.
-const WHITEOUT: &[u8] = b".wh.";
+const WHITEOUT_PREFIX: &[u8] = b".wh.";
 /// Name that hides the lower layers' content of a directory.
-const OPAQUE: &[u8] = b".wh..wh..opq";
+const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
 /// Number of links that one path may pass, as in Linux.
 const MAX_LINKS: u8 = 40;
 
@@ -41,67 +41,69 @@ pub(super) struct NotUnpacked {
 }
 
 /// The path of the unpacked volume.
-pub(super) fn find(pod_dir: &Path, volume: &str) -> Result<PathBuf, NotUnpacked> {
+pub(super) fn find_unpacked_volume(pod_dir: &Path, volume: &str) -> Result<PathBuf, NotUnpacked> {
     let dir = volume_path(pod_dir, volume);
     if dir.is_dir() { Ok(dir) } else { Err(NotUnpacked { destination: dir }) }
 }
 
 /// Unpacks the image into `dir`, which appears only when it is complete.
-pub(super) async fn lay_out(mut tar: Tar, dir: &Path) -> io::Result<()> {
+pub(super) async fn unpack_image(mut tar: Tar, dir: &Path) -> io::Result<()> {
     // Volume names never begin with a dot.
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let saved = dir.with_file_name(format!(".{name}.tar"));
-    let half = dir.with_file_name(format!(".{name}"));
+    let tar_path = dir.with_file_name(format!(".{name}.tar"));
+    let temporary_dir = dir.with_file_name(format!(".{name}"));
     if let Some(parent) = dir.parent() {
         let parent = parent.to_owned();
-        blocking(move || ensure_dir(&parent, 0o755)).await?;
+        run_blocking(move || ensure_dir(&parent, 0o755)).await?;
     }
-    let mut file = tokio::fs::File::create(&saved).await?;
-    while let Some(piece) = tar.try_next().await.map_err(io::Error::other)? {
-        file.write_all(&piece).await?;
+    let mut file = tokio::fs::File::create(&tar_path).await?;
+    while let Some(chunk) = tar.try_next().await.map_err(io::Error::other)? {
+        file.write_all(&chunk).await?;
     }
     file.flush().await?;
     drop(file);
     let dir = dir.to_owned();
-    blocking(move || {
-        remove_tree(&half)?;
-        ensure_dir(&half, 0o755)?;
-        unpack(&saved, &half)?;
-        fs::remove_file(&saved)?;
-        fs::rename(&half, &dir)
+    run_blocking(move || {
+        remove_tree(&temporary_dir)?;
+        ensure_dir(&temporary_dir, 0o755)?;
+        unpack_layers(&tar_path, &temporary_dir)?;
+        fs::remove_file(&tar_path)?;
+        fs::rename(&temporary_dir, &dir)
     })
     .await
 }
 
 /// Unpacks all layers of a saved image into `root`.
-fn unpack(saved: &Path, root: &Path) -> io::Result<()> {
-    let mut file = File::open(saved)?;
-    let parts = Parts::of(&mut file)?;
-    let manifest: Value = serde_json::from_reader(parts.open(&file, "manifest.json")?)?;
-    let layers = manifest[0]["Layers"].as_array().ok_or_else(|| wrong("it has no layers"))?;
+fn unpack_layers(tar_path: &Path, root: &Path) -> io::Result<()> {
+    let mut file = File::open(tar_path)?;
+    let index = TarIndex::from_tar_file(&mut file)?;
+    let manifest: Value = serde_json::from_reader(index.open_entry(&file, "manifest.json")?)?;
+    let layers =
+        manifest[0]["Layers"].as_array().ok_or_else(|| invalid_image_error("it has no layers"))?;
     for layer in layers.iter().filter_map(Value::as_str) {
-        let mut reader = BufReader::new(parts.open(&file, layer)?);
+        let mut reader = BufReader::new(index.open_entry(&file, layer)?);
         let mut magic = [0; 4];
-        let read = reader.read(&mut magic)?;
-        let whole = (&magic[..read]).chain(reader);
+        let magic_length = reader.read(&mut magic)?;
+        let layer_stream = (&magic[..magic_length]).chain(reader);
         match magic {
-            [0x1f, 0x8b, ..] => apply(MultiGzDecoder::new(whole), root)?,
-            [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
-                apply(Zstd { packed: whole, frame: FrameDecoder::new() }, root)?
-            }
-            _ => apply(whole, root)?,
+            [0x1f, 0x8b, ..] => apply_layer(MultiGzDecoder::new(layer_stream), root)?,
+            [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => apply_layer(
+                MultiFrameZstdReader { packed: layer_stream, frame: FrameDecoder::new() },
+                root,
+            )?,
+            _ => apply_layer(layer_stream, root)?,
         }
     }
     Ok(())
 }
 
 /// Decodes all frames of a zstd stream; the library's reader ends after the first.
-struct Zstd<R> {
+struct MultiFrameZstdReader<R> {
     packed: R,
     frame: FrameDecoder,
 }
 
-impl<R: BufRead> Read for Zstd<R> {
+impl<R: BufRead> Read for MultiFrameZstdReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Self { packed, frame } = self;
         while frame.can_collect() == 0 {
@@ -126,48 +128,53 @@ impl<R: BufRead> Read for Zstd<R> {
     }
 }
 
-fn wrong(what: &str) -> io::Error {
-    io::Error::other(format!("the image cannot be laid out: {what}"))
+fn invalid_image_error(reason: &str) -> io::Error {
+    io::Error::other(format!("the image cannot be laid out: {reason}"))
 }
 
 /// Positions of a tar's entries by name.
-struct Parts {
-    places: HashMap<PathBuf, (u64, u64)>,
+struct TarIndex {
+    offsets_and_sizes: HashMap<PathBuf, (u64, u64)>,
     /// Layers that are links to other entries.
     links: HashMap<PathBuf, PathBuf>,
 }
 
-impl Parts {
-    fn of(file: &mut File) -> io::Result<Self> {
-        let mut places = HashMap::new();
+impl TarIndex {
+    fn from_tar_file(file: &mut File) -> io::Result<Self> {
+        let mut offsets_and_sizes = HashMap::new();
         let mut links = HashMap::new();
         for entry in tar::Archive::new(file).entries_with_seek()? {
             let entry = entry?;
             let path = entry.path()?.into_owned();
             match entry.link_name()? {
                 Some(target) => {
-                    links.insert(path.clone(), normal(&path.with_file_name(target.as_ref())));
+                    links.insert(
+                        path.clone(),
+                        normalize_path(&path.with_file_name(target.as_ref())),
+                    );
                 }
                 None => {
-                    places.insert(path, (entry.raw_file_position(), entry.size()));
+                    offsets_and_sizes.insert(path, (entry.raw_file_position(), entry.size()));
                 }
             }
         }
-        Ok(Self { places, links })
+        Ok(Self { offsets_and_sizes, links })
     }
 
-    fn open<'a>(&self, mut file: &'a File, name: &str) -> io::Result<io::Take<&'a File>> {
+    fn open_entry<'a>(&self, mut file: &'a File, name: &str) -> io::Result<io::Take<&'a File>> {
         let path = Path::new(name);
         let path = self.links.get(path).map_or(path, PathBuf::as_path);
-        let (start, size) =
-            self.places.get(path).ok_or_else(|| wrong(&format!("{name} is missing")))?;
+        let (start, size) = self
+            .offsets_and_sizes
+            .get(path)
+            .ok_or_else(|| invalid_image_error(&format!("{name} is missing")))?;
         file.seek(SeekFrom::Start(*start))?;
         Ok(file.take(*size))
     }
 }
 
 /// The path with `..` resolved.
-pub(super) fn normal(path: &Path) -> PathBuf {
+pub(super) fn normalize_path(path: &Path) -> PathBuf {
     let mut parts = PathBuf::new();
     for part in path.components() {
         match part {
@@ -182,25 +189,25 @@ pub(super) fn normal(path: &Path) -> PathBuf {
 }
 
 /// Unpacks one layer over the content of `root`.
-fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
-    let gives_away = nix::unistd::geteuid().is_root();
+fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
+    let can_change_owner = nix::unistd::geteuid().is_root();
     let mut archive = tar::Archive::new(layer);
     archive.set_preserve_permissions(false);
     let mut written = BTreeSet::new();
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
-        let Some(target) = beneath(root, &path)? else { continue };
+        let Some(target) = entry_path_inside_root(root, &path)? else { continue };
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-        if name == OPAQUE {
-            hide_lower(target.parent().unwrap_or(root), &written)?;
+        if name == OPAQUE_WHITEOUT {
+            remove_lower_layer_files(target.parent().unwrap_or(root), &written)?;
             continue;
         }
-        if let Some(gone) = name.strip_prefix(WHITEOUT) {
+        if let Some(deleted_name) = name.strip_prefix(WHITEOUT_PREFIX) {
             // The prefix is ASCII, so the rest is still a valid name.
-            let gone = String::from_utf8_lossy(gone);
-            if !matches!(&*gone, "" | "." | "..") {
-                remove_tree(&target.with_file_name(&*gone))?;
+            let deleted_name = String::from_utf8_lossy(deleted_name);
+            if !matches!(&*deleted_name, "" | "." | "..") {
+                remove_tree(&target.with_file_name(&*deleted_name))?;
             }
             continue;
         }
@@ -210,15 +217,18 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
         }
         written.extend(target.ancestors().map(Path::to_owned));
         // Only a directory over a directory keeps the content.
-        let known = fs::symlink_metadata(&target).ok();
-        if known.is_some_and(|known| !(known.is_dir() && kind.is_dir())) {
+        let existing = fs::symlink_metadata(&target).ok();
+        if existing.is_some_and(|existing| !(existing.is_dir() && kind.is_dir())) {
             remove_tree(&target)?;
         }
         fs::create_dir_all(target.parent().unwrap_or(root))?;
         // The library would look for a hard link's source outside `root`.
         if kind.is_hard_link() {
-            let source = beneath(root, &entry.link_name()?.unwrap_or_default())?;
-            fs::hard_link(source.ok_or_else(|| wrong("a hard link has no source"))?, &target)?;
+            let source = entry_path_inside_root(root, &entry.link_name()?.unwrap_or_default())?;
+            fs::hard_link(
+                source.ok_or_else(|| invalid_image_error("a hard link has no source"))?,
+                &target,
+            )?;
             continue;
         }
         entry.unpack(&target)?;
@@ -226,7 +236,7 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let user = id(entry.header().uid());
         let group = id(entry.header().gid());
-        if gives_away {
+        if can_change_owner {
             lchown(&target, Some(user), Some(group))?;
         }
     }
@@ -234,23 +244,24 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
 }
 
 /// Empties a directory, except for the paths that the current layer has `written`.
-fn hide_lower(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Result<()> {
+fn remove_lower_layer_files(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Result<()> {
     // Without that directory in a lower layer there is nothing to hide.
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let entry = entry?;
         if !written.contains(&entry.path()) {
             remove_tree(&entry.path())?;
         } else if entry.file_type()?.is_dir() {
-            hide_lower(&entry.path(), written)?;
+            remove_lower_layer_files(&entry.path(), written)?;
         }
     }
     Ok(())
 }
 
 /// The target path of an entry, with no link among its parents; `None` for the root.
-fn beneath(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
-    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
-    let inside = resolve(parent, &|path| fs::read_link(root.join(path)))?;
+fn entry_path_inside_root(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
+    let Some(parent) = path.parent() else { return Ok(None) };
+    let Some(name) = path.file_name() else { return Ok(None) };
+    let inside = resolve_in_container(parent, &|path| fs::read_link(root.join(path)))?;
     Ok(Some(root.join(inside).join(name)))
 }
 
@@ -258,31 +269,33 @@ fn beneath(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
 type ReadLink<'a> = &'a dyn Fn(&Path) -> io::Result<PathBuf>;
 
 /// Resolves `/`, `..` and links as a container would. The result is relative to its root.
-pub(super) fn resolve(path: &Path, read_link: ReadLink<'_>) -> io::Result<PathBuf> {
-    let mut inside = PathBuf::new();
+pub(super) fn resolve_in_container(path: &Path, read_link: ReadLink<'_>) -> io::Result<PathBuf> {
+    let mut resolved = PathBuf::new();
     let mut links_left = MAX_LINKS;
-    walk(read_link, &mut inside, path, &mut links_left).map(|()| inside)
+    follow_components(read_link, &mut resolved, path, &mut links_left).map(|()| resolved)
 }
 
-/// Moves `inside` along `path`.
-fn walk(
+/// Moves `resolved` along `path`.
+fn follow_components(
     read_link: ReadLink<'_>,
-    inside: &mut PathBuf,
+    resolved: &mut PathBuf,
     path: &Path,
     links_left: &mut u8,
 ) -> io::Result<()> {
     for part in path.components() {
         match part {
-            Component::RootDir => inside.clear(),
+            Component::RootDir => resolved.clear(),
             Component::ParentDir => {
-                inside.pop();
+                resolved.pop();
             }
-            Component::Normal(name) => match read_link(&inside.join(name)) {
+            Component::Normal(name) => match read_link(&resolved.join(name)) {
                 Ok(target) => {
                     *links_left = links_left.checked_sub(1).ok_or(rustix::io::Errno::LOOP)?;
-                    walk(read_link, inside, &target, links_left)?;
+                    follow_components(read_link, resolved, &target, links_left)?;
                 }
-                Err(error) if matches!(error.kind(), InvalidInput | NotFound) => inside.push(name),
+                Err(error) if matches!(error.kind(), InvalidInput | NotFound) => {
+                    resolved.push(name)
+                }
                 Err(error) => return Err(error),
             },
             Component::CurDir | Component::Prefix(_) => {}
@@ -301,33 +314,33 @@ mod tests {
     use super::*;
 
     /// An entry of a layer: name, content or link target, mode.
-    enum Part<'a> {
+    enum LayerEntry<'a> {
         File(&'a str, &'a str, u32),
         Link(&'a str, &'a str),
         HardLink(&'a str, &'a str),
         Device(&'a str),
     }
 
-    fn layer(parts: &[Part<'_>]) -> Vec<u8> {
+    fn build_layer(parts: &[LayerEntry<'_>]) -> Vec<u8> {
         let mut layer = tar::Builder::new(Vec::new());
         for part in parts {
             let mut header = tar::Header::new_gnu();
             let (name, content) = match part {
-                Part::File(name, content, mode) => {
+                LayerEntry::File(name, content, mode) => {
                     header.set_mode(*mode);
                     (*name, *content)
                 }
-                Part::Link(name, target) => {
+                LayerEntry::Link(name, target) => {
                     header.set_entry_type(tar::EntryType::Symlink);
                     header.set_link_name_literal(target).unwrap();
                     (*name, "")
                 }
-                Part::HardLink(name, source) => {
+                LayerEntry::HardLink(name, source) => {
                     header.set_entry_type(tar::EntryType::Link);
                     header.set_link_name_literal(source).unwrap();
                     (*name, "")
                 }
-                Part::Device(name) => {
+                LayerEntry::Device(name) => {
                     header.set_entry_type(tar::EntryType::Char);
                     (*name, "")
                 }
@@ -341,7 +354,7 @@ mod tests {
         layer.into_inner().unwrap()
     }
 
-    fn image(layers: &[Vec<u8>]) -> Tar {
+    fn build_image_tar(layers: &[Vec<u8>]) -> Tar {
         let mut image = tar::Builder::new(Vec::new());
         let mut put = |name: &str, content: &[u8]| {
             let mut header = tar::Header::new_gnu();
@@ -361,7 +374,7 @@ mod tests {
         Box::pin(futures::stream::iter(pieces))
     }
 
-    fn packed(layer: &[u8]) -> Vec<u8> {
+    fn gzip_layer(layer: &[u8]) -> Vec<u8> {
         use std::io::Write;
         let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         packed.write_all(layer).unwrap();
@@ -371,25 +384,27 @@ mod tests {
     #[tokio::test]
     async fn layers_are_unpacked_in_order() {
         let dir = tempfile::tempdir().unwrap();
-        let lower = layer(&[
-            Part::File("a/kept", "1", 0o4755),
-            Part::File("a/gone", "1", 0o644),
-            Part::File("b/old", "1", 0o644),
-            Part::File("c", "1", 0o644),
-            Part::Device("null"),
+        let lower = build_layer(&[
+            LayerEntry::File("a/kept", "1", 0o4755),
+            LayerEntry::File("a/gone", "1", 0o644),
+            LayerEntry::File("b/old", "1", 0o644),
+            LayerEntry::File("c", "1", 0o644),
+            LayerEntry::Device("null"),
         ]);
-        let upper = layer(&[
-            Part::File("a/.wh.gone", "", 0o644),
-            Part::File("b/.wh..wh..opq", "", 0o644),
-            Part::File("b/new", "2", 0o644),
-            Part::File("c", "2", 0o600),
+        let upper = build_layer(&[
+            LayerEntry::File("a/.wh.gone", "", 0o644),
+            LayerEntry::File("b/.wh..wh..opq", "", 0o644),
+            LayerEntry::File("b/new", "2", 0o644),
+            LayerEntry::File("c", "2", 0o600),
         ]);
         assert_eq!(
-            find(dir.path(), "v"),
+            find_unpacked_volume(dir.path(), "v"),
             Err(NotUnpacked { destination: dir.path().join("volumes/v") })
         );
-        lay_out(image(&[lower, packed(&upper)]), &volume_path(dir.path(), "v")).await.unwrap();
-        let root = find(dir.path(), "v").unwrap();
+        unpack_image(build_image_tar(&[lower, gzip_layer(&upper)]), &volume_path(dir.path(), "v"))
+            .await
+            .unwrap();
+        let root = find_unpacked_volume(dir.path(), "v").unwrap();
         let read = |path: &str| fs::read_to_string(root.join(path)).ok();
         let all = ["a/kept", "a/gone", "b/old", "b/new", "c", "null"].map(read);
         let text = |text: &str| Some(text.to_owned());
@@ -407,22 +422,22 @@ mod tests {
         fs::write(outside.join("file"), "mine").unwrap();
         let target = outside.to_str().unwrap();
         let cases = [
-            vec![Part::File("../outside/file", "theirs", 0o644)],
-            vec![Part::Link("out", target), Part::File("out/file", "theirs", 0o644)],
-            vec![Part::Link("out", target), Part::File("out/.wh.file", "", 0o644)],
-            vec![Part::Link("out", target), Part::File("out/.wh..wh..opq", "", 0o644)],
-            vec![Part::File("a/.wh...", "", 0o644)],
+            vec![LayerEntry::File("../outside/file", "theirs", 0o644)],
+            vec![LayerEntry::Link("out", target), LayerEntry::File("out/file", "theirs", 0o644)],
+            vec![LayerEntry::Link("out", target), LayerEntry::File("out/.wh.file", "", 0o644)],
+            vec![LayerEntry::Link("out", target), LayerEntry::File("out/.wh..wh..opq", "", 0o644)],
+            vec![LayerEntry::File("a/.wh...", "", 0o644)],
         ];
         for (index, parts) in cases.iter().enumerate() {
             let volume = dir.path().join(format!("volumes/v{index}"));
             // It may be refused or unpacked inside.
-            let laid = lay_out(image(&[layer(parts)]), &volume).await;
-            let kept = fs::read_to_string(outside.join("file"));
-            assert_eq!(kept.unwrap(), "mine", "case {index}: {laid:?}");
+            let result = unpack_image(build_image_tar(&[build_layer(parts)]), &volume).await;
+            let outside_content = fs::read_to_string(outside.join("file"));
+            assert_eq!(outside_content.unwrap(), "mine", "case {index}: {result:?}");
         }
         symlink(&outside, dir.path().join("volumes/link")).unwrap();
         assert!(
-            lay_out(Box::pin(futures::stream::empty()), &dir.path().join("volumes/x"))
+            unpack_image(Box::pin(futures::stream::empty()), &dir.path().join("volumes/x"))
                 .await
                 .is_err()
         );
@@ -431,10 +446,10 @@ mod tests {
 
     #[tokio::test]
     async fn layers_of_other_builders_are_complete() {
-        let whole = layer(&[
-            Part::File("a/.early", "1", 0o644),
-            Part::File("a/.wh..wh..opq", "", 0o644),
-            Part::File("/absolute", "1", 0o644),
+        let whole = build_layer(&[
+            LayerEntry::File("a/.early", "1", 0o644),
+            LayerEntry::File("a/.wh..wh..opq", "", 0o644),
+            LayerEntry::File("/absolute", "1", 0o644),
         ]);
         let zstd = |part: &[u8]| {
             let frame = ruzstd::encoding::compress_to_vec(
@@ -444,12 +459,12 @@ mod tests {
             [&frame[..], b"\x50\x2a\x4d\x18\x04\0\0\0skip"].concat()
         };
         for (name, layer) in [
-            ("gzip members", whole.chunks(1024).flat_map(packed).collect::<Vec<_>>()),
+            ("gzip members", whole.chunks(1024).flat_map(gzip_layer).collect::<Vec<_>>()),
             ("zstd frames", whole.chunks(1024).flat_map(zstd).collect()),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let root = dir.path().join("v");
-            lay_out(image(&[layer]), &root).await.unwrap();
+            unpack_image(build_image_tar(&[layer]), &root).await.unwrap();
             assert!(root.join("a/.early").exists() && root.join("absolute").exists(), "{name}");
         }
     }
@@ -461,13 +476,17 @@ mod tests {
         let outside = dir.path().join("outside");
         fs::write(&outside, "mine").unwrap();
         let absolute = outside.to_str().unwrap();
-        let put = |parts: &[Part<'_>]| apply(layer(parts).as_slice(), &root);
+        let put = |parts: &[LayerEntry<'_>]| apply_layer(build_layer(parts).as_slice(), &root);
         for source in [absolute, "../outside"] {
-            assert!(put(&[Part::HardLink("b", source)]).is_err(), "{source}");
+            assert!(put(&[LayerEntry::HardLink("b", source)]).is_err(), "{source}");
         }
-        assert!(put(&[Part::Link("loop", "loop"), Part::File("loop/a", "", 0o644)]).is_err());
-        put(&[Part::Link("var/run", absolute), Part::File("var/run/a", "1", 0o644)]).unwrap();
-        put(&[Part::HardLink("b", &format!("{absolute}/a"))]).unwrap();
+        assert!(
+            put(&[LayerEntry::Link("loop", "loop"), LayerEntry::File("loop/a", "", 0o644)])
+                .is_err()
+        );
+        put(&[LayerEntry::Link("var/run", absolute), LayerEntry::File("var/run/a", "1", 0o644)])
+            .unwrap();
+        put(&[LayerEntry::HardLink("b", &format!("{absolute}/a"))]).unwrap();
         assert_eq!(fs::read_to_string(root.join("b")).unwrap(), "1");
     }
 }

@@ -57,8 +57,8 @@ use k8s_openapi::api::core::v1::{
 };
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-use drivers::Wanted;
-use marks::{is_set_up, mark, mark_of};
+use drivers::WantedVolume;
+use marks::{is_set_up_for_any_pod, set_up_marker_path, write_set_up_marker};
 use skiff_api::messages::{self, UNSUPPORTED_VOLUME};
 use skiff_api::pod::{all_containers, spec};
 use skiff_api::reasons;
@@ -67,9 +67,9 @@ use crate::env::Sources;
 use crate::error::StepError;
 use crate::runtime::Tar;
 
-pub(crate) use access::Access;
+pub(crate) use access::DriverVolumeAccess;
 pub use container::container_mounts;
-pub(crate) use container::{is_recursive_read_only, mount_target};
+pub(crate) use container::{is_recursive_read_only, normalize_mount_path};
 pub(crate) use drivers::Drivers;
 pub(crate) use host_path::restore_host_paths;
 
@@ -159,9 +159,9 @@ pub struct Volumes {
 }
 
 impl Volumes {
-    fn renew_by(&mut self, at: Timestamp) {
-        if at < self.renew_at.unwrap_or(Timestamp::MAX) {
-            self.renew_at = Some(at);
+    fn renew_no_later_than(&mut self, deadline: Timestamp) {
+        if deadline < self.renew_at.unwrap_or(Timestamp::MAX) {
+            self.renew_at = Some(deadline);
         }
     }
 }
@@ -207,11 +207,11 @@ pub async fn prepare(
     lookup: &dyn Lookup,
     known: &Volumes,
 ) -> Result<Volumes, VolumeError> {
-    prepare_with(&Drivers::default(), pod, pod_dir, sources, lookup, known).await
+    prepare_with_drivers(&Drivers::default(), pod, pod_dir, sources, lookup, known).await
 }
 
 /// Like [`prepare`], with the node's drivers.
-pub(crate) async fn prepare_with(
+pub(crate) async fn prepare_with_drivers(
     drivers: &Drivers,
     pod: &Pod,
     pod_dir: &Path,
@@ -220,27 +220,27 @@ pub(crate) async fn prepare_with(
     known: &Volumes,
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::default();
-    let (driven, own): (Vec<&Volume>, Vec<&Volume>) = spec(pod)
+    let (driver_volumes, plain_volumes): (Vec<&Volume>, Vec<&Volume>) = spec(pod)
         .volumes
         .iter()
         .flatten()
-        .filter(|volume| is_used(pod, &volume.name))
+        .filter(|volume| is_used_by_any_container(pod, &volume.name))
         .partition(|volume| needs_driver(volume));
-    for volume in own {
-        let lasts = !payload::is_projected(volume);
-        if let Some(known) = known.paths.get(&volume.name).filter(|_| lasts) {
-            volumes.paths.insert(volume.name.clone(), known.clone());
+    for volume in plain_volumes {
+        let is_set_up_once = !payload::is_made_from_api_objects(volume);
+        if is_set_up_once && let Some(prepared) = known.paths.get(&volume.name) {
+            volumes.paths.insert(volume.name.clone(), prepared.clone());
             continue;
         }
-        let wanted = Wanted { pod, volume, pod_dir, lookup };
-        let prepared = match prepare_one(wanted, sources, &mut volumes).await {
+        let wanted = WantedVolume { pod, volume, pod_dir, lookup };
+        let prepared = match prepare_volume_without_driver(wanted, sources, &mut volumes).await {
             Ok(prepared) => prepared,
             Err(error) => {
-                let Some(earlier) = already_prepared(volume, pod_dir) else {
+                let Some(earlier) = find_previously_prepared(volume, pod_dir) else {
                     // The secrets-store driver creates a Secret once its own volume is mounted.
-                    for &volume in &driven {
+                    for &volume in &driver_volumes {
                         if volume.csi.is_some() {
-                            let wanted = Wanted { pod, volume, pod_dir, lookup };
+                            let wanted = WantedVolume { pod, volume, pod_dir, lookup };
                             Box::pin(drivers.prepare(wanted, false, &mut volumes)).await?;
                         }
                     }
@@ -253,8 +253,8 @@ pub(crate) async fn prepare_with(
         volumes.paths.insert(volume.name.clone(), prepared);
     }
     // Last, so that tokens are renewed while a driver fails.
-    for volume in driven {
-        let wanted = Wanted { pod, volume, pod_dir, lookup };
+    for volume in driver_volumes {
+        let wanted = WantedVolume { pod, volume, pod_dir, lookup };
         let is_known = known.paths.contains_key(&volume.name);
         let prepared = Box::pin(drivers.prepare(wanted, is_known, &mut volumes)).await?;
         volumes.paths.insert(volume.name.clone(), prepared);
@@ -265,102 +265,106 @@ pub(crate) async fn prepare_with(
 fn needs_driver(volume: &Volume) -> bool {
     let is_plain =
         volume.empty_dir.is_some() || volume.host_path.is_some() || volume.image.is_some();
-    !is_plain && !payload::is_projected(volume)
+    !is_plain && !payload::is_made_from_api_objects(volume)
 }
 
 /// The volume as prepared earlier for this pod; `None` if it was not.
-fn already_prepared(volume: &Volume, pod_dir: &Path) -> Option<Prepared> {
-    if payload::is_projected(volume) {
+fn find_previously_prepared(volume: &Volume, pod_dir: &Path) -> Option<Prepared> {
+    if payload::is_made_from_api_objects(volume) {
         let path = volume_path(pod_dir, &volume.name);
-        let laid_out = atomic::is_written(&path);
-        return laid_out.then_some(Prepared { path, read_only: true, of_image: false });
+        let has_files = atomic::has_current_version(&path);
+        return has_files.then_some(Prepared { path, read_only: true, of_image: false });
     }
-    let path = std::fs::read_link(mark_of(pod_dir, &volume.name)).ok()?;
-    Some(Prepared { path, read_only: is_read_only(volume), of_image: false })
+    let path = std::fs::read_link(set_up_marker_path(pod_dir, &volume.name)).ok()?;
+    Some(Prepared { path, read_only: is_read_only_claim(volume), of_image: false })
 }
 
 /// Whether the pod mounts its claim read-only.
-fn is_read_only(volume: &Volume) -> bool {
+fn is_read_only_claim(volume: &Volume) -> bool {
     let claim = volume.persistent_volume_claim.as_ref();
     claim.is_some_and(|claim| claim.read_only == Some(true))
 }
 
-async fn prepare_one(
-    wanted: Wanted<'_>,
+async fn prepare_volume_without_driver(
+    wanted: WantedVolume<'_>,
     sources: &Sources,
     volumes: &mut Volumes,
 ) -> Result<Prepared, VolumeError> {
-    let Wanted { volume, pod_dir, lookup, .. } = wanted;
+    let WantedVolume { volume, pod_dir, lookup, .. } = wanted;
     let failed = |error: StepError| VolumeError::Mount {
         volume: volume.name.clone(),
         message: error.into(),
     };
     if let Some(source) = &volume.image {
-        let path = match image::find(pod_dir, &volume.name) {
+        let path = match image::find_unpacked_volume(pod_dir, &volume.name) {
             Ok(path) => path,
             Err(image::NotUnpacked { destination: path }) => {
-                let laid_out = image::lay_out(lookup.image(source).await?, &path).await;
-                laid_out.map(|()| path).map_err(|error| failed(error.into()))?
+                let tar = lookup.image(source).await?;
+                image::unpack_image(tar, &path).await.map_err(|error| failed(error.into()))?;
+                path
             }
         };
         return Ok(Prepared { path, read_only: true, of_image: true });
     }
-    prepare_files(wanted, sources, volumes).await.map_err(failed)
+    prepare_non_image_volume(wanted, sources, volumes).await.map_err(failed)
 }
 
-async fn prepare_files(
-    wanted: Wanted<'_>,
+async fn prepare_non_image_volume(
+    wanted: WantedVolume<'_>,
     sources: &Sources,
     volumes: &mut Volumes,
 ) -> Result<Prepared, StepError> {
-    let Wanted { pod, volume, pod_dir, lookup } = wanted;
+    let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
     let fs_group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let dir = volume_path(pod_dir, &volume.name);
-    let marked = pod_dir.to_owned();
+    let owned_pod_dir = pod_dir.to_owned();
     let name = volume.name.clone();
     if let Some(source) = &volume.empty_dir {
-        let medium = empty_dir::medium(pod, source, &sources.allocatable)?;
+        let medium = empty_dir::resolve_medium(pod, source, &sources.allocatable)?;
         let group = fs_group.and_then(|group| u32::try_from(group).ok());
         let target = dir.clone();
-        let make = move || {
-            empty_dir::ensure(&target, &medium, group).map(|()| bind_empty_dir(&marked, &name))
+        let create_dir = move || {
+            empty_dir::ensure_empty_dir(&target, &medium, group)
+                .map(|()| expose_empty_dir_to_add_ons(&owned_pod_dir, &name))
         };
-        blocking(make).await?;
+        run_blocking(create_dir).await?;
         return Ok(Prepared { path: dir, ..Prepared::default() });
     }
     if let Some(host) = &volume.host_path {
-        let path = host_path::place(pod_dir, &host.path);
+        let path = host_path::resolve_host_path(pod_dir, &host.path);
         let kind = host.type_.clone();
-        let make = move |path: &Path| host_path::ensure(path, kind.as_deref());
-        mounts::may_hang(&path, mounts::ANSWER, make).await?;
-        mark(pod_dir, &name, &path)?;
+        let check_or_create = move |path: &Path| host_path::ensure_host_path(path, kind.as_deref());
+        mounts::run_with_hang_timeout(&path, mounts::RESPONSE_TIMEOUT, check_or_create).await?;
+        write_set_up_marker(pod_dir, &name, &path)?;
         return Ok(Prepared { path, ..Prepared::default() });
     }
-    let limit = if atomic::is_written(&dir) { LOOKUP_TIMEOUT } else { Duration::MAX };
-    let gathered = tokio::time::timeout(limit, payload::gather(pod, volume, sources, lookup)).await;
-    let found = gathered.map_err(|_| "the API does not answer")??;
-    let found = found.ok_or_else(|| format!("this kind of volume is {UNSUPPORTED_VOLUME}"))?;
-    if let Some(at) = found.renew_at {
-        volumes.renew_by(at);
+    let timeout = if atomic::has_current_version(&dir) { LOOKUP_TIMEOUT } else { Duration::MAX };
+    let gathered =
+        tokio::time::timeout(timeout, payload::collect_payload(pod, volume, sources, lookup)).await;
+    let content = gathered.map_err(|_| "the API does not answer")??;
+    let content = content.ok_or_else(|| format!("this kind of volume is {UNSUPPORTED_VOLUME}"))?;
+    if let Some(renew_at) = content.renew_at {
+        volumes.renew_no_later_than(renew_at);
     }
     let target = dir.clone();
-    blocking(move || {
+    run_blocking(move || {
         mounts::ensure_dir(&target, 0o755)?;
-        if found.secret {
+        if content.secret {
             mounts::ensure_tmpfs(&target, "mode=755")?;
         }
-        atomic::write(&target, &found.files, fs_group)
+        atomic::write_atomically(&target, &content.files, fs_group)
     })
     .await?;
     Ok(Prepared { path: dir, read_only: true, of_image: false })
 }
 
 /// Whether any container of the pod refers to the volume.
-fn is_used(pod: &Pod, volume: &str) -> bool {
-    all_containers(pod).iter().any(|one| {
-        let sources = one.env.iter().flatten().filter_map(|one| one.value_from.as_ref());
-        one.volume_mounts.iter().flatten().any(|mount| mount.name == volume)
-            || one.volume_devices.iter().flatten().any(|device| device.name == volume)
+fn is_used_by_any_container(pod: &Pod, volume: &str) -> bool {
+    all_containers(pod).iter().any(|container| {
+        let sources =
+            container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref());
+        container.volume_mounts.iter().flatten().any(|mount| mount.name == volume)
+            || container.volume_devices.iter().flatten().any(|device| device.name == volume)
             || sources
                 .filter_map(|from| from.file_key_ref.as_ref())
                 .any(|key| key.volume_name == volume)
@@ -376,38 +380,39 @@ fn data_dir_of(pod_dir: &Path) -> &Path {
 pub(crate) fn ensure_pod_dirs(pod_dir: &Path) -> std::io::Result<()> {
     mounts::ensure_dir(pod_dir, 0o700)?;
     // A running pod must be adopted on a full disk too.
-    if let Err(error) = mounts::ensure_dir(&record::kubelet_dir(pod_dir), 0o750) {
+    if let Err(error) = mounts::ensure_dir(&record::kubelet_pod_dir(pod_dir), 0o750) {
         tracing::warn!(%error, "pod not shown to add-ons");
     }
     Ok(())
 }
 
 /// Binds an emptyDir where backup tools look for it. The pod does not depend on that.
-fn bind_empty_dir(pod_dir: &Path, name: &str) {
-    let kubelet_dir = record::kubelet_dir(pod_dir);
+fn expose_empty_dir_to_add_ons(pod_dir: &Path, name: &str) {
+    let kubelet_dir = record::kubelet_pod_dir(pod_dir);
     let target = kubelet_dir.join("volumes/kubernetes.io~empty-dir").join(name);
     if kubelet_dir.exists()
-        && let Err(error) = mounts::ensure_bind(&volume_path(pod_dir, name), &target)
+        && let Err(error) = mounts::ensure_bind_mount(&volume_path(pod_dir, name), &target)
     {
         tracing::warn!(%error, ?target, "volume not shown to add-ons");
     }
 }
 
 /// Whether a driver has yet to tear down a volume of the pod.
-pub(crate) fn has_drivers(pod_dir: &Path) -> bool {
-    record::dir(pod_dir).exists()
+pub(crate) fn has_driver_records(pod_dir: &Path) -> bool {
+    record::records_dir(pod_dir).exists()
 }
 
 /// Removes a pod's files, except for the records that drivers need. Returns whether there
 /// were any.
-pub(crate) async fn free_disk(pod_dir: &Path) -> std::io::Result<bool> {
-    if !has_drivers(pod_dir) {
+pub(crate) async fn remove_files_except_records(pod_dir: &Path) -> std::io::Result<bool> {
+    if !has_driver_records(pod_dir) {
         return remove(pod_dir).await.map(|()| true);
     }
-    let mut parts: Vec<_> = std::fs::read_dir(pod_dir)?.flatten().map(|it| it.path()).collect();
-    parts.retain(|part| *part != record::dir(pod_dir));
+    let mut parts: Vec<_> =
+        std::fs::read_dir(pod_dir)?.flatten().map(|entry| entry.path()).collect();
+    parts.retain(|part| *part != record::records_dir(pod_dir));
     for part in &parts {
-        mounts::detach_tree(part).await?;
+        mounts::detach_and_remove_tree(part).await?;
     }
     Ok(!parts.is_empty())
 }
@@ -415,8 +420,8 @@ pub(crate) async fn free_disk(pod_dir: &Path) -> std::io::Result<bool> {
 /// Removes the volumes in the directory of a finished pod; termination messages stay.
 pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
     let parts = ["subpaths", "volumes", "set-up"].map(|part| pod_dir.join(part));
-    for part in parts.into_iter().chain([record::kubelet_dir(pod_dir)]) {
-        blocking(move || mounts::remove_tree(&part)).await?;
+    for part in parts.into_iter().chain([record::kubelet_pod_dir(pod_dir)]) {
+        run_blocking(move || mounts::unmount_and_remove_tree(&part)).await?;
     }
     Ok(())
 }
@@ -424,54 +429,64 @@ pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
 /// Removes a pod's directory and unmounts everything below it. Volumes that their drivers
 /// have not torn down are only unmounted.
 pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
-    if has_drivers(pod_dir) {
-        mounts::detach_tree(&pod_dir.join("subpaths")).await?;
+    if has_driver_records(pod_dir) {
+        mounts::detach_and_remove_tree(&pod_dir.join("subpaths")).await?;
         let layout = crate::layout::Layout::of(data_dir_of(pod_dir));
-        let kept = Box::pin(csi::keep_stray_data(&layout, record::uid_of(pod_dir))).await;
-        kept.map_err(|error| std::io::Error::other(format!("{error:#}")))?;
-        mounts::detach_tree(&record::kubelet_dir(pod_dir)).await?;
+        let rescued =
+            Box::pin(csi::rescue_files_outside_volumes(&layout, record::pod_uid_of(pod_dir))).await;
+        rescued.map_err(|error| std::io::Error::other(format!("{error:#}")))?;
+        mounts::detach_and_remove_tree(&record::kubelet_pod_dir(pod_dir)).await?;
     }
     let dir = pod_dir.to_path_buf();
-    blocking(move || {
-        mounts::remove_tree(&record::kubelet_dir(&dir))?;
-        mounts::remove_tree(&dir)
+    run_blocking(move || {
+        mounts::unmount_and_remove_tree(&record::kubelet_pod_dir(&dir))?;
+        mounts::unmount_and_remove_tree(&dir)
     })
     .await
 }
 
 /// The last bytes of a file that a container can write and therefore make arbitrarily
 /// long.
-pub(crate) async fn read_end(path: &Path, bytes: usize) -> std::io::Result<Vec<u8>> {
+pub(crate) async fn read_file_tail(path: &Path, bytes: usize) -> std::io::Result<Vec<u8>> {
     let mut file = tokio::fs::File::open(path).await?;
     let start = file.metadata().await?.len().saturating_sub(bytes as u64);
     file.seek(std::io::SeekFrom::Start(start)).await?;
-    let mut read = Vec::new();
-    file.take(bytes as u64).read_to_end(&mut read).await?;
-    Ok(read)
+    let mut tail = Vec::new();
+    file.take(bytes as u64).read_to_end(&mut tail).await?;
+    Ok(tail)
 }
 
 /// The first bytes of the file `sub` in the volume at `root`, which containers can
 /// write to. Does not follow symbolic links out of the volume, and reads only regular
 /// files.
-pub(crate) async fn read_beneath(root: &Path, sub: &str, bytes: usize) -> std::io::Result<String> {
+pub(crate) async fn read_file_in_volume(
+    root: &Path,
+    sub: &str,
+    bytes: usize,
+) -> std::io::Result<String> {
     let root = root.to_owned();
     let sub = sub.to_owned();
-    let read = blocking(move || subpath::read(&root, Path::new(&sub), bytes)).await?;
-    String::from_utf8(read).map_err(std::io::Error::other)
+    let content =
+        run_blocking(move || subpath::read_file_start(&root, Path::new(&sub), bytes)).await?;
+    String::from_utf8(content).map_err(std::io::Error::other)
 }
 
 /// Opens the file or directory `sub` in `root`, which others can write to. Does not
 /// follow symbolic links out of `root`, and refuses other file types.
-pub(crate) async fn open_beneath(root: &Path, sub: &str) -> std::io::Result<std::fs::File> {
+pub(crate) async fn open_inside_directory(
+    root: &Path,
+    sub: &str,
+) -> std::io::Result<std::fs::File> {
     let root = root.to_owned();
     let sub = sub.to_owned();
-    blocking(move || subpath::open_to_read(&root, Path::new(&sub))).await
+    run_blocking(move || subpath::open_to_read(&root, Path::new(&sub))).await
 }
 
 /// Runs blocking file operations on a separate thread.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
-    let done = crate::blocking::guarded(skiff_panics::Work::Pod, "files of a volume", work);
+    let done =
+        crate::blocking::spawn_catching_panics(skiff_panics::Work::Pod, "files of a volume", work);
     done.await.map_err(std::io::Error::other)?
 }

@@ -13,10 +13,10 @@ use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxAttributes, StatxFlags, sta
 
 /// Maximum number of entries in a directory to check one by one. Above it, reading the
 /// table is faster.
-const PLACES: usize = 500;
+const MAX_STATX_ENTRIES: usize = 500;
 
 /// A mount point with its own options.
-pub(super) type Row = (PathBuf, String);
+pub(super) type MountTableRow = (PathBuf, String);
 
 /// An NFS mount as the kernel has made it, after the lookup of the name and the server's links.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,98 +27,106 @@ pub(super) struct NfsMount {
     pub(super) path: Option<PathBuf>,
 }
 
-/// Whether `place` is a mount point; false for a missing path.
-pub(super) fn is_mount_point(place: &Path) -> io::Result<bool> {
-    let Some(look) = look(place).transpose() else { return Ok(false) };
-    // A stale or broken mount answers with an error.
-    match look.ok().as_ref().and_then(is_mounted) {
+/// Whether `path` is a mount point; false for a missing path.
+pub(super) fn is_mount_point(path: &Path) -> io::Result<bool> {
+    let Some(stat_result) = statx_if_exists(path).transpose() else { return Ok(false) };
+    // `statx` fails for a stale or broken mount. In that case, search the mount table.
+    match stat_result.ok().as_ref().and_then(is_mount_root) {
         Some(mounted) => Ok(mounted),
         None => {
-            let place = resolved(place)?;
-            Ok(table()?.iter().any(|(point, _)| *point == place))
+            let resolved_path = resolve_parent_links(path)?;
+            Ok(read_mount_table()?.iter().any(|(point, _)| *point == resolved_path))
         }
     }
 }
 
 /// Mount points at and below `dir` that are not inside another one.
-pub(super) fn outermost(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn outermost_mount_points(dir: &Path) -> io::Result<Vec<PathBuf>> {
     // The search also fails on paths that a container made too long.
-    if let Ok(Some(found)) = looked_through(dir, PLACES) {
-        return Ok(found);
+    if let Ok(Some(points)) = find_mount_points_with_statx(dir, MAX_STATX_ENTRIES) {
+        return Ok(points);
     }
-    Ok(outermost_of(below(dir)?.into_iter().map(|(point, _)| point).collect()))
+    Ok(remove_nested_points(mounts_below(dir)?.into_iter().map(|(point, _)| point).collect()))
 }
 
 /// The `points` that are not inside another one.
-fn outermost_of(mut points: Vec<PathBuf>) -> Vec<PathBuf> {
+fn remove_nested_points(mut points: Vec<PathBuf>) -> Vec<PathBuf> {
     points.sort();
     points.dedup_by(|inner, outer| inner.starts_with(outer));
     points
 }
 
 /// All mounts at and below `dir`, in the order of mounting.
-pub(super) fn below(dir: &Path) -> io::Result<Vec<Row>> {
-    let dir = match resolved(dir) {
+pub(super) fn mounts_below(dir: &Path) -> io::Result<Vec<MountTableRow>> {
+    let dir = match resolve_parent_links(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         dir => dir?,
     };
-    Ok(table()?.into_iter().filter(|(point, _)| point.starts_with(&dir)).collect())
+    Ok(read_mount_table()?.into_iter().filter(|(point, _)| point.starts_with(&dir)).collect())
 }
 
 /// Whether the mount that holds `path`, which has no links, propagates new mounts.
-pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
+pub(super) fn is_on_shared_mount(path: &Path) -> io::Result<bool> {
     let table = fs::read("/proc/thread-self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
-    let rows = table.lines().filter_map(|line| Some((unescaped(line.split(' ').nth(4)?), line)));
-    let above = rows.filter(|(point, _)| path.starts_with(point));
-    let holder = above.max_by_key(|(point, _)| point.as_os_str().len());
-    Ok(holder.is_some_and(|(_, line)| line.contains(" shared:")))
+    let rows =
+        table.lines().filter_map(|line| Some((unescape_mount_path(line.split(' ').nth(4)?), line)));
+    let enclosing_mounts = rows.filter(|(point, _)| path.starts_with(point));
+    let innermost_mount = enclosing_mounts.max_by_key(|(point, _)| point.as_os_str().len());
+    Ok(innermost_mount.is_some_and(|(_, line)| line.contains(" shared:")))
 }
 
 /// The NFS mounts at and below `dir`.
-pub(super) fn nfs_below(dir: &Path) -> io::Result<Vec<NfsMount>> {
-    let dir = resolved(dir)?;
+pub(super) fn nfs_mounts_below(dir: &Path) -> io::Result<Vec<NfsMount>> {
+    let dir = resolve_parent_links(dir)?;
     let table = fs::read("/proc/thread-self/mounts")?;
     let table = String::from_utf8_lossy(&table);
-    Ok(table.lines().filter_map(nfs_of).filter(|mount| mount.point.starts_with(&dir)).collect())
+    Ok(table
+        .lines()
+        .filter_map(parse_nfs_mount)
+        .filter(|mount| mount.point.starts_with(&dir))
+        .collect())
 }
 
-fn nfs_of(line: &str) -> Option<NfsMount> {
+fn parse_nfs_mount(line: &str) -> Option<NfsMount> {
     let fields: Vec<&str> = line.split(' ').collect();
     let [source, point, kind @ ("nfs" | "nfs4"), options, ..] = fields[..] else { return None };
     let server = options.split(',').find_map(|option| option.strip_prefix("addr="));
     let path = source.split_once(":/").filter(|_| kind == "nfs4");
     Some(NfsMount {
-        point: unescaped(point),
+        point: unescape_mount_path(point),
         server: server.and_then(|server| server.split('%').next()?.parse().ok()),
-        path: path.map(|(_, path)| Path::new("/").join(unescaped(path))),
+        path: path.map(|(_, path)| Path::new("/").join(unescape_mount_path(path))),
     })
 }
 
 /// A path as the mount table spells it. A link at its end is not followed.
-fn resolved(place: &Path) -> io::Result<PathBuf> {
-    match (place.parent(), place.file_name()) {
+fn resolve_parent_links(path: &Path) -> io::Result<PathBuf> {
+    match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
-        _ => place.canonicalize(),
+        _ => path.canonicalize(),
     }
 }
 
 /// Checks the entries of `dir`. `None` if the kernel does not support this or there are
-/// more than `places`.
-fn looked_through(dir: &Path, places: usize) -> io::Result<Option<Vec<PathBuf>>> {
-    let mut found = Vec::new();
-    let mut seen = 0;
-    let mut open = vec![dir.to_owned()];
-    while let Some(place) = open.pop() {
-        let Some(look) = look(&place)? else { continue };
-        match is_mounted(&look) {
+/// more than `max_entries`.
+fn find_mount_points_with_statx(
+    dir: &Path,
+    max_entries: usize,
+) -> io::Result<Option<Vec<PathBuf>>> {
+    let mut points = Vec::new();
+    let mut entry_count = 0;
+    let mut pending = vec![dir.to_owned()];
+    while let Some(path) = pending.pop() {
+        let Some(stat) = statx_if_exists(&path)? else { continue };
+        match is_mount_root(&stat) {
             None => return Ok(None),
-            Some(true) => found.push(place),
-            Some(false) if FileType::from_raw_mode(look.stx_mode.into()).is_dir() => {
-                for entry in fs::read_dir(&place)? {
-                    open.push(entry?.path());
-                    seen += 1;
-                    if seen > places {
+            Some(true) => points.push(path),
+            Some(false) if FileType::from_raw_mode(stat.stx_mode.into()).is_dir() => {
+                for entry in fs::read_dir(&path)? {
+                    pending.push(entry?.path());
+                    entry_count += 1;
+                    if entry_count > max_entries {
                         return Ok(None);
                     }
                 }
@@ -126,40 +134,40 @@ fn looked_through(dir: &Path, places: usize) -> io::Result<Option<Vec<PathBuf>>>
             Some(false) => {}
         }
     }
-    Ok(Some(found))
+    Ok(Some(points))
 }
 
 /// `statx` of a path; `None` if it is missing. Does not ask the server of a network mount.
-fn look(place: &Path) -> io::Result<Option<Statx>> {
+fn statx_if_exists(path: &Path) -> io::Result<Option<Statx>> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
-    match statx(CWD, place, flags, StatxFlags::TYPE) {
+    match statx(CWD, path, flags, StatxFlags::TYPE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => Ok(Some(other?)),
     }
 }
 
 /// Whether it is the root of a mount. `None` if the kernel does not support this.
-fn is_mounted(look: &Statx) -> Option<bool> {
-    let is_supported = look.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT);
-    is_supported.then(|| look.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+fn is_mount_root(stat: &Statx) -> Option<bool> {
+    let is_supported = stat.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT);
+    is_supported.then(|| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// The mounts of the calling thread's namespace, in the order of mounting.
-fn table() -> io::Result<Vec<Row>> {
-    Ok(rows_of(&fs::read("/proc/thread-self/mountinfo")?))
+fn read_mount_table() -> io::Result<Vec<MountTableRow>> {
+    Ok(parse_mount_table(&fs::read("/proc/thread-self/mountinfo")?))
 }
 
 /// Parses the table. Other programs' mount points need not be UTF-8.
-fn rows_of(table: &[u8]) -> Vec<Row> {
+fn parse_mount_table(table: &[u8]) -> Vec<MountTableRow> {
     let row = |line: &str| {
         let mut fields = line.split(' ').skip(4);
-        Some((unescaped(fields.next()?), fields.next()?.to_owned()))
+        Some((unescape_mount_path(fields.next()?), fields.next()?.to_owned()))
     };
     String::from_utf8_lossy(table).lines().filter_map(row).collect()
 }
 
 /// The kernel escapes special characters in paths as octal numbers.
-fn unescaped(field: &str) -> PathBuf {
+fn unescape_mount_path(field: &str) -> PathBuf {
     if !field.contains('\\') {
         return PathBuf::from(field);
     }
@@ -185,20 +193,20 @@ mod tests {
         ] {
             let server = server.parse().ok();
             let path = path.map(PathBuf::from);
-            assert_eq!(nfs_of(line), Some(NfsMount { point: "/p".into(), server, path }));
+            assert_eq!(parse_nfs_mount(line), Some(NfsMount { point: "/p".into(), server, path }));
         }
-        assert_eq!(nfs_of("nfsd /proc/fs/nfsd nfsd rw 0 0"), None);
+        assert_eq!(parse_nfs_mount("nfsd /proc/fs/nfsd nfsd rw 0 0"), None);
     }
 
     #[test]
     fn mount_points_are_unescaped() {
-        assert_eq!(unescaped("/a\\040b\\134c"), Path::new("/a b\\c"));
-        assert_eq!(unescaped("/plain"), Path::new("/plain"));
+        assert_eq!(unescape_mount_path("/a\\040b\\134c"), Path::new("/a b\\c"));
+        assert_eq!(unescape_mount_path("/plain"), Path::new("/plain"));
     }
 
     #[test]
     fn a_name_in_another_encoding_does_not_hide_the_table() {
-        let rows = rows_of(b"2 1 8:1 / /media/\xe9 rw\n3 1 0:9 / /pod ro\n");
+        let rows = parse_mount_table(b"2 1 8:1 / /media/\xe9 rw\n3 1 0:9 / /pod ro\n");
         assert_eq!(rows.last(), Some(&(PathBuf::from("/pod"), "ro".to_owned())));
     }
 
@@ -225,25 +233,26 @@ mod tests {
             mount(Some("tmpfs"), &inner, Some("tmpfs"), MsFlags::empty(), none)?;
             mount(Some(&file), &bound, none, MsFlags::MS_BIND, none)?;
 
-            assert!([&outer, &inner, &bound].iter().all(|at| is_mount_point(at).unwrap()));
+            assert!([&outer, &inner, &bound].iter().all(|path| is_mount_point(path).unwrap()));
             let others = [&dir, &plain, &file, &dir.join("link"), &dir.join("none")];
-            assert!(!others.iter().any(|at| is_mount_point(at).unwrap()));
-            let mut rows: Vec<_> = below(&dir)?.into_iter().map(|(point, _)| point).collect();
+            assert!(!others.iter().any(|path| is_mount_point(path).unwrap()));
+            let mut rows: Vec<_> =
+                mounts_below(&dir)?.into_iter().map(|(point, _)| point).collect();
             rows.sort();
             assert_eq!(rows, [bound.clone(), outer.clone(), inner.clone()]);
-            let mut found = looked_through(&dir, PLACES)?.unwrap();
+            let mut found = find_mount_points_with_statx(&dir, MAX_STATX_ENTRIES)?.unwrap();
             found.sort();
             assert_eq!(found, [bound.clone(), outer.clone()]);
             // Too many entries: the table is needed.
-            assert_eq!(looked_through(&dir, 3)?, None);
-            let of_table = outermost_of(rows);
+            assert_eq!(find_mount_points_with_statx(&dir, 3)?, None);
+            let of_table = remove_nested_points(rows);
             assert_eq!(of_table, found);
 
-            for at in [&bound, &outer] {
-                umount2(at, MntFlags::MNT_DETACH)?;
+            for path in [&bound, &outer] {
+                umount2(path, MntFlags::MNT_DETACH)?;
             }
-            assert_eq!(outermost(&dir)?, [] as [PathBuf; 0]);
-            assert_eq!(outermost(&dir.join("none"))?, [] as [PathBuf; 0]);
+            assert_eq!(outermost_mount_points(&dir)?, [] as [PathBuf; 0]);
+            assert_eq!(outermost_mount_points(&dir.join("none"))?, [] as [PathBuf; 0]);
             Ok(())
         })
         .unwrap();

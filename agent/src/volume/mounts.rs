@@ -13,24 +13,27 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use parking_lot::Mutex;
 
-use super::blocking;
-use super::mount_points::{below, is_mount_point, outermost};
+use super::mount_points::{is_mount_point, mounts_below, outermost_mount_points};
+use super::run_blocking;
 
-pub(crate) use super::hanging::{ANSWER, aborting_hung_mounts, detach_tree, may_hang, run_on_host};
+pub(crate) use super::hanging::{
+    RESPONSE_TIMEOUT, aborting_hung_mounts, detach_and_remove_tree, run_on_host,
+    run_with_hang_timeout,
+};
 
 /// Maximum number of stacked mounts to remove from one path; usually one or two.
-const STACKED: usize = 16;
+const MAX_STACKED_MOUNTS: usize = 16;
 
 /// Creates a directory with exactly this mode. Not for network mounts: all callers share a lock.
 pub fn ensure_dir(dir: &Path, mode: u32) -> io::Result<()> {
-    ensure_dir_of(dir, mode, None)
+    ensure_dir_with_group(dir, mode, None)
 }
 
 /// Creates a directory with this mode and group. An existing one is not changed.
 ///
 /// The directory gets its final name last, so an interrupted agent leaves no incomplete
 /// one.
-pub(super) fn ensure_dir_of(dir: &Path, mode: u32, group: Option<u32>) -> io::Result<()> {
+pub(super) fn ensure_dir_with_group(dir: &Path, mode: u32, group: Option<u32>) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -43,17 +46,17 @@ pub(super) fn ensure_dir_of(dir: &Path, mode: u32, group: Option<u32>) -> io::Re
     if dir.is_dir() {
         return Ok(());
     }
-    let half = dir.with_file_name(".skiff-new-directory");
-    match fs::create_dir(&half) {
+    let temporary_dir = dir.with_file_name(".skiff-new-directory");
+    match fs::create_dir(&temporary_dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
     if group.is_some() {
-        chown(&half, None, group)?;
+        chown(&temporary_dir, None, group)?;
     }
     // Set explicitly, because the umask applies to the creation.
-    fs::set_permissions(&half, Permissions::from_mode(mode))?;
-    match fs::rename(&half, dir) {
+    fs::set_permissions(&temporary_dir, Permissions::from_mode(mode))?;
+    match fs::rename(&temporary_dir, dir) {
         // Another task created it.
         Err(_) if dir.is_dir() => Ok(()),
         other => other,
@@ -82,16 +85,19 @@ pub(super) fn ensure_mount(dir: &Path, kind: &str, options: &str) -> io::Result<
 /// Whether something is mounted at `path`. Does not ask the mount's server.
 pub(crate) async fn is_mounted(path: &Path) -> io::Result<bool> {
     let path = path.to_owned();
-    blocking(move || in_host_namespace(|| is_mount_point(&path))).await
+    run_blocking(move || in_host_namespace(|| is_mount_point(&path))).await
 }
 
 /// Binds the directory `source` to `target` unless that is a mount point.
-pub(crate) async fn bind(source: &Path, target: &Path) -> io::Result<()> {
+pub(crate) async fn bind_mount_with_timeout(source: &Path, target: &Path) -> io::Result<()> {
     let source = source.to_owned();
-    may_hang(target, ANSWER, move |target| ensure_bind(&source, target)).await
+    run_with_hang_timeout(target, RESPONSE_TIMEOUT, move |target| {
+        ensure_bind_mount(&source, target)
+    })
+    .await
 }
 
-pub(super) fn ensure_bind(source: &Path, target: &Path) -> io::Result<()> {
+pub(super) fn ensure_bind_mount(source: &Path, target: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         if is_mount_point(target)? {
             return Ok(());
@@ -102,18 +108,18 @@ pub(super) fn ensure_bind(source: &Path, target: &Path) -> io::Result<()> {
 }
 
 /// Creates `target`, and mounts there with the machine's `mount`.
-pub(super) async fn mount_with_helper(
+pub(super) async fn run_mount_command(
     kind: &str,
     source: &str,
     options: &str,
     target: &Path,
     limit: Duration,
 ) -> io::Result<()> {
-    let made = target.to_owned();
-    blocking(move || in_host_namespace(|| ensure_dir(&made, 0o750))).await?;
+    let mount_point = target.to_owned();
+    run_blocking(move || in_host_namespace(|| ensure_dir(&mount_point, 0o750))).await?;
     let options = if options.is_empty() { "defaults" } else { options };
-    let place = target.to_string_lossy();
-    run_on_host("mount", &["-t", kind, "-o", options, "--", source, &*place], limit).await?;
+    let target_text = target.to_string_lossy();
+    run_on_host("mount", &["-t", kind, "-o", options, "--", source, &*target_text], limit).await?;
     if is_mounted(target).await? {
         return Ok(());
     }
@@ -125,7 +131,7 @@ pub(super) async fn mount_with_helper(
 ///
 /// Both happen in the mount namespace of the mounts: the agent of a lab may still see a
 /// mount that is gone there, and would remove the host's files behind it.
-pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
+pub(crate) fn unmount_and_remove_tree(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         unmount_below(dir)?;
         skiff_files::remove_tree(dir)
@@ -134,8 +140,8 @@ pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
 
 /// Unmounts everything at and below `dir`.
 fn unmount_below(dir: &Path) -> io::Result<()> {
-    for _ in 0..STACKED {
-        let points = outermost(dir)?;
+    for _ in 0..MAX_STACKED_MOUNTS {
+        let points = outermost_mount_points(dir)?;
         if points.is_empty() {
             return Ok(());
         }
@@ -147,14 +153,14 @@ fn unmount_below(dir: &Path) -> io::Result<()> {
 
 /// Removes the topmost mount at `point`, with the mounts in it.
 pub(crate) fn unmount(point: &Path) -> io::Result<()> {
-    make_private(point)?;
+    make_mounts_private(point)?;
     // Lazy: a process with open files must not delay the removal.
     Ok(umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?)
 }
 
 /// Precedes an unmount: that of a shared copy of a hostPath would also unmount the host's own
 /// mounts in it.
-pub(super) fn make_private(point: &Path) -> io::Result<()> {
+pub(super) fn make_mounts_private(point: &Path) -> io::Result<()> {
     let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
     match mount(None::<&str>, point, None::<&str>, private, None::<&str>) {
         // Only an unmount can reach a stale mount.
@@ -165,13 +171,13 @@ pub(super) fn make_private(point: &Path) -> io::Result<()> {
 
 /// Makes all mounts at and below `dir` read-only and private, so that later mounts do
 /// not propagate into them. No other path may share them.
-pub(super) fn make_read_only(dir: &Path) -> io::Result<()> {
+pub(super) fn make_mounts_read_only(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
         mount(None::<&str>, dir, None::<&str>, private, None::<&str>)?;
-        for (point, options) in below(dir)? {
+        for (point, options) in mounts_below(dir)? {
             let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-            let flags = flags | restrictions(&options);
+            let flags = flags | flags_to_preserve(&options);
             mount(None::<&str>, &point, None::<&str>, flags, None::<&str>)?;
         }
         Ok(())
@@ -179,7 +185,7 @@ pub(super) fn make_read_only(dir: &Path) -> io::Result<()> {
 }
 
 /// The flags that a mount already has; a remount without them would clear them.
-fn restrictions(options: &str) -> MsFlags {
+fn flags_to_preserve(options: &str) -> MsFlags {
     let flag = |option| match option {
         "nosuid" => MsFlags::MS_NOSUID,
         "nodev" => MsFlags::MS_NODEV,
@@ -206,8 +212,8 @@ fn run_in_host_namespace(work: Box<dyn FnOnce() -> io::Result<()> + Send + '_>) 
     let host = Path::new("/proc/1/ns/mnt");
     let inode = |path: &Path| fs::metadata(path).map(|meta| meta.ino());
     // If process 1 is inaccessible, the agent runs in a container, and so does Docker.
-    let Ok(machine) = inode(host) else { return work() };
-    if machine == inode(Path::new("/proc/thread-self/ns/mnt"))? {
+    let Ok(host_inode) = inode(host) else { return work() };
+    if host_inode == inode(Path::new("/proc/thread-self/ns/mnt"))? {
         return work();
     }
     let worker = move || {
@@ -237,35 +243,35 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let pod = temporary.path().join("pod");
         let host = temporary.path().join("host");
-        let place = pod.join("volumes/data");
-        fs::create_dir_all(&place).unwrap();
+        let mount_point = pod.join("volumes/data");
+        fs::create_dir_all(&mount_point).unwrap();
         fs::create_dir_all(&host).unwrap();
         fs::write(host.join("theirs"), "text").unwrap();
         in_host_namespace(|| {
             let none = None::<&str>;
             // Stacked mounts, and one inside them.
-            mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), none)?;
-            mount(Some(&host), &place, none, MsFlags::MS_BIND, none)?;
-            let inner = place.join("inner");
+            mount(Some("tmpfs"), &mount_point, Some("tmpfs"), MsFlags::empty(), none)?;
+            mount(Some(&host), &mount_point, none, MsFlags::MS_BIND, none)?;
+            let inner = mount_point.join("inner");
             fs::create_dir(&inner)?;
             mount(Some("tmpfs"), &inner, Some("tmpfs"), MsFlags::empty(), none)?;
             fs::write(inner.join("ours"), "text")
         })
         .unwrap();
-        remove_tree(&pod).unwrap();
+        unmount_and_remove_tree(&pod).unwrap();
         assert!(!pod.exists());
         let left: Vec<_> =
-            fs::read_dir(&host).unwrap().map(|one| one.unwrap().file_name()).collect();
+            fs::read_dir(&host).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert!(left.contains(&"theirs".into()) && left.contains(&"inner".into()), "{left:?}");
         assert_eq!(fs::read_dir(host.join("inner")).unwrap().count(), 0);
-        remove_tree(&pod).unwrap();
+        unmount_and_remove_tree(&pod).unwrap();
     }
 
     #[test]
     fn remounts_keep_restrictive_flags() {
-        let flags = restrictions("rw,nosuid,nodev,relatime");
+        let flags = flags_to_preserve("rw,nosuid,nodev,relatime");
         assert_eq!(flags, MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_RELATIME);
-        assert_eq!(restrictions("ro"), MsFlags::empty());
+        assert_eq!(flags_to_preserve("ro"), MsFlags::empty());
     }
 
     #[test]
@@ -274,20 +280,22 @@ mod tests {
             return;
         }
         let temporary = tempfile::tempdir().unwrap();
-        let at = |name: &str| temporary.path().join(name);
-        std::os::unix::fs::symlink(".", at("link")).unwrap();
-        let place = at("link/pod/data");
-        fs::create_dir_all(&place).unwrap();
-        fs::create_dir(at("host")).unwrap();
-        fs::write(at("host/theirs"), "text").unwrap();
-        (0..600).for_each(|n| fs::write(at(&format!("pod/{n}")), "").unwrap());
+        let path_in_dir = |name: &str| temporary.path().join(name);
+        std::os::unix::fs::symlink(".", path_in_dir("link")).unwrap();
+        let mount_point = path_in_dir("link/pod/data");
+        fs::create_dir_all(&mount_point).unwrap();
+        fs::create_dir(path_in_dir("host")).unwrap();
+        fs::write(path_in_dir("host/theirs"), "text").unwrap();
+        (0..600).for_each(|n| fs::write(path_in_dir(&format!("pod/{n}")), "").unwrap());
         let none = None::<&str>;
-        in_host_namespace(|| Ok(mount(Some(&at("host")), &place, none, MsFlags::MS_BIND, none)?))
-            .unwrap();
-        make_read_only(&place).unwrap();
-        let written = in_host_namespace(|| fs::write(place.join("new"), ""));
-        remove_tree(&at("link/pod")).unwrap();
+        in_host_namespace(|| {
+            Ok(mount(Some(&path_in_dir("host")), &mount_point, none, MsFlags::MS_BIND, none)?)
+        })
+        .unwrap();
+        make_mounts_read_only(&mount_point).unwrap();
+        let written = in_host_namespace(|| fs::write(mount_point.join("new"), ""));
+        unmount_and_remove_tree(&path_in_dir("link/pod")).unwrap();
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::ReadOnlyFilesystem);
-        assert!(at("host/theirs").exists() && !at("pod").exists());
+        assert!(path_in_dir("host/theirs").exists() && !path_in_dir("pod").exists());
     }
 }

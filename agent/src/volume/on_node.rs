@@ -7,67 +7,84 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::driver::{Driver, Mounted, Request, Source};
-use super::mounts::{self, ANSWER, may_hang, run_on_host};
+use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
+use super::mounts::{self, RESPONSE_TIMEOUT, run_on_host, run_with_hang_timeout};
 use super::persistent;
 use crate::error::StepError;
 
 /// Time for creating a file system, or for replaying its journal.
-const DISK_WORK: Duration = Duration::from_secs(1800);
+const DISK_OPERATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The driver of volumes that lie on this node.
-pub(super) struct OnNode;
+pub(super) struct NodeLocalDriver;
 
 #[async_trait]
-impl Driver for OnNode {
-    fn plugin(&self) -> &'static str {
+impl Driver for NodeLocalDriver {
+    fn plugin_name(&self) -> &'static str {
         "kubernetes.io~local-volume"
     }
 
-    fn handles(&self, source: Source<'_>) -> bool {
+    fn handles(&self, source: VolumeSource<'_>) -> bool {
         source.spec().is_some_and(|spec| spec.local.is_some() || spec.host_path.is_some())
     }
 
-    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, StepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
         if let Some(local) = request.source.spec().and_then(|spec| spec.local.as_ref())
             && is_block_device(Path::new(&local.path)).await?
         {
             if request.source.is_block() {
-                return Ok(Mounted { path: local.path.clone().into(), ..Mounted::default() });
+                return Ok(MountedVolume {
+                    path: local.path.clone().into(),
+                    ..MountedVolume::default()
+                });
             }
             let kind = local.fs_type.as_deref().filter(|kind| !kind.is_empty());
             mount_disk(request, &local.path, kind).await?;
             let path = request.place.dir.clone();
             let relabel = !request.read_only;
-            return Ok(Mounted { path, fs_group: true, relabel, ..Mounted::default() });
+            return Ok(MountedVolume {
+                path,
+                needs_fs_group: true,
+                relabel,
+                ..MountedVolume::default()
+            });
         }
-        let (Source::Persistent(volume), false) = (request.source, request.source.is_block())
+        let (VolumeSource::Persistent(volume), false) = (request.source, request.source.is_block())
         else {
             return Err("volumeMode is Block, but local.path names no block device here".into());
         };
-        let source = persistent::source(volume, &persistent::volumes_dir(request.data_dir))?;
+        let source =
+            persistent::locate_on_node(volume, &persistent::volumes_dir(request.data_dir))?;
         // As in the kubelet, the files of a hostPath are not changed.
-        let is_managed = !matches!(source, persistent::Source::HostPath(..));
-        let is_foreign = matches!(source, persistent::Source::Local(..));
-        let path = persistent::ensure(source).await?;
+        let is_managed = !matches!(source, persistent::NodeVolumeSource::HostPath(..));
+        let is_created_by_user = matches!(source, persistent::NodeVolumeSource::Local(..));
+        let path = persistent::ensure_volume_exists(source).await?;
         // Only for backup tools, which look in the kubelet's directory.
-        if is_managed && let Err(error) = mounts::bind(&path, &request.place.dir).await {
+        if is_managed
+            && let Err(error) = mounts::bind_mount_with_timeout(&path, &request.place.dir).await
+        {
             tracing::warn!(%error, dir = ?request.place.dir, "volume not shown to add-ons");
         }
-        let relabel = is_managed && !(is_foreign && request.read_only);
-        Ok(Mounted { path, fs_group: is_managed, relabel, ..Mounted::default() })
+        let relabel = is_managed && !(is_created_by_user && request.read_only);
+        Ok(MountedVolume { path, needs_fs_group: is_managed, relabel, ..MountedVolume::default() })
     }
 }
 
 /// Whether `path` leads to a block device.
 pub(super) async fn is_block_device(path: &Path) -> io::Result<bool> {
-    let look = |path: &Path| Ok(path.metadata().is_ok_and(|it| it.file_type().is_block_device()));
-    may_hang(path, ANSWER, look).await
+    let check_type = |path: &Path| {
+        Ok(path.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device()))
+    };
+    run_with_hang_timeout(path, RESPONSE_TIMEOUT, check_type).await
 }
 
 /// Mounts a disk. As in the kubelet, one without any signature gets a file system first, and
 /// any other is checked.
-async fn mount_disk(request: &Request<'_>, device: &str, kind: Option<&str>) -> io::Result<()> {
+async fn mount_disk(
+    request: &SetUpRequest<'_>,
+    device: &str,
+    kind: Option<&str>,
+) -> io::Result<()> {
     // Two pods must not both find the disk blank.
     static FORMATTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let target = &request.place.dir;
@@ -76,17 +93,24 @@ async fn mount_disk(request: &Request<'_>, device: &str, kind: Option<&str>) -> 
     }
     let formatting = FORMATTING.lock().await;
     // Only lists. Unlike `blkid`, it tells a blank disk from one that it cannot open.
-    let signatures = run_on_host("wipefs", &["--no-act", "--", device], ANSWER).await?;
+    let signatures = run_on_host("wipefs", &["--no-act", "--", device], RESPONSE_TIMEOUT).await?;
     if signatures.trim().is_empty() && !request.read_only {
         let mkfs = format!("mkfs.{}", kind.unwrap_or("ext4"));
-        run_on_host(&mkfs, &["--", device], DISK_WORK).await?;
+        run_on_host(&mkfs, &["--", device], DISK_OPERATION_TIMEOUT).await?;
     } else if !request.read_only
         // `-M` skips a disk that another pod has mounted.
-        && let Err(error) = run_on_host("fsck", &["-M", "-a", device], DISK_WORK).await
+        && let Err(error) = run_on_host("fsck", &["-M", "-a", device], DISK_OPERATION_TIMEOUT).await
     {
         request.lookup.warn("FileSystemCheck", format!("disk {device}: {error}"));
     }
     drop(formatting);
     let options = request.source.mount_options().join(",");
-    mounts::mount_with_helper(kind.unwrap_or("auto"), device, &options, target, DISK_WORK).await
+    mounts::run_mount_command(
+        kind.unwrap_or("auto"),
+        device,
+        &options,
+        target,
+        DISK_OPERATION_TIMEOUT,
+    )
+    .await
 }

@@ -13,7 +13,7 @@ use skiff_api::pod::spec;
 use skiff_files::tree::{self, Entry};
 
 /// Errors that leave one file as it is. NFSv4 calls a group that its server does not know invalid.
-const REFUSALS: [ErrorKind; 8] = [
+const IGNORED_ERROR_KINDS: [ErrorKind; 8] = [
     ErrorKind::NotFound,
     ErrorKind::PermissionDenied,
     ErrorKind::ReadOnlyFilesystem,
@@ -26,16 +26,16 @@ const REFUSALS: [ErrorKind; 8] = [
 
 /// When the group of a persistent volume is changed (`fsGroupChangePolicy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum GroupChange {
+pub(super) enum FsGroupChangePolicy {
     /// At every start of a pod.
     Always,
     /// If the volume's root does not have the group yet.
     OnRootMismatch,
 }
 
-impl GroupChange {
+impl FsGroupChangePolicy {
     /// The pod's policy.
-    pub(super) fn of(pod: &Pod) -> Self {
+    pub(super) fn from_pod(pod: &Pod) -> Self {
         let context = spec(pod).security_context.as_ref();
         match context.and_then(|context| context.fs_group_change_policy.as_deref()) {
             Some("OnRootMismatch") => Self::OnRootMismatch,
@@ -45,43 +45,55 @@ impl GroupChange {
 }
 
 /// Changes the group of a persistent volume, by this policy.
-pub(super) fn give_volume_to_group(path: &Path, group: i64, change: GroupChange) -> io::Result<()> {
-    if change == GroupChange::OnRootMismatch {
+pub(super) fn apply_fs_group_by_policy(
+    path: &Path,
+    group: i64,
+    policy: FsGroupChangePolicy,
+) -> io::Result<()> {
+    if policy == FsGroupChangePolicy::OnRootMismatch {
         let root = fs::metadata(path)?;
-        let wanted = 0o2770;
-        if i64::from(root.gid()) == group && root.permissions().mode() & wanted == wanted {
+        let required_mode = 0o2770;
+        if i64::from(root.gid()) == group
+            && root.permissions().mode() & required_mode == required_mode
+        {
             return Ok(());
         }
     }
     // The path of a `local` volume may be a link.
-    give_to_group(&path.canonicalize()?, group, false)
+    apply_group_recursively(&path.canonicalize()?, group, false)
 }
 
 /// Changes the group of `path` and everything below it, and makes it readable and,
 /// unless `read_only`, writable for the group. New files inherit the group. Does not
 /// follow symbolic links.
-pub(super) fn give_to_group(path: &Path, group: i64, read_only: bool) -> io::Result<()> {
+pub(super) fn apply_group_recursively(path: &Path, group: i64, read_only: bool) -> io::Result<()> {
     let group = u32::try_from(group).map_err(io::Error::other)?;
     let enter = |entry: &Entry<'_>| {
-        tolerate_refusal(give(entry.parent, entry.name, group, read_only)).map(|()| true)
+        ignore_refused_change(apply_group_to_file(entry.parent, entry.name, group, read_only))
+            .map(|()| true)
     };
     tree::walk(path, enter, |_, _| Ok(()))?;
     // Last, because `OnRootMismatch` takes the root as proof for the rest.
-    tolerate_refusal(give(CWD, path, group, read_only))
+    ignore_refused_change(apply_group_to_file(CWD, path, group, read_only))
 }
 
 /// Some file systems have no owners, and some files are immutable. The pod may not need the
 /// change, so it starts.
-pub(super) fn tolerate_refusal(changed: io::Result<()>) -> io::Result<()> {
+pub(super) fn ignore_refused_change(changed: io::Result<()>) -> io::Result<()> {
     match changed {
-        Err(error) if REFUSALS.contains(&error.kind()) => Ok(()),
+        Err(error) if IGNORED_ERROR_KINDS.contains(&error.kind()) => Ok(()),
         other => other,
     }
 }
 
 /// Changes the group of one file through a descriptor: otherwise a program in the pod
 /// could replace the file by a link to a host file between check and change.
-fn give(parent: BorrowedFd<'_>, name: impl Arg, group: u32, read_only: bool) -> io::Result<()> {
+fn apply_group_to_file(
+    parent: BorrowedFd<'_>,
+    name: impl Arg,
+    group: u32,
+    read_only: bool,
+) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = openat(parent, name, flags, Mode::empty())?;
     let stat = fstat(&opened)?;
@@ -114,16 +126,21 @@ mod tests {
             fs::set_permissions(file, Permissions::from_mode(0o600)).unwrap();
         }
         std::os::unix::fs::symlink(&outside, volume.join("a/link")).unwrap();
-        let mut here = fs::File::open(&volume).unwrap().into();
+        let mut current_dir = fs::File::open(&volume).unwrap().into();
         for _ in 0..5_000 {
-            rustix::fs::mkdirat(&here, c"d", Mode::RWXU).unwrap();
-            here = openat(&here, c"d", OFlags::CLOEXEC, Mode::empty()).unwrap();
+            rustix::fs::mkdirat(&current_dir, c"d", Mode::RWXU).unwrap();
+            current_dir = openat(&current_dir, c"d", OFlags::CLOEXEC, Mode::empty()).unwrap();
         }
-        drop(here);
+        drop(current_dir);
         let group = i64::from(nix::unistd::getegid().as_raw());
         let thread = std::thread::Builder::new().stack_size(256 << 10);
         let root = volume.clone();
-        thread.spawn(move || give_to_group(&root, group, false)).unwrap().join().unwrap().unwrap();
+        thread
+            .spawn(move || apply_group_recursively(&root, group, false))
+            .unwrap()
+            .join()
+            .unwrap()
+            .unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode(&volume.join("a/file")), 0o660);
         assert_eq!(mode(&volume.join("d/d/d")) & 0o2770, 0o2770);
@@ -137,15 +154,15 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let group = i64::from(nix::unistd::getegid().as_raw());
-        give_volume_to_group(dir.path(), group, GroupChange::OnRootMismatch).unwrap();
+        apply_fs_group_by_policy(dir.path(), group, FsGroupChangePolicy::OnRootMismatch).unwrap();
         let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode() & 0o660, 0o660, "the root was another's");
         fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
-        give_volume_to_group(dir.path(), group, GroupChange::OnRootMismatch).unwrap();
+        apply_fs_group_by_policy(dir.path(), group, FsGroupChangePolicy::OnRootMismatch).unwrap();
         assert_eq!(mode(), 0o600);
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(dir.path(), &link).unwrap();
-        give_volume_to_group(&link, group, GroupChange::Always).unwrap();
+        apply_fs_group_by_policy(&link, group, FsGroupChangePolicy::Always).unwrap();
         assert_eq!(mode() & 0o660, 0o660);
     }
 }

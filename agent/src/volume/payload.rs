@@ -47,7 +47,7 @@ pub struct Payload {
 const DEFAULT_MODE: i32 = 0o644;
 
 /// Whether a volume is made from API objects, and must follow their changes.
-pub(super) fn is_projected(volume: &Volume) -> bool {
+pub(super) fn is_made_from_api_objects(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
         || volume.downward_api.is_some()
@@ -55,7 +55,7 @@ pub(super) fn is_projected(volume: &Volume) -> bool {
 }
 
 /// Collects the files of `volume`; `None` for other types.
-pub(super) async fn gather(
+pub(super) async fn collect_payload(
     pod: &Pod,
     volume: &Volume,
     sources: &Sources,
@@ -66,23 +66,37 @@ pub(super) async fn gather(
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         let map = lookup.config_map(&source.name).await?;
         let data = map.as_deref().map(config_map_data);
-        let what = Named { kind: "configmap", pod, name: &source.name };
-        pick(data, source.items.as_deref(), mode, source.optional, &what, &mut payload.files)?;
+        let object = ObjectForErrors { kind: "configmap", pod, name: &source.name };
+        add_files_for_keys(
+            data,
+            source.items.as_deref(),
+            mode,
+            source.optional,
+            &object,
+            &mut payload.files,
+        )?;
     } else if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         let secret = lookup.secret(name).await?;
         let data = secret.as_deref().map(secret_data);
-        let what = Named { kind: "secret", pod, name };
-        pick(data, source.items.as_deref(), mode, source.optional, &what, &mut payload.files)?;
+        let object = ObjectForErrors { kind: "secret", pod, name };
+        add_files_for_keys(
+            data,
+            source.items.as_deref(),
+            mode,
+            source.optional,
+            &object,
+            &mut payload.files,
+        )?;
         payload.secret = true;
     } else if let Some(source) = &volume.downward_api {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-        downward(pod, source.items.as_deref(), mode, sources, &mut payload.files)?;
+        add_downward_api_files(pod, source.items.as_deref(), mode, sources, &mut payload.files)?;
     } else if let Some(source) = &volume.projected {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         for projection in source.sources.iter().flatten() {
-            project(pod, projection, mode, sources, lookup, &mut payload).await?;
+            add_projection_files(pod, projection, mode, sources, lookup, &mut payload).await?;
         }
     } else {
         return Ok(None);
@@ -90,7 +104,7 @@ pub(super) async fn gather(
     Ok(Some(payload))
 }
 
-async fn project(
+async fn add_projection_files(
     pod: &Pod,
     projection: &VolumeProjection,
     mode: i32,
@@ -100,39 +114,53 @@ async fn project(
 ) -> Result<(), StepError> {
     if let Some(source) = &projection.config_map {
         let map = lookup.config_map(&source.name).await?;
-        let what = Named { kind: "configmap", pod, name: &source.name };
+        let object = ObjectForErrors { kind: "configmap", pod, name: &source.name };
         let data = map.as_deref().map(config_map_data);
-        pick(data, source.items.as_deref(), mode, source.optional, &what, &mut payload.files)?;
+        add_files_for_keys(
+            data,
+            source.items.as_deref(),
+            mode,
+            source.optional,
+            &object,
+            &mut payload.files,
+        )?;
     }
     if let Some(source) = &projection.secret {
         let secret = lookup.secret(&source.name).await?;
-        let what = Named { kind: "secret", pod, name: &source.name };
+        let object = ObjectForErrors { kind: "secret", pod, name: &source.name };
         let data = secret.as_deref().map(secret_data);
-        pick(data, source.items.as_deref(), mode, source.optional, &what, &mut payload.files)?;
+        add_files_for_keys(
+            data,
+            source.items.as_deref(),
+            mode,
+            source.optional,
+            &object,
+            &mut payload.files,
+        )?;
         payload.secret = true;
     }
     if let Some(source) = &projection.downward_api {
-        downward(pod, source.items.as_deref(), mode, sources, &mut payload.files)?;
+        add_downward_api_files(pod, source.items.as_deref(), mode, sources, &mut payload.files)?;
     }
     if let Some(source) = &projection.service_account_token {
         let token = lookup.token(source).await?;
         payload.files.insert(source.path.clone(), token_file(pod, token.token, mode));
         payload.secret = true;
-        payload.renew_at =
-            Some(payload.renew_at.map_or(token.renew_at, |known| known.min(token.renew_at)));
+        let earliest = payload.renew_at.map_or(token.renew_at, |known| known.min(token.renew_at));
+        payload.renew_at = Some(earliest);
     }
     Ok(())
 }
 
-struct Named<'a> {
+struct ObjectForErrors<'a> {
     kind: &'a str,
     pod: &'a Pod,
     name: &'a str,
 }
 
-type Data = BTreeMap<String, Vec<u8>>;
+type ValuesByKey = BTreeMap<String, Vec<u8>>;
 
-fn config_map_data(map: &ConfigMap) -> Data {
+fn config_map_data(map: &ConfigMap) -> ValuesByKey {
     let text =
         map.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
     let binary =
@@ -140,26 +168,26 @@ fn config_map_data(map: &ConfigMap) -> Data {
     text.chain(binary).collect()
 }
 
-fn secret_data(secret: &Secret) -> Data {
+fn secret_data(secret: &Secret) -> ValuesByKey {
     secret.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
 }
 
 /// Selects the keys in `items`, or all.
-fn pick(
-    data: Option<Data>,
+fn add_files_for_keys(
+    data: Option<ValuesByKey>,
     items: Option<&[KeyToPath]>,
     default_mode: i32,
     optional: Option<bool>,
-    what: &Named<'_>,
+    object: &ObjectForErrors<'_>,
     files: &mut Files,
 ) -> Result<(), StepError> {
     let is_optional = optional == Some(true);
-    let Named { kind, pod, name } = what;
+    let ObjectForErrors { kind, pod, name } = object;
     let Some(data) = data else {
         return if is_optional { Ok(()) } else { Err(messages::not_found(kind, name).into()) };
     };
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        let mode = mode_of(None, default_mode);
+        let mode = file_mode_or_default(None, default_mode);
         files.extend(data.into_iter().map(|(key, content)| (key, FileContent::new(content, mode))));
         return Ok(());
     };
@@ -167,7 +195,7 @@ fn pick(
         if let Some(content) = data.get(key) {
             files.insert(
                 path.clone(),
-                FileContent::new(content.clone(), mode_of(*mode, default_mode)),
+                FileContent::new(content.clone(), file_mode_or_default(*mode, default_mode)),
             );
         } else if !is_optional {
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -179,25 +207,25 @@ fn pick(
     Ok(())
 }
 
-fn downward(
+fn add_downward_api_files(
     pod: &Pod,
     items: Option<&[DownwardAPIVolumeFile]>,
     default_mode: i32,
     sources: &Sources,
     files: &mut Files,
 ) -> Result<(), StepError> {
-    let nobody = Container::default();
+    let empty_container = Container::default();
     for item in items.unwrap_or_default() {
         let content = if let Some(field) = &item.field_ref {
             field_value(pod, field, sources).map_err(|error| error.0)?
         } else if let Some(resource) = &item.resource_field_ref {
             // Validation requires a container name here.
-            let first = spec(pod).containers.first().unwrap_or(&nobody);
+            let first = spec(pod).containers.first().unwrap_or(&empty_container);
             resource_value(pod, first, resource, &sources.allocatable).map_err(|error| error.0)?
         } else {
             String::new()
         };
-        let mode = mode_of(item.mode, default_mode);
+        let mode = file_mode_or_default(item.mode, default_mode);
         files.insert(item.path.clone(), FileContent::new(content.into_bytes(), mode));
     }
     Ok(())
@@ -208,27 +236,33 @@ fn downward(
 fn token_file(pod: &Pod, token: String, default_mode: i32) -> FileContent {
     let context = spec(pod).security_context.as_ref();
     let group = context.and_then(|context| context.fs_group);
-    let user = only_user(pod);
-    let owned = user.is_some() || group.is_some();
-    let mode = if owned { 0o600 } else { mode_of(None, default_mode) };
+    let user = common_run_as_user(pod);
+    let has_user_or_group = user.is_some() || group.is_some();
+    let mode = if has_user_or_group { 0o600 } else { file_mode_or_default(None, default_mode) };
     FileContent { content: token.into_bytes(), mode, user }
 }
 
 /// The user of all containers, if they have the same one.
-fn only_user(pod: &Pod) -> Option<u32> {
+fn common_run_as_user(pod: &Pod) -> Option<u32> {
     let spec = spec(pod);
-    let common = spec.security_context.as_ref().and_then(|context| context.run_as_user);
-    let usual = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let usual = usual.map(|container| container.security_context.as_ref());
-    let later = spec.ephemeral_containers.iter().flatten();
-    let later = later.map(|container| container.security_context.as_ref());
-    let mut users = usual.chain(later).map(|own| own.and_then(|own| own.run_as_user).or(common));
+    let pod_user = spec.security_context.as_ref().and_then(|context| context.run_as_user);
+    let regular = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let regular_contexts = regular.map(|container| container.security_context.as_ref());
+    let ephemeral = spec.ephemeral_containers.iter().flatten();
+    let ephemeral_contexts = ephemeral.map(|container| container.security_context.as_ref());
+    let mut users = regular_contexts
+        .chain(ephemeral_contexts)
+        .map(|context| context.and_then(|context| context.run_as_user).or(pod_user));
+
     let first = users.next().flatten()?;
-    users.all(|user| user == Some(first)).then(|| u32::try_from(first).ok()).flatten()
+    if !users.all(|user| user == Some(first)) {
+        return None;
+    }
+    u32::try_from(first).ok()
 }
 
-fn mode_of(own: Option<i32>, default: i32) -> u32 {
-    u32::try_from(own.unwrap_or(default)).unwrap_or(0o644) & 0o777
+fn file_mode_or_default(item_mode: Option<i32>, default: i32) -> u32 {
+    u32::try_from(item_mode.unwrap_or(default)).unwrap_or(0o644) & 0o777
 }
 
 #[cfg(test)]
@@ -243,19 +277,19 @@ mod tests {
     use super::super::{NoImage, Token};
     use super::*;
 
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
     use crate::runtime::Tar;
 
-    struct Api;
+    struct FakeLookup;
 
     #[async_trait::async_trait]
-    impl Lookup for Api {
+    impl Lookup for FakeLookup {
         async fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, String> {
             let map = json!({"data": {"a": "1", "b": "2"}, "binaryData": {"c": "AA=="}});
-            Ok((name == "conf").then(|| Arc::new(typed(map))))
+            Ok((name == "conf").then(|| Arc::new(from_json(map))))
         }
         async fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, String> {
-            Ok((name == "creds").then(|| Arc::new(typed(json!({"data": {"k": "dg=="}})))))
+            Ok((name == "creds").then(|| Arc::new(from_json(json!({"data": {"k": "dg=="}})))))
         }
         async fn token(&self, _: &ServiceAccountTokenProjection) -> Result<Token, String> {
             Ok(Token { token: "tok".into(), renew_at: Timestamp::UNIX_EPOCH })
@@ -270,7 +304,7 @@ mod tests {
 
     #[tokio::test]
     async fn files_are_collected_from_all_sources() {
-        let pod: Pod = typed(json!({
+        let pod: Pod = from_json(json!({
             "metadata": {"name": "p", "namespace": "ns", "labels": {"app": "web"}}, "spec": {"containers": []}
         }));
         let cases = [
@@ -299,9 +333,9 @@ mod tests {
         ];
         for (mut volume, expected) in cases {
             volume["name"] = json!("v");
-            let volume: Volume = typed(volume);
-            let found = gather(&pod, &volume, &Sources::default(), &Api).await;
-            let found = found.map_err(String::from).map(|payload| {
+            let volume: Volume = from_json(volume);
+            let collected = collect_payload(&pod, &volume, &Sources::default(), &FakeLookup).await;
+            let collected = collected.map_err(String::from).map(|payload| {
                 let files = payload.unwrap().files.into_iter();
                 files
                     .map(|(path, file)| (path, String::from_utf8(file.content).unwrap(), file.mode))
@@ -313,7 +347,7 @@ mod tests {
                     .map(|(path, text, mode)| (path.to_owned(), text.to_owned(), mode))
                     .collect::<Vec<_>>()
             });
-            assert_eq!(found, expected.map_err(str::to_owned), "{volume:?}");
+            assert_eq!(collected, expected.map_err(str::to_owned), "{volume:?}");
         }
     }
 
@@ -326,16 +360,16 @@ mod tests {
             (json!({"fsGroup": 9}), json!({}), (0o600, None)),
             (json!({"fsGroup": 9, "runAsUser": 7}), json!({}), (0o600, Some(7))),
         ];
-        for (common, own, expected) in cases {
-            let pod: Pod = typed(json!({"spec": {
-                "securityContext": common, "containers": [{"name": "c", "securityContext": own}]
+        for (pod_context, container_context, expected) in cases {
+            let pod: Pod = from_json(json!({"spec": {
+                "securityContext": pod_context, "containers": [{"name": "c", "securityContext": container_context}]
             }}));
             let file = token_file(&pod, "t".into(), 0o644);
-            assert_eq!((file.mode, file.user), expected, "{common}, {own}");
+            assert_eq!((file.mode, file.user), expected, "{pod_context}, {container_context}");
         }
-        let two: Pod = typed(json!({"spec": {"containers": [
+        let two: Pod = from_json(json!({"spec": {"containers": [
             {"name": "a", "securityContext": {"runAsUser": 7}}, {"name": "b"}
         ]}}));
-        assert_eq!(only_user(&two), None, "another container runs as somebody else");
+        assert_eq!(common_run_as_user(&two), None, "another container runs as somebody else");
     }
 }

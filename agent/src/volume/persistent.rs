@@ -15,15 +15,15 @@ use skiff_api::messages::{DOES_NOT_EXIST, UNSUPPORTED_VOLUME};
 use skiff_api::placement::NodeView;
 use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY, size_limit};
 
-use super::local::Stored;
-use super::{blocking, host_path};
+use super::local::StoredVolume;
+use super::{host_path, run_blocking};
 use crate::error::StepError;
 
 /// Location of a persistent volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum NodeVolumeSource {
     /// A directory provisioned by Skiff, with its size limit; may not exist yet.
-    Ours(Stored, Option<u64>),
+    Provisioned(StoredVolume, Option<u64>),
     /// A directory that a user created.
     Local(PathBuf),
     /// A host path with its expected type.
@@ -40,17 +40,17 @@ pub fn volumes_dir(data_dir: &Path) -> PathBuf {
 pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> Option<String> {
     let owners = claim.metadata.owner_references.iter().flatten();
     let mut controllers = owners.filter(|owner| owner.controller == Some(true));
-    let is_own = controllers.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
+    let is_owned_by_pod = controllers.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
     let name = |meta: &ObjectMeta| {
         let part = |part: &Option<String>| part.clone().unwrap_or_default();
         format!("{}/{}", part(&meta.namespace), part(&meta.name))
     };
     let is_protected =
-        claim.metadata.finalizers.iter().flatten().any(|one| one == CLAIM_PROTECTION);
+        claim.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == CLAIM_PROTECTION);
     if claim.metadata.deletion_timestamp.is_some() && !is_protected {
         return Some(format!("PVC {} is being deleted", name(&claim.metadata)));
     }
-    (owned && !is_own).then(|| {
+    (owned && !is_owned_by_pod).then(|| {
         let claim = name(&claim.metadata);
         let pod = name(&pod.metadata);
         format!("PVC {claim} was not created for pod {pod} (pod is not owner)")
@@ -69,7 +69,7 @@ pub fn refused_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
 
 /// Reason why the volume is not on this node, where its path would hold other data or none.
 /// Pods with a `nodeName` bypass the scheduler's check.
-pub(crate) fn refused_node(volume: &PersistentVolume, node: NodeView<'_>) -> Option<String> {
+pub(crate) fn node_affinity_error(volume: &PersistentVolume, node: NodeView<'_>) -> Option<String> {
     let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     (!node.matches(required)).then(|| {
@@ -82,35 +82,42 @@ pub(crate) fn refused_node(volume: &PersistentVolume, node: NodeView<'_>) -> Opt
 }
 
 /// The location of `volume`, or an error if it is not on this machine.
-pub(super) fn source(volume: &PersistentVolume, volumes_dir: &Path) -> Result<Source, StepError> {
+pub(super) fn locate_on_node(
+    volume: &PersistentVolume,
+    volumes_dir: &Path,
+) -> Result<NodeVolumeSource, StepError> {
     let spec = volume.spec.as_ref().ok_or("the volume has no spec")?;
     if spec.volume_mode.as_deref() == Some("Block") {
         return Err(format!("block devices are {UNSUPPORTED_VOLUME}").into());
     }
-    let maker = volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
+    let provisioner = volume
+        .metadata
+        .annotations
+        .as_ref()
+        .and_then(|annotations| annotations.get(PROVISIONED_BY));
     if let Some(host) = &spec.host_path {
-        return Ok(Source::HostPath(PathBuf::from(&host.path), host.type_.clone()));
+        return Ok(NodeVolumeSource::HostPath(PathBuf::from(&host.path), host.type_.clone()));
     }
     let local = spec.local.as_ref().ok_or("the claim's volume is not a local directory")?;
-    if maker.map(String::as_str) != Some(LOCAL_PROVISIONER) {
-        return Ok(Source::Local(PathBuf::from(&local.path)));
+    if provisioner.map(String::as_str) != Some(LOCAL_PROVISIONER) {
+        return Ok(NodeVolumeSource::Local(PathBuf::from(&local.path)));
     }
-    let own = Stored::of(volume, volumes_dir)?;
-    if skiff_files::is_same_place(Path::new(&local.path), own.path()) {
-        Ok(Source::Ours(own, size_limit(volume)))
+    let stored = StoredVolume::from_object(volume, volumes_dir)?;
+    if skiff_files::is_same_place(Path::new(&local.path), stored.path()) {
+        Ok(NodeVolumeSource::Provisioned(stored, size_limit(volume)))
     } else {
         let path = &local.path;
-        let ours = volumes_dir.display();
-        Err(format!("volume lies in {path}, this node keeps its volumes in {ours}").into())
+        let expected_dir = volumes_dir.display();
+        Err(format!("volume lies in {path}, this node keeps its volumes in {expected_dir}").into())
     }
 }
 
 /// Makes sure that the volume exists. Returns its path.
-pub(super) async fn ensure(source: Source) -> io::Result<PathBuf> {
-    blocking(move || match source {
-        Source::Ours(volume, limit) => volume.open(limit),
-        Source::Local(path) => match fs::metadata(&path) {
-            Ok(found) if found.is_dir() => Ok(path),
+pub(super) async fn ensure_volume_exists(source: NodeVolumeSource) -> io::Result<PathBuf> {
+    run_blocking(move || match source {
+        NodeVolumeSource::Provisioned(volume, limit) => volume.open_or_create(limit),
+        NodeVolumeSource::Local(path) => match fs::metadata(&path) {
+            Ok(metadata) if metadata.is_dir() => Ok(path),
             Ok(_) => {
                 Err(io::Error::other(format!("path \"{}\" is not a directory", path.display())))
             }
@@ -119,7 +126,9 @@ pub(super) async fn ensure(source: Source) -> io::Result<PathBuf> {
             }
             Err(error) => Err(error),
         },
-        Source::HostPath(path, kind) => host_path::ensure(&path, kind.as_deref()).map(|()| path),
+        NodeVolumeSource::HostPath(path, kind) => {
+            host_path::ensure_host_path(&path, kind.as_deref()).map(|()| path)
+        }
     })
     .await
 }
@@ -127,8 +136,8 @@ pub(super) async fn ensure(source: Source) -> io::Result<PathBuf> {
 /// Removes the directory of the volume `name` with its content. A missing one is fine.
 /// `InvalidInput` for an invalid name, `ResourceBusy` while something is mounted in it.
 pub async fn remove(name: &str, volumes_dir: &Path) -> io::Result<()> {
-    let volume = Stored::named(name, volumes_dir)?;
-    blocking(move || volume.remove()).await
+    let volume = StoredVolume::from_name(name, volumes_dir)?;
+    run_blocking(move || volume.remove()).await
 }
 
 #[cfg(test)]
@@ -138,55 +147,73 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
-    fn volume(name: &str, maker: Option<&str>, spec: Value) -> PersistentVolume {
-        let annotations = maker.map(|maker| json!({PROVISIONED_BY: maker}));
+    fn persistent_volume(name: &str, provisioner: Option<&str>, spec: Value) -> PersistentVolume {
+        let annotations = provisioner.map(|maker| json!({PROVISIONED_BY: maker}));
         let volume = json!({"metadata": {"name": name, "annotations": annotations}, "spec": spec});
-        typed(volume)
+        from_json(volume)
     }
 
-    fn stored(volumes_dir: &Path) -> Source {
-        Source::Ours(Stored::named("v", volumes_dir).unwrap(), None)
+    fn provisioned_source(volumes_dir: &Path) -> NodeVolumeSource {
+        NodeVolumeSource::Provisioned(StoredVolume::from_name("v", volumes_dir).unwrap(), None)
     }
 
     #[test]
     fn volumes_are_located_on_this_machine() {
         let ours = Some(LOCAL_PROVISIONER);
         let local = |path: &str| json!({"local": {"path": path}});
-        let at = |path: &str| PathBuf::from(path);
+        let path_buf = |path: &str| PathBuf::from(path);
         let cases = [
-            (volume("v", ours, local("/data/volumes/v")), Some(stored(&at("/data/volumes")))),
-            (volume("v", None, local("/mnt/disk")), Some(Source::Local(at("/mnt/disk")))),
             (
-                volume("v", None, json!({"hostPath": {"path": "/x", "type": "Directory"}})),
-                Some(Source::HostPath(at("/x"), Some("Directory".into()))),
+                persistent_volume("v", ours, local("/data/volumes/v")),
+                Some(provisioned_source(&path_buf("/data/volumes"))),
             ),
             (
-                volume("v", ours, local("/etc/../data/volumes/v")),
-                Some(stored(&at("/data/volumes"))),
+                persistent_volume("v", None, local("/mnt/disk")),
+                Some(NodeVolumeSource::Local(path_buf("/mnt/disk"))),
             ),
-            (volume("v", ours, local("/etc")), None),
-            (volume("..", ours, local("/data/volumes/..")), None),
-            (volume("v", None, json!({"nfs": {"server": "a", "path": "/"}})), None),
             (
-                volume("v", None, json!({"local": {"path": "/dev/sdb"}, "volumeMode": "Block"})),
+                persistent_volume(
+                    "v",
+                    None,
+                    json!({"hostPath": {"path": "/x", "type": "Directory"}}),
+                ),
+                Some(NodeVolumeSource::HostPath(path_buf("/x"), Some("Directory".into()))),
+            ),
+            (
+                persistent_volume("v", ours, local("/etc/../data/volumes/v")),
+                Some(provisioned_source(&path_buf("/data/volumes"))),
+            ),
+            (persistent_volume("v", ours, local("/etc")), None),
+            (persistent_volume("..", ours, local("/data/volumes/..")), None),
+            (persistent_volume("v", None, json!({"nfs": {"server": "a", "path": "/"}})), None),
+            (
+                persistent_volume(
+                    "v",
+                    None,
+                    json!({"local": {"path": "/dev/sdb"}, "volumeMode": "Block"}),
+                ),
                 None,
             ),
         ];
         for (volume, expected) in cases {
-            assert_eq!(source(&volume, Path::new("/data/volumes")).ok(), expected, "{volume:?}");
+            assert_eq!(
+                locate_on_node(&volume, Path::new("/data/volumes")).ok(),
+                expected,
+                "{volume:?}"
+            );
         }
     }
 
     #[test]
     fn claims_and_volumes_must_refer_to_each_other() {
-        let pod: Pod = typed(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}));
+        let pod: Pod = from_json(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}}));
         let claim = |owner: &str| -> PersistentVolumeClaim {
             let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": owner, "controller": true});
             let meta =
                 json!({"name": "p-v", "namespace": "ns", "uid": "c", "ownerReferences": [owner]});
-            typed(json!({"metadata": meta}))
+            from_json(json!({"metadata": meta}))
         };
         assert_eq!(refused_claim(&claim("u"), &pod, true), None);
         assert_eq!(refused_claim(&claim("other"), &pod, false), None, "it was named");
@@ -200,20 +227,22 @@ mod tests {
             let deleted = serde_json::from_value(json!({"metadata": meta})).unwrap();
             assert_eq!(refused_claim(&deleted, &pod, false).is_some(), is_refused, "{finalizer}");
         }
-        let bound = |uid: &str| volume("v", None, json!({"claimRef": {"name": "p-v", "uid": uid}}));
+        let bound = |uid: &str| {
+            persistent_volume("v", None, json!({"claimRef": {"name": "p-v", "uid": uid}}))
+        };
         assert_eq!(refused_volume(&bound("c"), &claim("u")), None);
         assert!(refused_volume(&bound("before"), &claim("u")).is_some());
-        assert!(refused_volume(&volume("v", None, json!({})), &claim("u")).is_some());
+        assert!(refused_volume(&persistent_volume("v", None, json!({})), &claim("u")).is_some());
     }
 
     #[tokio::test]
     async fn provisioned_directories_are_created_and_removed() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = volumes_dir(dir.path());
-        let path = ensure(stored(&volumes)).await.unwrap();
+        let path = ensure_volume_exists(provisioned_source(&volumes)).await.unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o777);
         fs::write(path.join("file"), "kept").unwrap();
-        ensure(stored(&volumes)).await.unwrap();
+        ensure_volume_exists(provisioned_source(&volumes)).await.unwrap();
         assert_eq!(fs::read_to_string(path.join("file")).unwrap(), "kept");
         fs::create_dir(dir.path().join("pods")).unwrap();
         for name in ["", ".", "..", "../pods", "/etc", "v.img", "v/../../pods"] {
@@ -229,9 +258,9 @@ mod tests {
     async fn other_directories_must_exist() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), "").unwrap();
-        for (name, fits) in [("", true), ("file", false), ("none", false)] {
-            let found = ensure(Source::Local(dir.path().join(name))).await;
-            assert_eq!(found.is_ok(), fits, "{name:?}: {found:?}");
+        for (name, is_accepted) in [("", true), ("file", false), ("none", false)] {
+            let result = ensure_volume_exists(NodeVolumeSource::Local(dir.path().join(name))).await;
+            assert_eq!(result.is_ok(), is_accepted, "{name:?}: {result:?}");
         }
     }
 }

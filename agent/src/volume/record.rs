@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::driver::Place;
-use super::{Prepared, blocking, data_dir_of, mounts};
+use super::driver::VolumeLocation;
+use super::{Prepared, data_dir_of, mounts, run_blocking};
 use crate::boot::boot_id;
 use crate::layout::Layout;
 
@@ -43,15 +43,15 @@ impl Ready {
             && (!self.is_mount || mounts::is_mounted(&self.path).await.unwrap_or(false))
     }
 
-    pub(super) fn prepared(&self) -> Prepared {
+    pub(super) fn to_prepared(&self) -> Prepared {
         Prepared { path: self.path.clone(), read_only: self.read_only, of_image: false }
     }
 }
 
 impl Record {
     /// All records of a pod.
-    pub(super) fn all(pod_dir: &Path) -> io::Result<Vec<Self>> {
-        let entries = match std::fs::read_dir(dir(pod_dir)) {
+    pub(super) fn read_all(pod_dir: &Path) -> io::Result<Vec<Self>> {
+        let entries = match std::fs::read_dir(records_dir(pod_dir)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
@@ -59,19 +59,21 @@ impl Record {
         for entry in entries {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "json") {
-                records.push(serde_json::from_slice(&std::fs::read(&path)?).map_err(|error| {
+                let parsed = serde_json::from_slice(&std::fs::read(&path)?);
+                let record = parsed.map_err(|error| {
                     io::Error::other(format!("{} is damaged: {error}; remove it", path.display()))
-                })?);
+                })?;
+                records.push(record);
             }
         }
         Ok(records)
     }
 
     pub(super) async fn write(&self, pod_dir: &Path) -> io::Result<()> {
-        let dir = dir(pod_dir);
-        let file = self.file(pod_dir);
+        let dir = records_dir(pod_dir);
+        let file = self.file_path(pod_dir);
         let text = serde_json::to_vec(self)?;
-        blocking(move || {
+        run_blocking(move || {
             // Without parents: a late write must not bring back a removed pod.
             match std::fs::create_dir(dir) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
@@ -81,34 +83,34 @@ impl Record {
         .await
     }
 
-    pub(super) fn file(&self, pod_dir: &Path) -> PathBuf {
-        dir(pod_dir).join(format!("{}.json", self.volume))
+    pub(super) fn file_path(&self, pod_dir: &Path) -> PathBuf {
+        records_dir(pod_dir).join(format!("{}.json", self.volume))
     }
 
-    pub(super) fn place(&self, pod_dir: &Path) -> Place {
+    pub(super) fn volume_location(&self, pod_dir: &Path) -> VolumeLocation {
         let name = self.persistent.as_ref().unwrap_or(&self.volume).clone();
-        let dir = kubelet_dir(pod_dir).join("volumes").join(&self.plugin).join(&name);
-        Place { pod_uid: uid_of(pod_dir).to_owned(), name, dir }
+        let dir = kubelet_pod_dir(pod_dir).join("volumes").join(&self.plugin).join(&name);
+        VolumeLocation { pod_uid: pod_uid_of(pod_dir).to_owned(), name, dir }
     }
 }
 
 /// Whether the PersistentVolume `name` is set up for one of these pods.
-pub(super) fn is_mounted_for(name: &str, pod_dirs: &[PathBuf]) -> bool {
-    let mut records = pod_dirs.iter().flat_map(|dir| Record::all(dir)).flatten();
-    records.any(|one| one.ready.is_some() && one.persistent.as_deref() == Some(name))
+pub(super) fn is_mounted_for_any_pod(name: &str, pod_dirs: &[PathBuf]) -> bool {
+    let mut records = pod_dirs.iter().flat_map(|dir| Record::read_all(dir)).flatten();
+    records.any(|record| record.ready.is_some() && record.persistent.as_deref() == Some(name))
 }
 
 /// The directory of a pod's records. It exists until all are torn down.
-pub(super) fn dir(pod_dir: &Path) -> PathBuf {
+pub(super) fn records_dir(pod_dir: &Path) -> PathBuf {
     pod_dir.join("drivers")
 }
 
 /// `KUBELET/pods/UID` for `DATA/pods/UID`.
-pub(super) fn kubelet_dir(pod_dir: &Path) -> PathBuf {
-    Layout::of(data_dir_of(pod_dir)).pod_dir(uid_of(pod_dir))
+pub(super) fn kubelet_pod_dir(pod_dir: &Path) -> PathBuf {
+    Layout::of(data_dir_of(pod_dir)).pod_dir(pod_uid_of(pod_dir))
 }
 
-pub(super) fn uid_of(pod_dir: &Path) -> &str {
+pub(super) fn pod_uid_of(pod_dir: &Path) -> &str {
     // An empty name would stand for the directory of all pods.
     pod_dir.file_name().and_then(|name| name.to_str()).unwrap_or("unknown")
 }

@@ -25,19 +25,25 @@ use super::mount_points::is_mount_point;
 use super::mounts::{ensure_dir, in_host_namespace, unmount};
 
 /// Mode of files that are only mount points: the sticky bit, which no item of a volume has.
-pub(super) const MOUNT_POINT: u32 = 0o1000;
+pub(super) const MOUNT_POINT_MODE_BIT: u32 = 0o1000;
 
 /// Binds `root`/`sub` to `target`. With `create`, a missing `sub` becomes a directory.
-pub(super) fn bind(root: &Path, sub: &Path, target: &Path, create: bool) -> io::Result<()> {
-    bind_opened(target, || open_beneath(root, sub, create))
+pub(super) fn bind_sub_path(
+    root: &Path,
+    sub: &Path,
+    target: &Path,
+    create: bool,
+) -> io::Result<()> {
+    bind_opened_file(target, || open_beneath(root, sub, create))
 }
 
 /// Creates a mount point for `source` at `root`/`sub`. No container may write to `root`.
 pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::Result<()> {
     in_host_namespace(|| {
-        let is_dir = source.is_dir();
-        open_beneath(root, sub.parent().filter(|_| !is_dir).unwrap_or(sub), true)?;
-        let mode = MOUNT_POINT | 0o644;
+        // Create the mount point itself if it is a directory, and otherwise only its parents.
+        let dir_to_create = if source.is_dir() { sub } else { sub.parent().unwrap_or(sub) };
+        open_beneath(root, dir_to_create, true)?;
+        let mode = MOUNT_POINT_MODE_BIT | 0o644;
         match File::options().write(true).create_new(true).mode(mode).open(root.join(sub)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
@@ -47,67 +53,70 @@ pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::
 
 /// Binds the whole volume to `target`, for mounts with other options than those of
 /// other containers.
-pub(super) fn bind_whole(root: &Path, target: &Path) -> io::Result<()> {
-    bind_opened(target, || Ok(open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?))
+pub(super) fn bind_whole_volume(root: &Path, target: &Path) -> io::Result<()> {
+    bind_opened_file(target, || Ok(open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?))
 }
 
 /// Reads the first bytes of the file `root`/`sub`.
-pub(super) fn read(root: &Path, sub: &Path, bytes: usize) -> io::Result<Vec<u8>> {
+pub(super) fn read_file_start(root: &Path, sub: &Path, bytes: usize) -> io::Result<Vec<u8>> {
     let file = open_to_read(root, sub)?;
     if !file.metadata()?.is_file() {
         return Err(io::Error::other(format!("{} is not a file", sub.display())));
     }
-    let mut read = Vec::new();
-    file.take(bytes as u64).read_to_end(&mut read)?;
-    Ok(read)
+    let mut content = Vec::new();
+    file.take(bytes as u64).read_to_end(&mut content)?;
+    Ok(content)
 }
 
 /// Opens the file or directory `root`/`sub`.
 pub(super) fn open_to_read(root: &Path, sub: &Path) -> io::Result<File> {
-    let found = open_beneath(root, sub, false)?;
-    let opened = path_of(&found);
-    let kind = fs::metadata(&opened)?;
+    let handle = open_beneath(root, sub, false)?;
+    let opened = descriptor_path(&handle);
+    let metadata = fs::metadata(&opened)?;
     // Reading a pipe or device could block or have side effects.
-    if !kind.is_file() && !kind.is_dir() {
+    if !metadata.is_file() && !metadata.is_dir() {
         return Err(io::Error::other(format!("{} is not a file", sub.display())));
     }
     File::open(&opened)
 }
 
 /// A path to an open file that no rename or link can redirect.
-pub(super) fn path_of(opened: &impl AsRawFd) -> PathBuf {
+pub(super) fn descriptor_path(opened: &impl AsRawFd) -> PathBuf {
     format!("/proc/thread-self/fd/{}", opened.as_raw_fd()).into()
 }
 
-fn bind_opened(target: &Path, open: impl FnOnce() -> io::Result<OwnedFd> + Send) -> io::Result<()> {
+fn bind_opened_file(
+    target: &Path,
+    open: impl FnOnce() -> io::Result<OwnedFd> + Send,
+) -> io::Result<()> {
     in_host_namespace(|| {
-        let part = open()?;
-        let opened = path_of(&part);
-        let found = fs::metadata(&opened)?;
+        let handle = open()?;
+        let opened = descriptor_path(&handle);
+        let source_metadata = fs::metadata(&opened)?;
         if is_mount_point(target)? {
             // A stale mount has no metadata.
             let bound = fs::metadata(target).ok().map(|bound| (bound.dev(), bound.ino()));
-            if bound == Some((found.dev(), found.ino())) {
+            if bound == Some((source_metadata.dev(), source_metadata.ino())) {
                 return Ok(());
             }
             // The path may refer to another file now, for example after an update of a
             // config map. A restarted container gets the new one.
             unmount(target)?;
         }
-        make_place(target, found.is_dir())?;
+        create_mount_point_of_type(target, source_metadata.is_dir())?;
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
         Ok(mount(Some(&opened), target, None::<&str>, flags, None::<&str>)?)
     })
 }
 
 /// Creates the mount point for a directory or file.
-fn make_place(target: &Path, is_dir: bool) -> io::Result<()> {
+fn create_mount_point_of_type(target: &Path, is_dir: bool) -> io::Result<()> {
     if let Some(parent) = target.parent() {
         ensure_dir(parent, 0o750)?;
     }
     match fs::symlink_metadata(target) {
-        Ok(there) if there.is_dir() == is_dir => return Ok(()),
-        Ok(there) if there.is_dir() => fs::remove_dir(target)?,
+        Ok(existing) if existing.is_dir() == is_dir => return Ok(()),
+        Ok(existing) if existing.is_dir() => fs::remove_dir(target)?,
         Ok(_) => fs::remove_file(target)?,
         Err(_) => {}
     }
@@ -136,21 +145,21 @@ pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<
         .flags(flags)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
     let mut path = PathBuf::new();
-    let mut found = openat2(&root, ".", how)?;
+    let mut current = openat2(&root, ".", how)?;
     for part in parts {
         path.push(part);
         // Always starts at the root, because a link may point to a parent directory
         // within the volume.
-        found = match openat2(&root, path.as_path(), how) {
+        current = match openat2(&root, path.as_path(), how) {
             Err(Errno::ENOENT) if create => {
-                match mkdirat(&found, part, Mode::from_bits_truncate(0o700)) {
+                match mkdirat(&current, part, Mode::from_bits_truncate(0o700)) {
                     // Containers with the same subPath start together.
                     Err(Errno::EEXIST) => {}
                     other => other?,
                 }
-                let made = openat2(&root, path.as_path(), how)?;
-                allow(&made, mode)?;
-                made
+                let created = openat2(&root, path.as_path(), how)?;
+                set_mode_through_descriptor(&created, mode)?;
+                created
             }
             Err(Errno::EXDEV) => {
                 // The kernel refuses every absolute link, even one that ends in the volume.
@@ -167,13 +176,13 @@ pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<
             other => other?,
         };
     }
-    Ok(found)
+    Ok(current)
 }
 
 /// Sets permissions regardless of the umask. Uses the descriptor, because the path may
 /// point elsewhere now.
-fn allow(opened: &OwnedFd, mode: u32) -> io::Result<()> {
-    let path = path_of(opened);
+fn set_mode_through_descriptor(opened: &OwnedFd, mode: u32) -> io::Result<()> {
+    let path = descriptor_path(opened);
     let special = fs::metadata(&path)?.permissions().mode() & 0o7000;
     fs::set_permissions(&path, Permissions::from_mode(special | mode))
 }
@@ -214,7 +223,7 @@ mod tests {
             );
         }
         std::fs::write(root.join("a/b/file"), "text").unwrap();
-        let text = |sub: &str| read(&root, Path::new(sub), 3).ok();
+        let text = |sub: &str| read_file_start(&root, Path::new(sub), 3).ok();
         assert_eq!(text("in/file").as_deref(), Some(b"tex".as_slice()), "no more than asked for");
         assert_eq!((text("a"), text("out/passwd"), text("nowhere")), (None, None, None));
         let mode = |path: &str| std::fs::metadata(root.join(path)).unwrap().permissions().mode();

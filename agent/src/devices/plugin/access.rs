@@ -13,16 +13,17 @@ const CDI_ANNOTATION: &str = "cdi.k8s.io/";
 
 impl Access {
     /// Redirects mounts like the hostPaths of the plug-in's own pod.
-    pub(super) fn resolve(&mut self, layout: &Layout) {
+    pub(super) fn translate_host_paths(&mut self, layout: &Layout) {
         for mount in &mut self.mounts {
             mount.host_path = layout.on_host(&mount.host_path).to_string_lossy().into_owned();
         }
     }
 
-    pub(super) fn add(&mut self, mut later: Self) {
+    pub(super) fn merge(&mut self, mut later: Self) {
         later.envs.append(&mut self.envs);
         later.annotations.append(&mut self.annotations);
-        (self.envs, self.annotations) = (later.envs, later.annotations);
+        self.envs = later.envs;
+        self.annotations = later.annotations;
         self.mounts.extend(later.mounts);
         self.devices.extend(later.devices);
         self.cdi_devices.extend(later.cdi_devices);
@@ -41,11 +42,14 @@ impl Access {
     }
 
     /// Adds mounts, devices and annotations.
-    pub(crate) fn apply(self, spec: &mut ContainerSpec) {
+    pub(crate) fn apply_to_spec(self, spec: &mut ContainerSpec) {
         let absolute = |path: &str| std::path::Path::new("/").join(path);
-        let mut taken: BTreeSet<_> = spec.mounts.iter().map(|one| absolute(&one.target)).collect();
-        for mount in
-            self.mounts.into_iter().filter(|one| taken.insert(absolute(&one.container_path)))
+        let mut used_paths: BTreeSet<_> =
+            spec.mounts.iter().map(|mount| absolute(&mount.target)).collect();
+        for mount in self
+            .mounts
+            .into_iter()
+            .filter(|mount| used_paths.insert(absolute(&mount.container_path)))
         {
             spec.mounts.push(Mount {
                 source: mount.host_path,
@@ -55,21 +59,26 @@ impl Access {
             });
         }
         // A device that is also mounted still needs its cgroup's permission.
-        taken.clear();
+        used_paths.clear();
         for node in &self.devices {
             let target =
                 if node.container_path.is_empty() { &node.host_path } else { &node.container_path };
             let permissions = if node.permissions.is_empty() { "rwm" } else { &node.permissions };
-            if taken.insert(absolute(target)) {
-                spec.devices.push(DeviceRequest::node(&node.host_path, target, permissions));
+            if used_paths.insert(absolute(target)) {
+                spec.devices.push(DeviceRequest::for_device_file(
+                    &node.host_path,
+                    target,
+                    permissions,
+                ));
             }
         }
-        let mut cdi: BTreeSet<String> = self.cdi_devices.into_iter().map(|one| one.name).collect();
+        let mut cdi: BTreeSet<String> =
+            self.cdi_devices.into_iter().map(|device| device.name).collect();
         for (key, value) in self.annotations {
             if key.starts_with(CDI_ANNOTATION) {
                 cdi.extend(value.split_terminator(',').map(str::to_owned));
             } else {
-                spec.labels.insert(format!("{}{key}", labels::ANNOTATION), value);
+                spec.labels.insert(format!("{}{key}", labels::ANNOTATION_PREFIX), value);
             }
         }
         if !cdi.is_empty() {

@@ -25,7 +25,7 @@ pub(super) struct RegisterRequest {
 }
 
 #[derive(Message)]
-pub(super) struct Options {
+pub(super) struct PluginOptions {
     #[prost(bool, tag = "1")]
     pub(super) pre_start_required: bool,
     #[prost(bool, tag = "2")]
@@ -48,26 +48,26 @@ pub(super) struct Device {
 
 /// The devices of one container.
 #[derive(Message)]
-pub(super) struct Ids {
+pub(super) struct DeviceIds {
     #[prost(string, repeated, tag = "1")]
     pub(super) ids: Vec<String>,
 }
 
 /// The request of `Allocate`, and the answer of `GetPreferredAllocation`.
 #[derive(Message)]
-pub(super) struct IdLists {
+pub(super) struct DeviceIdsPerContainer {
     #[prost(message, repeated, tag = "1")]
-    pub(super) containers: Vec<Ids>,
+    pub(super) containers: Vec<DeviceIds>,
 }
 
 #[derive(Message)]
-pub(super) struct Choices {
+pub(super) struct PreferredAllocationRequest {
     #[prost(message, repeated, tag = "1")]
-    pub(super) containers: Vec<Choice>,
+    pub(super) containers: Vec<DeviceCandidates>,
 }
 
 #[derive(Message)]
-pub(super) struct Choice {
+pub(super) struct DeviceCandidates {
     #[prost(string, repeated, tag = "1")]
     pub(super) available: Vec<String>,
     #[prost(string, repeated, tag = "2")]

@@ -31,11 +31,11 @@ use tokio::time::timeout;
 use tracing::warn;
 
 pub(crate) use messages::Access;
-use messages::{AllocateResponse, Choices, IdLists, Ids};
-use register::{Connection, TIMEOUT};
-use state::{Request, State};
+use messages::{AllocateResponse, DeviceIds, DeviceIdsPerContainer, PreferredAllocationRequest};
+use register::{CALL_TIMEOUT, Connection};
+use state::{ContainerDeviceRequest, State};
 
-use super::allocate::{Short, asked};
+use super::allocate::{Short, requested_device_counts};
 use super::{Devices, Offers};
 use crate::blocking;
 use crate::config::Config;
@@ -86,12 +86,12 @@ impl Plugins {
     }
 
     /// Whether the resource belongs to a plug-in, which may be away.
-    pub(crate) fn serves(&self, resource: &str) -> bool {
+    pub(crate) fn manages_resource(&self, resource: &str) -> bool {
         self.state.borrow().resources.contains_key(resource)
     }
 
     /// Sets the plug-ins' resources in a node's status. Only healthy devices are allocatable.
-    pub(crate) fn report(
+    pub(crate) fn add_to_node_status(
         &self,
         capacity: &mut BTreeMap<String, Quantity>,
         allocatable: &mut BTreeMap<String, Quantity>,
@@ -103,62 +103,72 @@ impl Plugins {
     }
 
     /// The devices that a new pod lacks beside the `others`.
-    pub(crate) fn shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
-        self.state.borrow().shortage(pod, others)
+    pub(crate) fn find_shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
+        self.state.borrow().find_shortage(pod, others)
     }
 
     pub(super) fn release(&self, uid: &str) {
         self.state.send_if_modified(|state| {
-            state.resources.values_mut().filter_map(|one| one.pods.remove(uid)).count() > 0
+            state.resources.values_mut().filter_map(|resource| resource.pods.remove(uid)).count()
+                > 0
         });
     }
 
     /// Prepares a container's devices of one resource for a start.
-    async fn grant(&self, request: &Request<'_>) -> Result<Access, StepError> {
+    async fn prepare_devices(
+        &self,
+        request: &ContainerDeviceRequest<'_>,
+    ) -> Result<Access, StepError> {
         let known = self.state.borrow().assignment(request).cloned();
         // Paths and CDI names may change with a boot, so the plug-in is asked again then.
         let assignment = match known.filter(|known| known.boot_id.as_ref() == Some(&self.boot_id)) {
             Some(known) => known,
             None => self.allocate(request).await?,
         };
-        self.save().await?;
+        self.save_state().await?;
         if self.state.borrow().needs_pre_start(request) {
-            let plugin = self.wait_for(|state| state.plugin(request)).await?;
-            plugin.call::<_, ()>(messages::PRE_START, Ids { ids: assignment.ids }).await?;
+            let plugin = self.wait_for_state(|state| state.connected_plugin(request)).await?;
+            plugin.call::<_, ()>(messages::PRE_START, DeviceIds { ids: assignment.ids }).await?;
         }
         Ok(assignment.access)
     }
 
-    async fn allocate(&self, request: &Request<'_>) -> Result<state::Assignment, StepError> {
-        let ready = |state: &State| state.choice(request).and_then(|_| state.plugin(request));
-        let plugin: Arc<Connection> = self.wait_for(ready).await?;
-        let turn = timeout(TIMEOUT, plugin.turn.lock()).await;
-        let _turn = turn.map_err(|_| "the device plug-in is busy with other containers")?;
+    async fn allocate(
+        &self,
+        request: &ContainerDeviceRequest<'_>,
+    ) -> Result<state::Assignment, StepError> {
+        let ready = |state: &State| {
+            state.device_candidates(request).and_then(|_| state.connected_plugin(request))
+        };
+        let plugin: Arc<Connection> = self.wait_for_state(ready).await?;
+        let lock = timeout(CALL_TIMEOUT, plugin.allocation_lock.lock()).await;
+        let _allocation_guard =
+            lock.map_err(|_| "the device plug-in is busy with other containers")?;
 
         // Choose and reserve the devices.
-        let choice = self.state.borrow().choice(request)?;
+        let choice = self.state.borrow().device_candidates(request)?;
         let mut preferred = Vec::new();
         if plugin.options.has_preference && choice.must_include.len() < request.count {
-            let choices = Choices { containers: vec![choice] };
-            let answer: IdLists = plugin.call(messages::PREFERRED, choices).await?;
-            preferred.extend(answer.containers.into_iter().flat_map(|one| one.ids));
+            let choices = PreferredAllocationRequest { containers: vec![choice] };
+            let response: DeviceIdsPerContainer = plugin.call(messages::PREFERRED, choices).await?;
+            preferred.extend(response.containers.into_iter().flat_map(|container| container.ids));
         }
         let mut reserved = Ok(Vec::new());
         self.state.send_modify(|state| reserved = state.reserve(request, &preferred));
         let ids = reserved?;
 
         // Ask the plug-in for access to them.
-        let lists = IdLists { containers: vec![Ids { ids: ids.clone() }] };
-        let answer: AllocateResponse = plugin.call(messages::ALLOCATE, lists).await?;
-        let access = answer.containers.into_iter().next();
+        let lists = DeviceIdsPerContainer { containers: vec![DeviceIds { ids: ids.clone() }] };
+        let response: AllocateResponse = plugin.call(messages::ALLOCATE, lists).await?;
+        let access = response.containers.into_iter().next();
         let mut access = access.ok_or("the device plug-in's answer to Allocate is empty")?;
-        access.resolve(&crate::layout::Layout::of(&self.data_dir));
+        access.translate_host_paths(&crate::layout::Layout::of(&self.data_dir));
         let assignment = state::Assignment { ids, access, boot_id: Some(self.boot_id.clone()) };
         self.state.send_modify(|state| state.assign(request, assignment.clone()));
         Ok(assignment)
     }
 
-    async fn wait_for<T>(
+    async fn wait_for_state<T>(
         &self,
         get: impl Fn(&State) -> Result<T, StepError>,
     ) -> Result<T, StepError> {
@@ -167,10 +177,10 @@ impl Plugins {
         get(&self.state.borrow())
     }
 
-    async fn save(&self) -> Result<(), StepError> {
+    async fn save_state(&self) -> Result<(), StepError> {
         let file = self.file.clone();
         let state_rx = self.state.subscribe();
-        let saved = blocking::guarded(Work::Pod, "device assignments", move || {
+        let saved = blocking::spawn_catching_panics(Work::Pod, "device assignments", move || {
             // The state is read under the lock, so an older one never replaces a newer one.
             let file = file.lock();
             let write = || {
@@ -188,34 +198,41 @@ impl Plugins {
 
 impl Devices {
     /// Prepares the devices that a container gets from plug-ins.
-    pub(crate) async fn grant_of_plugins(
+    pub(crate) async fn prepare_plugin_devices(
         &self,
         pod: &Pod,
         container: &Container,
     ) -> Result<Access, StepError> {
-        let mut all = Access::default();
-        for (resource, count) in asked(container).collect::<Vec<_>>() {
-            let holders = self.holders(&resource);
+        let mut combined = Access::default();
+        for (resource, count) in requested_device_counts(container).collect::<Vec<_>>() {
+            let holders = self.built_in_devices_by_pod(&resource);
             // A pod keeps the GPUs that it got before the plug-in came.
-            if !self.plugins.serves(&resource) || holders.contains_key(uid(pod)) {
+            if !self.plugins.manages_resource(&resource) || holders.contains_key(uid(pod)) {
                 continue;
             }
             let built_in = holders.into_values().flatten().collect();
-            let request =
-                Request { pod, container: &container.name, resource: &resource, count, built_in };
-            let granted = self.plugins.grant(&request).await;
-            all.add(
+            let request = ContainerDeviceRequest {
+                pod,
+                container: &container.name,
+                resource: &resource,
+                count,
+                built_in,
+            };
+            let granted = self.plugins.prepare_devices(&request).await;
+            combined.merge(
                 granted
                     .map_err(|error| StepError::during(format!("cannot get {resource}"), error))?,
             );
         }
-        Ok(all)
+        Ok(combined)
     }
 
     /// The built-in devices of a resource that are in use, by pod.
-    fn holders(&self, resource: &str) -> BTreeMap<String, Vec<String>> {
-        let held = self.held.lock();
-        let all = held.iter().map(|(uid, held)| (uid.clone(), held.allocation.ids_of(resource)));
+    fn built_in_devices_by_pod(&self, resource: &str) -> BTreeMap<String, Vec<String>> {
+        let assignments = self.assignments.lock();
+        let all = assignments
+            .iter()
+            .map(|(uid, assigned)| (uid.clone(), assigned.allocation.ids_of(resource)));
         all.filter(|(_, ids)| !ids.is_empty()).collect()
     }
 }

@@ -22,25 +22,25 @@ use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use super::Plugins;
-use super::messages::{self, DeviceList, Options, RegisterRequest, VERSION};
+use super::messages::{self, DeviceList, PluginOptions, RegisterRequest, VERSION};
 use super::state::Resource;
 use crate::error::StepError;
 use crate::layout::Layout;
-use crate::plugins::{Handler, Plugin, grpc};
+use crate::plugins::{Plugin, PluginHandler, grpc};
 
 /// Time-out for each call.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a plug-in that has registered to open its socket.
-const DIAL: Duration = Duration::from_secs(10);
-const DIAL_RETRY: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// One registration of a plug-in.
 #[derive(Debug, Default)]
 pub(super) struct Connection {
     socket: PathBuf,
-    pub(super) options: Options,
+    pub(super) options: PluginOptions,
     /// Plug-ins expect one allocation at a time.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) allocation_lock: tokio::sync::Mutex<()>,
 }
 
 impl Connection {
@@ -49,9 +49,9 @@ impl Connection {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        grpc::call(&self.socket, method, request, TIMEOUT).await.map_err(|status| {
+        grpc::call(&self.socket, method, request, CALL_TIMEOUT).await.map_err(|status| {
             let name = method.rsplit('/').next().unwrap_or(method);
-            format!("{name} failed: {}; see the device plug-in's log", grpc::describe(&status))
+            format!("{name} failed: {}; see the device plug-in's log", grpc::format_status(&status))
                 .into()
         })
     }
@@ -62,14 +62,19 @@ impl Plugins {
     pub(crate) async fn run(self: Arc<Self>, changed: impl Fn(), cancel: CancellationToken) {
         let serve = async {
             let dir = Layout::of(&self.data_dir).device_plugins();
-            if let Err(error) = self.clone().serve(dir.clone()).await {
+            if let Err(error) = self.clone().serve_registrations(dir.clone()).await {
                 warn!(%error, ?dir, "device plug-ins cannot register");
             }
         };
-        cancel.run_until_cancelled(futures::future::join(self.clone().keep(changed), serve)).await;
+        cancel
+            .run_until_cancelled(futures::future::join(
+                self.clone().supervise_plugins(changed),
+                serve,
+            ))
+            .await;
     }
 
-    async fn serve(self: Arc<Self>, dir: PathBuf) -> io::Result<()> {
+    async fn serve_registrations(self: Arc<Self>, dir: PathBuf) -> io::Result<()> {
         if Layout::of(&self.data_dir).has_kubelet() {
             return Err(io::Error::other(
                 "a kubelet has the directory; remove it, or run `skiff down`",
@@ -90,7 +95,7 @@ impl Plugins {
             };
             connect.boxed()
         };
-        grpc::serve_one(listener, register).await;
+        grpc::serve_single_method(listener, register).await;
         Ok(())
     }
 
@@ -105,22 +110,25 @@ impl Plugins {
                 format!("the API versions {versions:?} are not supported; use {VERSION}").into()
             );
         }
-        if !is_extended(name) {
+        if !is_extended_resource_name(name) {
             return Err(
                 format!("{name:?} is no extended resource such as example.com/device").into()
             );
         }
         let begun = Instant::now();
         let options = loop {
-            match grpc::call::<(), Options>(&socket, messages::OPTIONS, (), TIMEOUT).await {
+            match grpc::call::<(), PluginOptions>(&socket, messages::OPTIONS, (), CALL_TIMEOUT)
+                .await
+            {
                 Ok(options) => break options,
-                Err(status) if status.code() == Code::Unavailable && begun.elapsed() < DIAL => {}
+                Err(status)
+                    if status.code() == Code::Unavailable && begun.elapsed() < CONNECT_TIMEOUT => {}
                 Err(status) => {
-                    let cause = grpc::describe(&status);
+                    let cause = grpc::format_status(&status);
                     return Err(format!("GetDevicePluginOptions failed: {cause}").into());
                 }
             }
-            sleep(DIAL_RETRY).await;
+            sleep(CONNECT_RETRY_DELAY).await;
         };
         info!(resource = name, ?socket, "device plug-in registered");
         let plugin = Arc::new(Connection { socket, options, ..Connection::default() });
@@ -130,67 +138,85 @@ impl Plugins {
     }
 
     /// Keeps one task for each plug-in, ends grace periods, and saves changes.
-    async fn keep(self: Arc<Self>, changed: impl Fn()) {
+    async fn supervise_plugins(self: Arc<Self>, changed: impl Fn()) {
         let mut state_rx = self.state.subscribe();
         let mut tasks = HashMap::<String, (Arc<Connection>, AbortOnDropHandle<()>)>::new();
         loop {
-            let mut former = std::mem::take(&mut tasks);
+            let mut previous_tasks = std::mem::take(&mut tasks);
             for (name, resource) in &self.state.borrow().resources {
                 let Some(plugin) = resource.plugin.clone() else { continue };
-                let known = former.remove(name).filter(|(known, _)| Arc::ptr_eq(known, &plugin));
+                let known =
+                    previous_tasks.remove(name).filter(|(known, _)| Arc::ptr_eq(known, &plugin));
                 let task = known.unwrap_or_else(|| {
-                    let follow = self.clone().follow(name.clone(), plugin.clone());
+                    let follow = self.clone().watch_device_list(name.clone(), plugin.clone());
                     (plugin, AbortOnDropHandle::new(tokio::spawn(follow.boxed())))
                 });
                 tasks.insert(name.clone(), task);
             }
-            drop(former);
-            let next = self.state.borrow().resources.values().filter_map(|one| one.expires).min();
+            drop(previous_tasks);
+            let next_expiry = self
+                .state
+                .borrow()
+                .resources
+                .values()
+                .filter_map(|resource| resource.expires)
+                .min();
             tokio::select! {
                 _ = state_rx.changed() => {}
-                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
+                () = sleep_until(next_expiry.unwrap_or_else(Instant::now)), if next_expiry.is_some() => {}
             }
-            self.state.send_if_modified(|state| state.expire(Instant::now(), &self.built_in));
-            if let Err(error) = self.save().await {
+            self.state.send_if_modified(|state| {
+                state.expire_disconnected_plugins(Instant::now(), &self.built_in)
+            });
+            if let Err(error) = self.save_state().await {
                 warn!(error = error.to_string(), "devices of plug-ins not saved");
             }
             changed();
         }
     }
 
-    async fn follow(self: Arc<Self>, name: String, plugin: Arc<Connection>) {
-        let is_it = |known: &Connection| std::ptr::eq(known, Arc::as_ptr(&plugin));
+    async fn watch_device_list(self: Arc<Self>, name: String, plugin: Arc<Connection>) {
+        let is_this_plugin = |known: &Connection| std::ptr::eq(known, Arc::as_ptr(&plugin));
         let watch = async {
-            let mut lists =
-                grpc::stream::<(), DeviceList>(&plugin.socket, messages::LIST_AND_WATCH, ())
-                    .await?;
+            let mut lists = grpc::call_streaming::<(), DeviceList>(
+                &plugin.socket,
+                messages::LIST_AND_WATCH,
+                (),
+            )
+            .await?;
             while let Some(list) = lists.next().await.transpose()? {
-                self.change(&name, is_it, |resource| resource.list(list.devices));
+                self.update_resource(&name, is_this_plugin, |resource| {
+                    resource.set_devices(list.devices)
+                });
             }
             Ok::<(), Status>(())
         };
         let ended = guard(Work::Request, || name.clone(), watch).await;
-        let error = ended.ok().and_then(Result::err).map(|status| grpc::describe(&status));
+        let error = ended.ok().and_then(Result::err).map(|status| grpc::format_status(&status));
         warn!(resource = name, error, "lost a device plug-in");
-        self.change(&name, is_it, Resource::disconnect);
+        self.update_resource(&name, is_this_plugin, Resource::disconnect);
     }
 
     /// Changes a resource, unless another plug-in has taken it over.
-    fn change(
+    fn update_resource(
         &self,
         name: &str,
-        is_it: impl Fn(&Connection) -> bool,
+        is_expected_plugin: impl Fn(&Connection) -> bool,
         change: impl FnOnce(&mut Resource),
     ) {
         self.state.send_if_modified(|state| {
-            let resource = state.resources.get_mut(name);
-            resource.filter(|one| one.plugin.as_deref().is_some_and(is_it)).map(change).is_some()
+            let Some(resource) = state.resources.get_mut(name) else { return false };
+            let has_same_plugin = resource.plugin.as_deref().is_some_and(is_expected_plugin);
+            if has_same_plugin {
+                change(resource);
+            }
+            has_same_plugin
         });
     }
 }
 
 #[async_trait]
-impl Handler for Plugins {
+impl PluginHandler for Plugins {
     async fn register(&self, plugin: &Plugin) -> Result<(), StepError> {
         let socket = Layout::of(&self.data_dir).on_host(&plugin.endpoint);
         self.connect(&plugin.name, socket, &plugin.versions).await
@@ -198,7 +224,7 @@ impl Handler for Plugins {
 
     fn deregister(&self, plugin: &Plugin) {
         let socket = Layout::of(&self.data_dir).on_host(&plugin.endpoint);
-        self.change(&plugin.name, |known| known.socket == socket, Resource::disconnect);
+        self.update_resource(&plugin.name, |known| known.socket == socket, Resource::disconnect);
     }
 }
 
@@ -214,7 +240,7 @@ fn remove_sockets(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn is_extended(name: &str) -> bool {
+fn is_extended_resource_name(name: &str) -> bool {
     let is_reserved = name.contains("kubernetes.io/") || name.starts_with("requests.");
     name.contains('/') && !is_reserved && qualified_name(&format!("requests.{name}")).is_empty()
 }

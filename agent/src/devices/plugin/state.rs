@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use skiff_api::pod::{is_sidecar, is_terminal, requests, spec, uid};
 use tokio::time::Instant;
 
-use super::messages::{Access, Choice, Device, HEALTHY};
+use super::messages::{Access, Device, DeviceCandidates, HEALTHY};
 use super::register::Connection;
 use crate::devices::Short;
 use crate::error::StepError;
 
 /// Time for which the devices of a lost plug-in stay in the capacity, as in the kubelet.
-const GRACE: Duration = Duration::from_secs(300);
+const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct State {
@@ -48,7 +48,7 @@ pub(super) struct Assignment {
 }
 
 /// A container's need for devices of one resource.
-pub(super) struct Request<'a> {
+pub(super) struct ContainerDeviceRequest<'a> {
     pub(super) pod: &'a Pod,
     pub(super) container: &'a str,
     pub(super) resource: &'a str,
@@ -62,72 +62,93 @@ impl Resource {
     pub(super) fn connect(&mut self, plugin: Arc<Connection>) {
         self.healthy.clear();
         self.pre_start_required = plugin.options.pre_start_required;
-        (self.plugin, self.expires) = (Some(plugin), None);
+        self.plugin = Some(plugin);
+        self.expires = None;
     }
 
-    pub(super) fn list(&mut self, devices: Vec<Device>) {
-        self.capacity = devices.iter().map(|one| &one.id).collect::<BTreeSet<_>>().len();
-        self.healthy =
-            devices.into_iter().filter(|one| one.health == HEALTHY).map(|one| one.id).collect();
+    pub(super) fn set_devices(&mut self, devices: Vec<Device>) {
+        self.capacity = devices.iter().map(|device| &device.id).collect::<BTreeSet<_>>().len();
+        self.healthy = devices
+            .into_iter()
+            .filter(|device| device.health == HEALTHY)
+            .map(|device| device.id)
+            .collect();
     }
 
     pub(super) fn disconnect(&mut self) {
         self.healthy.clear();
-        (self.plugin, self.expires) = (None, Some(skiff_clock::after(Instant::now(), GRACE)));
+        self.plugin = None;
+        self.expires = Some(skiff_clock::after(Instant::now(), DISCONNECT_GRACE_PERIOD));
     }
 }
 
 impl State {
     /// Ends grace periods. A `built_in` resource returns to the node when no pod has devices of
     /// its plug-in. Returns whether anything changed.
-    pub(super) fn expire(&mut self, now: Instant, built_in: &BTreeSet<String>) -> bool {
+    pub(super) fn expire_disconnected_plugins(
+        &mut self,
+        now: Instant,
+        built_in: &BTreeSet<String>,
+    ) -> bool {
         let mut changed = false;
-        self.resources.retain(|name, one| {
-            if one.expires.take_if(|at| *at <= now).is_some() {
-                (one.capacity, changed) = (0, true);
+        self.resources.retain(|name, resource| {
+            if resource.expires.take_if(|expiry| *expiry <= now).is_some() {
+                resource.capacity = 0;
+                changed = true;
             }
-            let is_unused = one.plugin.is_none() && one.expires.is_none() && one.pods.is_empty();
-            let returns = is_unused && built_in.contains(name);
-            changed |= returns;
-            !returns
+            let is_unused =
+                resource.plugin.is_none() && resource.expires.is_none() && resource.pods.is_empty();
+            let returns_to_built_in = is_unused && built_in.contains(name);
+            changed |= returns_to_built_in;
+            !returns_to_built_in
         });
         changed
     }
 
     /// Counts as the scheduler does. Without any healthy device the plug-in may be restarting,
     /// and the pod waits for it.
-    pub(super) fn shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
-        self.resources.iter().filter(|(_, one)| !one.healthy.is_empty()).find_map(|(name, one)| {
-            let count = |pod: &Pod| {
-                let milli = requests(pod, None).get(name).copied().unwrap_or_default();
-                usize::try_from(milli / 1000).unwrap_or_default()
-            };
-            let asked = Some(count(pod)).filter(|asked| *asked > 0)?;
-            let used = others.iter().filter(|other| !is_terminal(other)).map(|other| count(other));
-            let free = used.fold(one.healthy.len(), usize::saturating_sub);
-            (asked > free).then(|| Short { resource: name.clone(), asked, free })
-        })
+    pub(super) fn find_shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
+        self.resources.iter().filter(|(_, resource)| !resource.healthy.is_empty()).find_map(
+            |(name, resource)| {
+                let count = |pod: &Pod| {
+                    let milli = requests(pod, None).get(name).copied().unwrap_or_default();
+                    usize::try_from(milli / 1000).unwrap_or_default()
+                };
+                let asked = Some(count(pod)).filter(|asked| *asked > 0)?;
+                let used =
+                    others.iter().filter(|other| !is_terminal(other)).map(|other| count(other));
+                let free = used.fold(resource.healthy.len(), usize::saturating_sub);
+                (asked > free).then(|| Short { resource: name.clone(), asked, free })
+            },
+        )
     }
 
-    pub(super) fn plugin(&self, request: &Request<'_>) -> Result<Arc<Connection>, StepError> {
-        let plugin = self.resources.get(request.resource).and_then(|one| one.plugin.clone());
+    pub(super) fn connected_plugin(
+        &self,
+        request: &ContainerDeviceRequest<'_>,
+    ) -> Result<Arc<Connection>, StepError> {
+        let plugin =
+            self.resources.get(request.resource).and_then(|resource| resource.plugin.clone());
         plugin.ok_or_else(|| {
             "no device plug-in is registered for it; check the plug-in's pod on this node".into()
         })
     }
 
-    pub(super) fn needs_pre_start(&self, request: &Request<'_>) -> bool {
-        self.resources.get(request.resource).is_some_and(|one| one.pre_start_required)
+    pub(super) fn needs_pre_start(&self, request: &ContainerDeviceRequest<'_>) -> bool {
+        self.resources.get(request.resource).is_some_and(|resource| resource.pre_start_required)
     }
 
-    pub(super) fn assignment(&self, request: &Request<'_>) -> Option<&Assignment> {
+    pub(super) fn assignment(&self, request: &ContainerDeviceRequest<'_>) -> Option<&Assignment> {
         self.resources.get(request.resource)?.pods.get(uid(request.pod))?.get(request.container)
     }
 
     /// The devices that a container can have. It must take those that it or an ended init
     /// container had, or the pod would hold more than the scheduler counted.
-    pub(super) fn choice(&self, request: &Request<'_>) -> Result<Choice, StepError> {
-        self.plugin(request)?;
+    pub(super) fn device_candidates(
+        &self,
+        request: &ContainerDeviceRequest<'_>,
+    ) -> Result<DeviceCandidates, StepError> {
+        self.connected_plugin(request)?;
         let resource = &self.resources[request.resource];
         let mut free = resource.healthy.clone();
         for gpu in &request.built_in {
@@ -138,35 +159,38 @@ impl State {
             }
             free.retain(|id| !is_same_gpu(gpu, id));
         }
-        let mut own = self.assignment(request).map(|known| known.ids.clone()).unwrap_or_default();
+        let mut reusable =
+            self.assignment(request).map(|known| known.ids.clone()).unwrap_or_default();
         for (pod, containers) in &resource.pods {
             for (name, Assignment { ids, .. }) in containers {
-                if pod != uid(request.pod) || run_together(request.pod, name, request.container) {
+                if pod != uid(request.pod)
+                    || can_run_concurrently(request.pod, name, request.container)
+                {
                     free.retain(|id| !ids.contains(id));
                 } else {
-                    own.extend_from_slice(ids);
+                    reusable.extend_from_slice(ids);
                 }
             }
         }
         let count = request.count;
-        let left = free.len();
-        if left < count {
+        let free_count = free.len();
+        if free_count < count {
             return Err(format!(
-                "{left} devices are healthy and free, and the container needs {count}; see the device plug-in's log"
+                "{free_count} devices are healthy and free, and the container needs {count}; see the device plug-in's log"
             ).into());
         }
         let available = free.iter().cloned().collect();
-        let must_include = own.iter().filter_map(|id| free.take(id)).take(count).collect();
-        Ok(Choice { available, must_include, size: count.try_into().unwrap_or(i32::MAX) })
+        let must_include = reusable.iter().filter_map(|id| free.take(id)).take(count).collect();
+        Ok(DeviceCandidates { available, must_include, size: count.try_into().unwrap_or(i32::MAX) })
     }
 
     /// Assigns devices, the `preferred` ones as far as they are available.
     pub(super) fn reserve(
         &mut self,
-        request: &Request<'_>,
+        request: &ContainerDeviceRequest<'_>,
         preferred: &[String],
     ) -> Result<Vec<String>, StepError> {
-        let Choice { available, must_include, .. } = self.choice(request)?;
+        let DeviceCandidates { available, must_include, .. } = self.device_candidates(request)?;
         let mut free: BTreeSet<String> = available.iter().cloned().collect();
         let wanted = must_include.iter().chain(preferred).chain(&available);
         let ids: Vec<String> = wanted.filter_map(|id| free.take(id)).take(request.count).collect();
@@ -174,7 +198,7 @@ impl State {
         Ok(ids)
     }
 
-    pub(super) fn assign(&mut self, request: &Request<'_>, assignment: Assignment) {
+    pub(super) fn assign(&mut self, request: &ContainerDeviceRequest<'_>, assignment: Assignment) {
         let pods = &mut self.resources.entry(request.resource.into()).or_default().pods;
         pods.entry(uid(request.pod).into())
             .or_default()
@@ -183,9 +207,10 @@ impl State {
 }
 
 /// Whether two containers can run at once: the earlier one is not a plain init container.
-fn run_together(pod: &Pod, one: &str, other: &str) -> bool {
+fn can_run_concurrently(pod: &Pod, first: &str, second: &str) -> bool {
     let mut inits = spec(pod).init_containers.iter().flatten();
-    one != other && inits.find(|init| init.name == one || init.name == other).is_none_or(is_sidecar)
+    first != second
+        && inits.find(|init| init.name == first || init.name == second).is_none_or(is_sidecar)
 }
 
 /// Compares a built-in GPU, `[VENDOR/gpu=]UUID`, with a plug-in's, `UUID[::TIME_SLICE]`.
@@ -228,8 +253,8 @@ mod tests {
         {
             let resource = state.resources.entry(RESOURCE.into()).or_default();
             resource.connect(Arc::default());
-            resource.list(devices(listed));
-            let request = Request {
+            resource.set_devices(devices(listed));
+            let request = ContainerDeviceRequest {
                 pod: &pod,
                 container,
                 resource: RESOURCE,
@@ -249,14 +274,17 @@ mod tests {
         let mut state = State::default();
         for name in words("gpu held other") {
             let resource = state.resources.entry(name).or_default();
-            resource.list(devices("0 1"));
+            resource.set_devices(devices("0 1"));
             resource.disconnect();
         }
         state.resources.get_mut("held").unwrap().pods.insert("uid".into(), BTreeMap::new());
         let built_in = words("gpu held").into_iter().collect();
-        assert!(!state.expire(Instant::now(), &built_in));
-        assert!(state.expire(Instant::now() + GRACE, &built_in));
-        let left = state.resources.iter().map(|(name, one)| (name.as_str(), one.capacity));
+        assert!(!state.expire_disconnected_plugins(Instant::now(), &built_in));
+        assert!(
+            state.expire_disconnected_plugins(Instant::now() + DISCONNECT_GRACE_PERIOD, &built_in)
+        );
+        let left =
+            state.resources.iter().map(|(name, resource)| (name.as_str(), resource.capacity));
         assert_eq!(left.collect::<Vec<_>>(), [("held", 0), ("other", 0)]);
     }
 }

@@ -11,9 +11,10 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::messages::{
-    self, AllocateResponse, Choices, Device, DeviceList, IdLists, Ids, Options, RegisterRequest,
+    self, AllocateResponse, Device, DeviceIds, DeviceIdsPerContainer, DeviceList, PluginOptions,
+    PreferredAllocationRequest, RegisterRequest,
 };
-use super::register::TIMEOUT;
+use super::register::CALL_TIMEOUT;
 use crate::layout::Layout;
 use crate::plugins::grpc;
 
@@ -44,33 +45,39 @@ impl FakePlugin {
             tokio::task::yield_now().await;
         }
         let calls = Arc::<Mutex<Vec<String>>>::default();
-        let noted = calls.clone();
+        let server_calls = calls.clone();
         let listener = grpc::listen(&dir.join("fake.sock")).unwrap();
         let server = tokio::spawn(grpc::serve(listener, move |request| {
-            let calls = noted.clone();
-            let note = move |call: &str, ids: &Ids| {
+            let calls = server_calls.clone();
+            let record_call = move |call: &str, ids: &DeviceIds| {
                 calls.lock().unwrap().push(format!("{call} {}", ids.ids.join(",")))
             };
             match request.uri().path() {
-                messages::OPTIONS => grpc::answer(request, |(): ()| {
-                    ready(Ok(Options { pre_start_required: true, has_preference: true }))
+                messages::OPTIONS => grpc::handle_unary_request(request, |(): ()| {
+                    ready(Ok(PluginOptions { pre_start_required: true, has_preference: true }))
                 })
                 .boxed(),
-                messages::PREFERRED => grpc::answer(request, |choices: Choices| {
-                    let ids = choices.containers[0].available.iter().rev().cloned().collect();
-                    ready(Ok(IdLists { containers: vec![Ids { ids }] }))
-                })
-                .boxed(),
-                messages::ALLOCATE => grpc::answer(request, move |lists: IdLists| {
-                    note("Allocate", &lists.containers[0]);
-                    allocate(lists.containers[0].ids.join(","))
-                })
-                .boxed(),
-                messages::PRE_START => grpc::answer(request, move |ids: Ids| {
-                    note("PreStart", &ids);
-                    ready(Ok(()))
-                })
-                .boxed(),
+                messages::PREFERRED => {
+                    grpc::handle_unary_request(request, |choices: PreferredAllocationRequest| {
+                        let ids = choices.containers[0].available.iter().rev().cloned().collect();
+                        ready(Ok(DeviceIdsPerContainer { containers: vec![DeviceIds { ids }] }))
+                    })
+                    .boxed()
+                }
+                messages::ALLOCATE => {
+                    grpc::handle_unary_request(request, move |lists: DeviceIdsPerContainer| {
+                        record_call("Allocate", &lists.containers[0]);
+                        fake_allocate_response(lists.containers[0].ids.join(","))
+                    })
+                    .boxed()
+                }
+                messages::PRE_START => {
+                    grpc::handle_unary_request(request, move |ids: DeviceIds| {
+                        record_call("PreStart", &ids);
+                        ready(Ok(()))
+                    })
+                    .boxed()
+                }
                 _ => {
                     let list = tower::service_fn(move |_: Request<()>| {
                         let first =
@@ -97,10 +104,11 @@ async fn register(dir: &Path, version: &str, name: &str) -> Result<(), Status> {
         endpoint: "fake.sock".into(),
         resource_name: name.into(),
     };
-    grpc::call(&dir.join("kubelet.sock"), "/v1beta1.Registration/Register", request, TIMEOUT).await
+    grpc::call(&dir.join("kubelet.sock"), "/v1beta1.Registration/Register", request, CALL_TIMEOUT)
+        .await
 }
 
-async fn allocate(ids: String) -> Result<AllocateResponse, Status> {
+async fn fake_allocate_response(ids: String) -> Result<AllocateResponse, Status> {
     if ids == "hangs" {
         std::future::pending::<()>().await;
     }

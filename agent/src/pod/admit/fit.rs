@@ -36,16 +36,18 @@ pub struct Place<'a> {
 
 /// The reason why `pod` does not fit; `None` if it does.
 pub fn misfit(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
-    shortage(pod, place).or_else(|| unsuited(pod, place))
+    check_resources(pod, place).or_else(|| check_labels_ports_and_taints(pod, place))
 }
 
 /// Whether only resources are missing for `pod`.
-pub(super) fn lacks_only_room(pod: &Pod, place: &Place<'_>) -> bool {
-    shortage(pod, place).is_some() && unsuited(pod, place).is_none()
+pub(super) fn lacks_only_resources(pod: &Pod, place: &Place<'_>) -> bool {
+    check_resources(pod, place).is_some() && check_labels_ports_and_taints(pod, place).is_none()
 }
 
-fn unsuited(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
-    unselected(pod, place).or_else(|| port_taken(pod, place)).or_else(|| repelled(pod, place))
+fn check_labels_ports_and_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
+    check_node_affinity(pod, place)
+        .or_else(|| check_host_ports(pod, place))
+        .or_else(|| check_taints(pod, place))
 }
 
 /// Whether the refusal depends on labels or taints, which may be outdated.
@@ -58,85 +60,100 @@ const TAINT_TOLERATION: &str = "TaintToleration";
 
 impl<'a> Place<'a> {
     /// Pods that use resources.
-    fn pods(&self) -> impl Iterator<Item = &'a Pod> {
+    fn active_pods(&self) -> impl Iterator<Item = &'a Pod> {
         self.others.iter().map(AsRef::as_ref).filter(|other| !is_terminal(other))
     }
 }
 
 /// Whether the pod shares the room of its predecessor, see [`built_in_daemon`].
-fn takes_over(pod: &Pod, place: &Place<'_>) -> bool {
-    fn daemon(pod: &Pod) -> Option<&str> {
+fn replaces_built_in_daemon(pod: &Pod, place: &Place<'_>) -> bool {
+    fn daemon_name(pod: &Pod) -> Option<&str> {
         built_in_daemon(pod.metadata.namespace.as_deref()?, spec(pod))
     }
-    let precedes =
-        |other: &Pod| daemon(other) == daemon(pod) && requests(other, None) == requests(pod, None);
-    daemon(pod).is_some() && place.pods().any(precedes)
+    let is_predecessor = |other: &Pod| {
+        daemon_name(other) == daemon_name(pod) && requests(other, None) == requests(pod, None)
+    };
+    daemon_name(pod).is_some() && place.active_pods().any(is_predecessor)
 }
 
-fn shortage(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
-    if takes_over(pod, place) {
+fn check_resources(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
+    if replaces_built_in_daemon(pod, place) {
         return None;
     }
-    let short = |resource: &str, asked: i64, used: i64, capacity: i64| {
+    let out_of = |resource: &str, requested: i64, used: i64, capacity: i64| {
         let message = format!(
-            "Node didn't have enough resource: {resource}, requested: {asked}, used: {used}, \
+            "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, \
              capacity: {capacity}"
         );
         Some(Refusal::new(format!("OutOf{resource}"), message))
     };
-    let of_node = |name: &str| place.allocatable.get(name).and_then(parse_quantity);
-    let count = i64::try_from(place.pods().count()).unwrap_or(i64::MAX);
-    if let Some(places) = of_node("pods").map(Amount::units).filter(|places| count >= *places) {
-        return short("pods", 1, count, places);
+    let allocatable = |resource: &str| place.allocatable.get(resource).and_then(parse_quantity);
+
+    // Check the number of pods.
+    let pod_count = i64::try_from(place.active_pods().count()).unwrap_or(i64::MAX);
+    if let Some(max_pods) = allocatable("pods").map(Amount::units)
+        && pod_count >= max_pods
+    {
+        return out_of("pods", 1, pod_count, max_pods);
     }
-    let wanted = requests(pod, None);
-    let first = ["cpu", "memory", "ephemeral-storage"];
-    let rest = wanted.keys().map(String::as_str).filter(|name| !first.contains(name));
-    for name in first.into_iter().chain(rest) {
-        let asked = wanted.get(name).copied().unwrap_or_default();
-        // An unknown resource may belong to the cluster.
-        let Some(capacity) = of_node(name).map(Amount::millis).filter(|_| asked > 0) else {
+
+    // Check the standard resources first, and then all other resources that the pod requests.
+    let pod_requests = requests(pod, None);
+    let standard_resources = ["cpu", "memory", "ephemeral-storage"];
+    let other_resources =
+        pod_requests.keys().map(String::as_str).filter(|name| !standard_resources.contains(name));
+    for resource in standard_resources.into_iter().chain(other_resources) {
+        let requested = pod_requests.get(resource).copied().unwrap_or_default();
+        if requested <= 0 {
             continue;
-        };
-        let used: i64 = place.pods().map(|other| held(other, name)).sum();
-        if asked > capacity - used {
-            let unit = if name == "cpu" { 1 } else { 1000 };
-            return short(name, asked / unit, used / unit, capacity / unit);
+        }
+        // A resource that the node does not list may be managed for the whole cluster instead.
+        let Some(capacity) = allocatable(resource).map(Amount::millis) else { continue };
+        let used: i64 = place.active_pods().map(|other| amount_in_use(other, resource)).sum();
+        if requested > capacity - used {
+            // The amounts are in thousandths. The message keeps this unit only for CPU.
+            let unit = if resource == "cpu" { 1 } else { 1000 };
+            return out_of(resource, requested / unit, used / unit, capacity / unit);
         }
     }
     None
 }
 
-fn unselected(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
-    let view = NodeView { name: place.name, labels: &place.node.labels };
-    let why = "node(s) didn't match Pod's node affinity/selector";
-    (!view.suits(spec(pod))).then(|| failed(NODE_AFFINITY, why))
+fn check_node_affinity(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
+    let node = NodeView { name: place.name, labels: &place.node.labels };
+    if node.suits(spec(pod)) {
+        return None;
+    }
+    Some(predicate_refusal(NODE_AFFINITY, "node(s) didn't match Pod's node affinity/selector"))
 }
 
-fn port_taken(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
+fn check_host_ports(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     let ports = HostPorts::of(spec(pod));
-    let taken = place.pods().any(|other| ports.clash_with(spec(other)));
-    let why = "node(s) didn't have free ports for the requested pod ports";
-    taken.then(|| failed("NodePorts", why))
+    let is_taken = place.active_pods().any(|other| ports.clash_with(spec(other)));
+    let message = "node(s) didn't have free ports for the requested pod ports";
+    is_taken.then(|| predicate_refusal("NodePorts", message))
 }
 
 /// Taints with effect `NoExecute` also apply to running pods; static pods ignore the
 /// others.
-fn repelled(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
+fn check_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     let tolerations = spec(pod).tolerations.as_deref().unwrap_or_default();
-    let counts = |effect: &str| effect == "NoExecute" && !is_static(pod);
-    let why = "node(s) had taints that the pod didn't tolerate";
-    untolerated(tolerations, &place.node.taints, counts).map(|_| failed(TAINT_TOLERATION, why))
+    let effect_applies = |effect: &str| effect == "NoExecute" && !is_static(pod);
+    let message = "node(s) had taints that the pod didn't tolerate";
+    untolerated(tolerations, &place.node.taints, effect_applies)
+        .map(|_| predicate_refusal(TAINT_TOLERATION, message))
 }
 
 /// Amount of a resource that a pod uses, in thousandths.
-fn held(pod: &Pod, resource: &str) -> i64 {
-    let amount = |given| requests(pod, given).get(resource).copied().unwrap_or_default();
-    amount(None).min(amount(pod.status.as_ref()))
+fn amount_in_use(pod: &Pod, resource: &str) -> i64 {
+    let amount = |status| requests(pod, status).get(resource).copied().unwrap_or_default();
+    let requested = amount(None);
+    let allocated = amount(pod.status.as_ref());
+    requested.min(allocated)
 }
 
-fn failed(predicate: &'static str, why: &str) -> Refusal {
-    Refusal::new(predicate, format!("Predicate {predicate} failed: {why}"))
+fn predicate_refusal(predicate: &'static str, message: &str) -> Refusal {
+    Refusal::new(predicate, format!("Predicate {predicate} failed: {message}"))
 }
 
 #[cfg(test)]
@@ -149,7 +166,7 @@ mod tests {
 
     /// The reason for refusing `pod` on a node with these labels and taints, 2 CPUs, 1
     /// GiB and room for 3 pods.
-    fn judge(pod: &Pod, node: Value, others: &[Pod]) -> Option<(String, String)> {
+    fn refusal_on_test_node(pod: &Pod, node: Value, others: &[Pod]) -> Option<(String, String)> {
         let node = serde_json::from_value::<Node>(node).unwrap();
         let allocatable = [
             ("cpu", "2"),
@@ -167,10 +184,10 @@ mod tests {
             allocatable: &allocatable,
             others: &others,
         };
-        misfit(pod, &place).map(|found| (found.reason.into_owned(), found.message))
+        misfit(pod, &place).map(|refusal| (refusal.reason.into_owned(), refusal.message))
     }
 
-    fn asks(requests: Value) -> Pod {
+    fn pod_requesting(requests: Value) -> Pod {
         pod(json!({"containers": [{"name": "a", "resources": {"requests": requests}}]}))
     }
 
@@ -181,62 +198,82 @@ mod tests {
 
     #[test]
     fn pods_need_free_resources() {
-        let cpu = |amount: &str| asks(json!({"cpu": amount}));
-        let short = |resource: &str, asked: i64, used: i64, capacity: i64| {
+        let cpu = |amount: &str| pod_requesting(json!({"cpu": amount}));
+        let out_of = |resource: &str, requested: i64, used: i64, capacity: i64| {
             let message = format!(
-                "Node didn't have enough resource: {resource}, requested: {asked}, used: {used}, \
+                "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, \
                  capacity: {capacity}"
             );
             Some((format!("OutOf{resource}"), message))
         };
-        let given = json!({"phase": "Running", "containerStatuses": [{"name": "a", "image": "",
+        let allocated_one_cpu = json!({"phase": "Running", "containerStatuses": [{"name": "a", "image": "",
             "imageID": "", "ready": true, "restartCount": 0, "allocatedResources": {"cpu": "1"}}]});
-        let mut leaves = cpu("2");
-        leaves.metadata.deletion_timestamp =
+        let mut terminating = cpu("2");
+        terminating.metadata.deletion_timestamp =
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(
                 super::super::super::testing::at(0),
             ));
         let cases = [
             ("it fits exactly", cpu("1"), vec![cpu("1")], None),
-            ("too little", cpu("1001m"), vec![cpu("1")], short("cpu", 1001, 1000, 2000)),
+            ("too little", cpu("1001m"), vec![cpu("1")], out_of("cpu", 1001, 1000, 2000)),
             ("it asks for nothing", cpu("0"), vec![cpu("9")], None),
             (
                 "memory is told in bytes",
-                asks(json!({"memory": "2Gi"})),
+                pod_requesting(json!({"memory": "2Gi"})),
                 vec![],
-                short("memory", 2 << 30, 0, 1 << 30),
+                out_of("memory", 2 << 30, 0, 1 << 30),
             ),
             (
                 "storage",
-                asks(json!({"ephemeral-storage": "11Gi"})),
+                pod_requesting(json!({"ephemeral-storage": "11Gi"})),
                 vec![],
-                short("ephemeral-storage", 11 << 30, 0, 10 << 30),
+                out_of("ephemeral-storage", 11 << 30, 0, 10 << 30),
             ),
             (
                 "what the node counts",
-                asks(json!({"example.com/lens": "1"})),
-                vec![asks(json!({"example.com/lens": "1"}))],
-                short("example.com/lens", 1, 1, 1),
+                pod_requesting(json!({"example.com/lens": "1"})),
+                vec![pod_requesting(json!({"example.com/lens": "1"}))],
+                out_of("example.com/lens", 1, 1, 1),
             ),
-            ("what it does not know", asks(json!({"example.com/rod": "1"})), vec![], None),
-            ("no place left", cpu("0"), vec![cpu("0"), cpu("0"), cpu("0")], short("pods", 1, 3, 3)),
+            (
+                "what it does not know",
+                pod_requesting(json!({"example.com/rod": "1"})),
+                vec![],
+                None,
+            ),
+            (
+                "no place left",
+                cpu("0"),
+                vec![cpu("0"), cpu("0"), cpu("0")],
+                out_of("pods", 1, 3, 3),
+            ),
             (
                 "the other has ended",
                 cpu("2"),
                 vec![with_status(cpu("2"), json!({"phase": "Failed"}))],
                 None,
             ),
-            ("the other is about to end", cpu("2"), vec![leaves], short("cpu", 2000, 2000, 2000)),
+            (
+                "the other is about to end",
+                cpu("2"),
+                vec![terminating],
+                out_of("cpu", 2000, 2000, 2000),
+            ),
             (
                 "the other wants more later",
                 cpu("1"),
-                vec![with_status(cpu("2"), given.clone())],
+                vec![with_status(cpu("2"), allocated_one_cpu.clone())],
                 None,
             ),
-            ("the other wants less", cpu("1900m"), vec![with_status(cpu("100m"), given)], None),
+            (
+                "the other wants less",
+                cpu("1900m"),
+                vec![with_status(cpu("100m"), allocated_one_cpu)],
+                None,
+            ),
         ];
         for (name, pod, others, expected) in cases {
-            assert_eq!(judge(&pod, json!({}), &others), expected, "{name}");
+            assert_eq!(refusal_on_test_node(&pod, json!({}), &others), expected, "{name}");
         }
     }
 
@@ -285,9 +322,10 @@ mod tests {
             ("static pods come all the same", from_file, node("ssd", "NoExecute"), vec![], None),
         ];
         for (name, pod, node, others, expected) in cases {
-            let found = judge(&pod, node, &others);
-            let found = found.as_ref().map(|(reason, message)| (reason.as_str(), message.as_str()));
-            assert_eq!(found, expected, "{name}");
+            let refusal = refusal_on_test_node(&pod, node, &others);
+            let actual =
+                refusal.as_ref().map(|(reason, message)| (reason.as_str(), message.as_str()));
+            assert_eq!(actual, expected, "{name}");
         }
     }
 
@@ -305,7 +343,11 @@ mod tests {
             ("kube-system", "gateway", false),
             ("shop", "mesh", false),
         ] {
-            let refusal = judge(&daemon(namespace, name), json!({}), &[daemon(namespace, "mesh")]);
+            let refusal = refusal_on_test_node(
+                &daemon(namespace, name),
+                json!({}),
+                &[daemon(namespace, "mesh")],
+            );
             assert_eq!(refusal.is_none(), fits, "{namespace}/{name}");
         }
     }

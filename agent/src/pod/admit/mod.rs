@@ -43,12 +43,14 @@ impl Refusal {
     }
 }
 
-/// Whether the pod is new on this node. `found` are its containers.
-pub fn is_new(pod: &Pod, found: &[Container]) -> bool {
+/// Whether the pod is new on this node. `containers` are its containers.
+pub fn is_new(pod: &Pod, containers: &[Container]) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    phase.is_none_or(|phase| phase == "Pending")
-        && pod.metadata.deletion_timestamp.is_none()
-        && found.iter().all(|one| one.label(labels::CONTAINER) != labels::SANDBOX)
+    let is_pending = phase.is_none_or(|phase| phase == "Pending");
+    let is_terminating = pod.metadata.deletion_timestamp.is_some();
+    let has_sandbox =
+        containers.iter().any(|container| container.label(labels::CONTAINER) == labels::SANDBOX);
+    is_pending && !is_terminating && !has_sandbox
 }
 
 /// Whether an agent of this node has admitted the pod: only agents set the start time.
@@ -61,8 +63,8 @@ pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
     match devices.allocate(pod) {
         // The containers wait until these devices are released.
         Ok(()) | Err(Refused::NotYet) => None,
-        Err(Refused::Short(short)) => {
-            Some(Refusal::new("UnexpectedAdmissionError", short.to_string()))
+        Err(Refused::Short(shortage)) => {
+            Some(Refusal::new("UnexpectedAdmissionError", shortage.to_string()))
         }
     }
 }
@@ -83,23 +85,28 @@ pub struct Host {
 
 /// The reason why `pod` may not run on this node; `None` if it may.
 pub fn refusal(pod: &Pod, host: &Host) -> Option<Refusal> {
-    refusal_with(pod, host, &[])
+    refusal_with_unsafe_sysctls(pod, host, &[])
 }
 
 /// Like [`refusal`], on a node that allows these unsafe sysctls.
-pub(crate) fn refusal_with(pod: &Pod, host: &Host, unsafe_sysctls: &[String]) -> Option<Refusal> {
+pub(crate) fn refusal_with_unsafe_sysctls(
+    pod: &Pod,
+    host: &Host,
+    unsafe_sysctls: &[String],
+) -> Option<Refusal> {
     let spec = spec(pod);
     if host.shutting_down {
         let message = "Pod was rejected as the node is shutting down.";
         return Some(Refusal::new(reasons::NODE_SHUTDOWN, message));
     }
     let conditions = host.pressures.conditions();
-    if !conditions.is_empty() && !is_critical(pod) && !endures(pod, &conditions) {
+    if !conditions.is_empty() && !is_critical(pod) && !is_admitted_under_pressure(pod, &conditions)
+    {
         let message = format!("The node had condition: [{}]. ", conditions.join(" "));
         return Some(Refusal::new(EVICTED, message));
     }
-    let labels = pod.metadata.labels.as_ref();
-    if labels.and_then(|labels| labels.get(OS_LABEL)).is_some_and(|os| os != "linux") {
+    let os_label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(OS_LABEL));
+    if os_label.is_some_and(|os| os != "linux") {
         let message =
             format!("Failed to admit pod as the `{OS_LABEL}` label doesn't match node label");
         return Some(Refusal::new("PodOSSelectorNodeLabelDoesNotMatch", message));
@@ -108,40 +115,60 @@ pub(crate) fn refusal_with(pod: &Pod, host: &Host, unsafe_sysctls: &[String]) ->
         let message = "Failed to admit pod as the OS field doesn't match node OS";
         return Some(Refusal::new("PodOSNotSupported", message));
     }
-    let context = spec.security_context.as_ref();
-    if let Some(message) = sysctls::forbidden(spec, unsafe_sysctls) {
+    if let Some(message) = sysctls::forbidden_sysctl_message(spec, unsafe_sysctls) {
         return Some(Refusal::new(reasons::SYSCTL_FORBIDDEN, message));
     }
-    let confines = |profile: Option<&AppArmorProfile>| {
-        profile.is_some_and(|profile| profile.type_ != "Unconfined")
-    };
-    let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let confined = confines(context.and_then(|context| context.app_armor_profile.as_ref()))
-        || containers.any(|container| {
-            let own = container.security_context.as_ref();
-            confines(own.and_then(|own| own.app_armor_profile.as_ref()))
-        });
-    if confined && !host.app_armor {
+    if needs_app_armor(pod) && !host.app_armor {
         let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
         return Some(Refusal::new("AppArmor", message));
     }
     None
 }
 
+/// Whether the pod or one of its containers asks for an AppArmor profile other than `Unconfined`.
+fn needs_app_armor(pod: &Pod) -> bool {
+    let spec = spec(pod);
+    let is_confining = |profile: Option<&AppArmorProfile>| {
+        profile.is_some_and(|profile| profile.type_ != "Unconfined")
+    };
+
+    let pod_context = spec.security_context.as_ref();
+    if is_confining(pod_context.and_then(|context| context.app_armor_profile.as_ref())) {
+        return true;
+    }
+    let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    containers.any(|container| {
+        let container_context = container.security_context.as_ref();
+        is_confining(container_context.and_then(|context| context.app_armor_profile.as_ref()))
+    })
+}
+
 /// Whether a pod is admitted despite these conditions: under memory pressure, one that
 /// requests memory or tolerates the condition.
-fn endures(pod: &Pod, conditions: &[&str]) -> bool {
-    let tolerates = |one: &Toleration| {
-        let key = one.key.as_deref().unwrap_or_default();
-        let effect = one.effect.as_deref().unwrap_or_default();
-        matches!(key, "" | "node.kubernetes.io/memory-pressure")
-            && matches!(effect, "" | "NoSchedule")
-            && (one.operator.as_deref() == Some("Exists")
-                || (!key.is_empty() && one.value.as_deref().is_none_or(str::is_empty)))
-    };
-    conditions == ["MemoryPressure"]
-        && (qos_class(spec(pod)) != "BestEffort"
-            || spec(pod).tolerations.iter().flatten().any(tolerates))
+fn is_admitted_under_pressure(pod: &Pod, conditions: &[&str]) -> bool {
+    if conditions != ["MemoryPressure"] {
+        return false;
+    }
+    if qos_class(spec(pod)) != "BestEffort" {
+        return true;
+    }
+    spec(pod).tolerations.iter().flatten().any(tolerates_memory_pressure)
+}
+
+/// Whether the toleration matches the taint `node.kubernetes.io/memory-pressure:NoSchedule`.
+fn tolerates_memory_pressure(toleration: &Toleration) -> bool {
+    // An empty key matches all keys, and an empty effect matches all effects.
+    let key = toleration.key.as_deref().unwrap_or_default();
+    let effect = toleration.effect.as_deref().unwrap_or_default();
+    let key_matches = matches!(key, "" | "node.kubernetes.io/memory-pressure");
+    let effect_matches = matches!(effect, "" | "NoSchedule");
+
+    // The taint has no value. So the toleration must accept any value, or expect an empty one.
+    let accepts_any_value = toleration.operator.as_deref() == Some("Exists");
+    let expects_empty_value =
+        !key.is_empty() && toleration.value.as_deref().is_none_or(str::is_empty);
+
+    key_matches && effect_matches && (accepts_any_value || expects_empty_value)
 }
 
 #[cfg(test)]
@@ -195,9 +222,10 @@ mod tests {
             if spec.get("containers").is_none() {
                 spec["containers"] = json!([]);
             }
-            let found = refusal(&pod(spec.clone()), &Host::default());
-            let found = found.as_ref().map(|found| (found.reason.as_ref(), found.message.as_str()));
-            assert_eq!(found, expected, "{spec}");
+            let result = refusal(&pod(spec.clone()), &Host::default());
+            let actual =
+                result.as_ref().map(|refusal| (refusal.reason.as_ref(), refusal.message.as_str()));
+            assert_eq!(actual, expected, "{spec}");
         }
         let armored = pod(json!({"containers": [], "securityContext": armor("RuntimeDefault")}));
         assert_eq!(refusal(&armored, &Host { app_armor: true, ..Host::default() }), None);
@@ -208,32 +236,32 @@ mod tests {
         for (os, refused) in [("linux", false), ("windows", true)] {
             let mut pod = pod(json!({"containers": []}));
             pod.metadata.labels = Some([(OS_LABEL.to_owned(), os.to_owned())].into());
-            let found = refusal(&pod, &Host::default()).map(|found| found.reason);
+            let reason = refusal(&pod, &Host::default()).map(|refusal| refusal.reason);
             let expected = refused.then_some("PodOSSelectorNodeLabelDoesNotMatch".into());
-            assert_eq!(found, expected, "{os}");
+            assert_eq!(reason, expected, "{os}");
         }
     }
 
     #[test]
     fn running_pods_skip_admission() {
         let fresh = pod(json!({"containers": []}));
-        let with = |status: serde_json::Value| Pod {
+        let with_status = |status: serde_json::Value| Pod {
             status: Some(serde_json::from_value(status).unwrap()),
             ..fresh.clone()
         };
-        let mut leaves = fresh.clone();
-        leaves.metadata.deletion_timestamp =
+        let mut terminating = fresh.clone();
+        terminating.metadata.deletion_timestamp =
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(9)));
         let cases = [
             ("it is new", fresh.clone(), vec![], true),
-            ("the API says that it waits", with(json!({"phase": "Pending"})), vec![], true),
-            ("it ran", with(json!({"phase": "Running"})), vec![], false),
-            ("it has ended", with(json!({"phase": "Failed"})), vec![], false),
-            ("it is to go", leaves, vec![], false),
+            ("the API says that it waits", with_status(json!({"phase": "Pending"})), vec![], true),
+            ("it ran", with_status(json!({"phase": "Running"})), vec![], false),
+            ("it has ended", with_status(json!({"phase": "Failed"})), vec![], false),
+            ("it is to go", terminating, vec![], false),
             ("it has a sandbox", fresh, vec![sandbox(0, false)], false),
         ];
-        for (name, pod, found, expected) in cases {
-            assert_eq!(is_new(&pod, &found), expected, "{name}");
+        for (name, pod, containers, expected) in cases {
+            assert_eq!(is_new(&pod, &containers), expected, "{name}");
         }
     }
 
@@ -242,14 +270,14 @@ mod tests {
         let memory = Pressures { memory: true, ..Pressures::default() };
         let both = Pressures { disk: true, ..memory };
         let plain = || json!({"containers": [{"name": "a"}]});
-        let asks =
+        let with_request =
             || json!({"containers": [{"name": "a", "resources": {"requests": {"cpu": "1m"}}}]});
         let tolerates = |key: &str| json!({"containers": [], "tolerations": [{"key": key, "operator": "Exists"}]});
         let critical = || json!({"containers": [], "priority": 2_000_000_000});
         let cases = [
             ("nothing is short", plain(), Pressures::default(), None),
             ("memory", plain(), memory, Some("The node had condition: [MemoryPressure]. ")),
-            ("it has asked for something", asks(), memory, None),
+            ("it has asked for something", with_request(), memory, None),
             ("it tolerates", tolerates("node.kubernetes.io/memory-pressure"), memory, None),
             (
                 "it tolerates something else",
@@ -259,16 +287,16 @@ mod tests {
             ),
             (
                 "disk too",
-                asks(),
+                with_request(),
                 both,
                 Some("The node had condition: [MemoryPressure DiskPressure]. "),
             ),
             ("critical", critical(), both, None),
         ];
         for (name, spec, pressures, expected) in cases {
-            let found = refusal(&pod(spec), &Host { pressures, ..Host::default() });
-            assert_eq!(found.as_ref().map(|found| found.message.as_str()), expected, "{name}");
-            assert!(found.is_none_or(|found| found.reason == "Evicted"));
+            let result = refusal(&pod(spec), &Host { pressures, ..Host::default() });
+            assert_eq!(result.as_ref().map(|refusal| refusal.message.as_str()), expected, "{name}");
+            assert!(result.is_none_or(|refusal| refusal.reason == "Evicted"));
         }
     }
 }

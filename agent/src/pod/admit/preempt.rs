@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{is_critical, is_static, is_terminal, spec};
 
 use super::super::resources::qos_class;
-use super::fit::{Place, lacks_only_room, misfit};
+use super::fit::{Place, lacks_only_resources, misfit};
 
 /// The pods to evict so that `pod` fits; `None` if it is not critical or that would not
 /// suffice.
@@ -22,20 +22,25 @@ pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
     if !is_critical(pod) {
         return None;
     }
-    let (mut candidates, mut staying): (Vec<_>, Vec<_>) =
-        place.others.iter().cloned().partition(|other| !is_terminal(other) && yields(other, pod));
-    let beside = |others: &[Arc<Pod>]| misfit(pod, &Place { others, ..*place });
-    // Evictions free only resources; other conflicts remain.
-    if beside(&staying).is_some() || !lacks_only_room(pod, place) {
+    let is_candidate = |other: &Arc<Pod>| !is_terminal(other) && may_be_evicted_for(other, pod);
+    let (mut candidates, mut kept_pods): (Vec<_>, Vec<_>) =
+        place.others.iter().cloned().partition(is_candidate);
+    let fits_beside = |others: &[Arc<Pod>]| misfit(pod, &Place { others, ..*place }).is_none();
+
+    // Give up if the pod does not fit even after all candidates are evicted. Also give up if the
+    // pod has a conflict that is not about resources, because preemption only frees resources.
+    if !fits_beside(&kept_pods) || !lacks_only_resources(pod, place) {
         return None;
     }
-    // Most important first: pods that can stay are kept.
-    candidates.sort_by_key(|other| worth(other));
+
+    // Add the candidates back one by one, the most important first. A candidate becomes a victim
+    // only if the critical pod would not fit beside it.
+    candidates.sort_by_key(|other| importance_key(other));
     let mut victims = Vec::new();
     while let Some(candidate) = candidates.pop() {
-        staying.push(candidate);
-        if beside(&staying).is_some() {
-            victims.extend(staying.pop());
+        kept_pods.push(candidate);
+        if !fits_beside(&kept_pods) {
+            victims.extend(kept_pods.pop());
         }
     }
     Some(victims)
@@ -43,21 +48,21 @@ pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
 
 /// Whether `other` may be evicted for `pod`: any pod that is not critical, and pods of
 /// lower priority except static ones.
-fn yields(other: &Pod, pod: &Pod) -> bool {
+fn may_be_evicted_for(other: &Pod, pod: &Pod) -> bool {
     let priority = |pod: &Pod| spec(pod).priority.unwrap_or_default();
     !is_critical(other) || (!is_static(other) && priority(other) < priority(pod))
 }
 
 /// Importance of a pod: quality of service, then priority. Names come last, so that the
 /// result is stable.
-fn worth(pod: &Pod) -> (u8, i32, Option<String>, Option<String>) {
-    let class = match qos_class(spec(pod)) {
+fn importance_key(pod: &Pod) -> (u8, i32, Option<String>, Option<String>) {
+    let qos_rank = match qos_class(spec(pod)) {
         "Guaranteed" => 2,
         "Burstable" => 1,
         _ => 0,
     };
     let meta = &pod.metadata;
-    (class, spec(pod).priority.unwrap_or_default(), meta.namespace.clone(), meta.name.clone())
+    (qos_rank, spec(pod).priority.unwrap_or_default(), meta.namespace.clone(), meta.name.clone())
 }
 
 #[cfg(test)]
@@ -72,7 +77,7 @@ mod tests {
     const CRITICAL: i32 = 2_000_000_000;
 
     /// A pod that requests `cpu` milli-CPUs; `more` is merged into its spec.
-    fn asks(name: &str, cpu: u32, more: Value) -> Pod {
+    fn pod_requesting(name: &str, cpu: u32, more: Value) -> Pod {
         let cpu = json!({"cpu": format!("{cpu}m")});
         let resources = if cpu["cpu"] == "0m" { json!({}) } else { json!({"requests": cpu}) };
         let mut spec = json!({"containers": [{"name": "a", "resources": resources}]});
@@ -83,33 +88,40 @@ mod tests {
     }
 
     /// Name, new pod, existing pods, and the names of those to evict.
-    type Case = (&'static str, Pod, Vec<Pod>, Option<&'static [&'static str]>);
+    type PreemptionCase = (&'static str, Pod, Vec<Pod>, Option<&'static [&'static str]>);
 
-    fn guaranteed(name: &str, cpu: &str) -> Pod {
+    fn guaranteed_pod(name: &str, cpu: &str) -> Pod {
         let amounts = json!({"cpu": cpu, "memory": "1Mi"});
         let resources = json!({"requests": amounts, "limits": amounts});
-        asks(name, 0, json!({"containers": [{"name": "a", "resources": resources}]}))
+        pod_requesting(name, 0, json!({"containers": [{"name": "a", "resources": resources}]}))
     }
 
     #[test]
     fn only_critical_pods_preempt_and_as_few_as_possible() {
-        let plain = |name: &str, cpu| asks(name, cpu, json!({}));
-        let prior = |name: &str, cpu, priority: i32| asks(name, cpu, json!({"priority": priority}));
+        let plain = |name: &str, cpu| pod_requesting(name, cpu, json!({}));
+        let with_priority = |name: &str, cpu, priority: i32| {
+            pod_requesting(name, cpu, json!({"priority": priority}))
+        };
         let port = json!({"containers": [{"name": "a", "ports": [{"containerPort": 80, "hostPort": 80}],
             "resources": {"requests": {"cpu": "1"}}}]});
         let with_port = |name: &str, priority: i32| {
             let mut more = port.clone();
             more["priority"] = json!(priority);
-            asks(name, 0, more)
+            pod_requesting(name, 0, more)
         };
-        let critical = |cpu| prior("critical", cpu, CRITICAL);
-        let mut from_file = prior("from-file", 1500, CRITICAL);
+        let critical = |cpu| with_priority("critical", cpu, CRITICAL);
+        let mut from_file = with_priority("from-file", 1500, CRITICAL);
         from_file.metadata.annotations =
             Some([("kubernetes.io/config.source".to_owned(), "file".to_owned())].into());
         let mut ended = plain("ended", 2000);
         ended.status = Some(serde_json::from_value(json!({"phase": "Succeeded"})).unwrap());
-        let cases: [Case; 12] = [
-            ("it is not critical", prior("p", 1000, CRITICAL - 1), vec![plain("a", 2000)], None),
+        let cases: [PreemptionCase; 12] = [
+            (
+                "it is not critical",
+                with_priority("p", 1000, CRITICAL - 1),
+                vec![plain("a", 2000)],
+                None,
+            ),
             (
                 "one suffices",
                 critical(1000),
@@ -119,19 +131,19 @@ mod tests {
             (
                 "the less important one",
                 critical(1000),
-                vec![prior("a", 1000, 5), prior("b", 1000, 1)],
+                vec![with_priority("a", 1000, 5), with_priority("b", 1000, 1)],
                 Some(&["b"]),
             ),
             (
                 "who was promised less, though it is more important",
                 critical(1000),
-                vec![guaranteed("a", "1"), prior("b", 1000, 9)],
+                vec![guaranteed_pod("a", "1"), with_priority("b", 1000, 9)],
                 Some(&["b"]),
             ),
             (
                 "both, where one leaves too little",
                 critical(1500),
-                vec![guaranteed("a", "1"), plain("b", 1000)],
+                vec![guaranteed_pod("a", "1"), plain("b", 1000)],
                 Some(&["a", "b"]),
             ),
             (
@@ -142,12 +154,12 @@ mod tests {
             ),
             (
                 "a less critical one",
-                prior("p", 1000, CRITICAL + 1),
-                vec![prior("a", 2000, CRITICAL)],
+                with_priority("p", 1000, CRITICAL + 1),
+                vec![with_priority("a", 2000, CRITICAL)],
                 Some(&["a"]),
             ),
-            ("one as critical", critical(1000), vec![prior("a", 2000, CRITICAL)], None),
-            ("one from a file", prior("p", 1000, CRITICAL + 1), vec![from_file], None),
+            ("one as critical", critical(1000), vec![with_priority("a", 2000, CRITICAL)], None),
+            ("one from a file", with_priority("p", 1000, CRITICAL + 1), vec![from_file], None),
             ("more than there is", critical(5000), vec![plain("a", 1000)], None),
             (
                 "a port is not room",
@@ -170,11 +182,11 @@ mod tests {
             let node = NodeFacts::default();
             let place =
                 Place { name: "n1", node: &node, allocatable: &allocatable, others: &others };
-            let found = victims(&pod, &place);
-            let found: Option<Vec<_>> = found
-                .as_ref()
-                .map(|all| all.iter().map(|one| one.metadata.name.as_deref().unwrap()).collect());
-            assert_eq!(found.as_deref(), expected, "{name}");
+            let evicted = victims(&pod, &place);
+            let evicted_names: Option<Vec<_>> = evicted.as_ref().map(|pods| {
+                pods.iter().map(|victim| victim.metadata.name.as_deref().unwrap()).collect()
+            });
+            assert_eq!(evicted_names.as_deref(), expected, "{name}");
         }
     }
 }

@@ -20,8 +20,8 @@ const SAFE_SYSCTLS: [&str; 12] = [
 ];
 
 /// Beginnings of the sysctls that belong to an IPC namespace, and to a network namespace.
-const OF_IPC: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
-const OF_NETWORK: &str = "net.";
+const IPC_SYSCTL_PREFIXES: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
+const NETWORK_SYSCTL_PREFIX: &str = "net.";
 
 /// A sysctl's name with dots; slashes are equivalent.
 pub fn sysctl_name(name: &str) -> String {
@@ -33,33 +33,40 @@ pub fn sysctl_name(name: &str) -> String {
 pub fn sysctl_pattern(text: &str) -> Result<String, &'static str> {
     let pattern = sysctl_name(text.trim());
     let name = pattern.strip_suffix('*').unwrap_or(&pattern);
-    let is_name = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
-    let is_namespaced = OF_IPC.iter().chain([&OF_NETWORK]).any(|start| name.starts_with(start));
-    // An empty list of the flag is one empty pattern, which matches nothing.
-    ((is_name && is_namespaced) || pattern.is_empty()).then_some(pattern).ok_or(
-        "expected a sysctl within net.*, kernel.shm*, kernel.msg*, kernel.sem or fs.mqueue.*; \
-         all others would change the whole machine",
-    )
+    let is_valid_name = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
+    let is_namespaced = name.starts_with(NETWORK_SYSCTL_PREFIX)
+        || IPC_SYSCTL_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    // If the flag is set to an empty list, it yields one empty pattern, which matches nothing.
+    if (is_valid_name && is_namespaced) || pattern.is_empty() {
+        return Ok(pattern);
+    }
+    Err("expected a sysctl within net.*, kernel.shm*, kernel.msg*, kernel.sem or fs.mqueue.*; \
+         all others would change the whole machine")
 }
 
 /// The kubelet's message about the first sysctl that a pod may not set.
-pub(super) fn forbidden(spec: &PodSpec, allowed: &[String]) -> Option<String> {
-    spec.security_context.as_ref()?.sysctls.iter().flatten().find_map(|sysctl| {
+pub(super) fn forbidden_sysctl_message(spec: &PodSpec, allowed: &[String]) -> Option<String> {
+    let pod_context = spec.security_context.as_ref()?;
+    pod_context.sysctls.iter().flatten().find_map(|sysctl| {
         let name = sysctl_name(&sysctl.name);
-        let matches = |pattern: &String| {
-            pattern.strip_suffix('*').map_or(name == *pattern, |prefix| name.starts_with(prefix))
+        let matches_name = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == *pattern,
         };
-        let is_of_network = name.starts_with(OF_NETWORK);
-        let why = if !SAFE_SYSCTLS.contains(&name.as_str()) && !allowed.iter().any(matches) {
+        let is_allowed = SAFE_SYSCTLS.contains(&name.as_str()) || allowed.iter().any(matches_name);
+        let is_network_sysctl = name.starts_with(NETWORK_SYSCTL_PREFIX);
+
+        // If the pod shares the host's namespace, even an allowed sysctl would change the host.
+        let reason = if !is_allowed {
             "not allowlisted"
-        } else if is_of_network && spec.host_network == Some(true) {
+        } else if is_network_sysctl && spec.host_network == Some(true) {
             "not allowed with host net enabled"
-        } else if !is_of_network && spec.host_ipc == Some(true) {
+        } else if !is_network_sysctl && spec.host_ipc == Some(true) {
             "not allowed with host ipc enabled"
         } else {
             return None;
         };
-        Some(format!("forbidden sysctl: {name:?} {why}"))
+        Some(format!("forbidden sysctl: {name:?} {reason}"))
     })
 }
 
@@ -75,7 +82,7 @@ mod tests {
             assert!(sysctl_pattern(refused).is_err(), "{refused}");
         }
         let allowed =
-            ["net/core/somaxconn", " fs.mqueue.*", ""].map(|one| sysctl_pattern(one).unwrap());
+            ["net/core/somaxconn", " fs.mqueue.*", ""].map(|text| sysctl_pattern(text).unwrap());
         let cases = [
             ("net.core.somaxconn", "hostIPC", true),
             ("net.core.somaxconn", "hostNetwork", false),
@@ -86,8 +93,9 @@ mod tests {
         for (name, shared, is_admitted) in cases {
             let context = json!({"sysctls": [{"name": name, "value": "1"}]});
             let spec = json!({"containers": [], shared: true, "securityContext": context});
-            let found = forbidden(&serde_json::from_value(spec).unwrap(), &allowed);
-            assert_eq!(found.is_none(), is_admitted, "{name} with {shared}");
+            let message =
+                forbidden_sysctl_message(&serde_json::from_value(spec).unwrap(), &allowed);
+            assert_eq!(message.is_none(), is_admitted, "{name} with {shared}");
         }
     }
 }

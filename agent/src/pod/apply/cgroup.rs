@@ -5,29 +5,43 @@ use skiff_api::pod::{spec, uid};
 
 use super::super::context::Context;
 use super::super::resources::{memory_limit_of, pod_limits};
-use crate::cgroup::controllers::enforceable;
+use crate::cgroup::controllers::enforceable_limits;
 use crate::error::StepError;
 use crate::events::Severity;
 use crate::runtime::{Container, Limits, labels};
 
 /// Creates or updates the pod's cgroup and returns it as parent for containers; `None`
 /// for a pod without one.
-pub(super) async fn parent(ctx: &Context, pod: &Pod) -> Result<Option<String>, StepError> {
+pub(super) async fn ensure_pod_cgroup(
+    ctx: &Context,
+    pod: &Pod,
+) -> Result<Option<String>, StepError> {
     let Some(limits) = pod_limits(pod, ctx.config.pod_pids, &ctx.allocatable) else {
         return Ok(None);
     };
-    let began = std::time::Instant::now();
-    let made = ctx.cgroups.ensure(uid(pod), &limits).await;
-    crate::metrics::operations::CGROUPS.observe(&[("operation_type", "update")], began);
-    made.map(Some).map_err(|error| StepError::during("cannot make the pod's cgroup".into(), error))
+
+    let started_at = std::time::Instant::now();
+    let result = ctx.cgroups.ensure(uid(pod), &limits).await;
+    crate::metrics::operations::CGROUPS.observe(&[("operation_type", "update")], started_at);
+    result
+        .map(Some)
+        .map_err(|error| StepError::during("cannot make the pod's cgroup".into(), error))
 }
 
 /// Records an event for each limit of a container that the kernel cannot enforce.
-pub(super) fn warn_of_void_limits(ctx: &Context, pod: &Pod, container: &str, limits: &Limits) {
+pub(super) fn warn_of_unenforceable_limits(
+    ctx: &Context,
+    pod: &Pod,
+    container: &str,
+    limits: &Limits,
+) {
     // Nobody has asked for the default limit of processes.
     let limits = Limits { pids: ctx.config.pod_pids, ..limits.clone() };
-    for controller in ctx.cgroups.missing().into_iter().filter(|one| one.is_needed(&limits)) {
-        let message = format!("On node {} {}", ctx.config.node_name, controller.warning());
+    for controller in ctx.cgroups.missing() {
+        if !controller.is_needed_for(&limits) {
+            continue;
+        }
+        let message = format!("On node {} {}", ctx.config.node_name, controller.missing_warning());
         ctx.recorder.pod(pod, Some(container), Severity::Warning, "LimitNotEnforced", message);
     }
 }
@@ -39,15 +53,18 @@ pub async fn resize(
     id: &str,
     limits: &Limits,
 ) -> Result<Container, String> {
-    check_memory_usage(ctx, pod, id, limits).await?;
-    // The pod's CPU weight is the sum of those of its containers.
-    parent(ctx, pod).await?;
+    check_usage_fits_memory_limit(ctx, pod, id, limits).await?;
+
+    // Update the pod's cgroup too, because its CPU weight is the sum of its containers' weights.
+    ensure_pod_cgroup(ctx, pod).await?;
     ctx.runtime.update(id, limits).await.map_err(|error| error.to_string())?;
-    let found = ctx.runtime.inspect(id).await.map_err(|error| error.to_string())?;
-    let enforced = Limits { pids: limits.pids, ..found.limits.clone() };
-    let enforced = enforceable(enforced, &ctx.cgroups.missing());
+
+    // Read the limits back, to verify that the runtime has applied them.
+    let container = ctx.runtime.inspect(id).await.map_err(|error| error.to_string())?;
+    let reported = Limits { pids: limits.pids, ..container.limits.clone() };
+    let enforced = enforceable_limits(reported, &ctx.cgroups.missing());
     if enforced == *limits {
-        Ok(found)
+        Ok(container)
     } else {
         Err(format!("the runtime enforces {enforced} instead of {limits}"))
     }
@@ -55,23 +72,29 @@ pub async fn resize(
 
 /// Checks that the container uses less than its new memory limit; otherwise it would be
 /// killed.
-async fn check_memory_usage(
+async fn check_usage_fits_memory_limit(
     ctx: &Context,
     pod: &Pod,
     id: &str,
     limits: &Limits,
 ) -> Result<(), StepError> {
-    let found = ctx.runtime.inspect(id).await?;
-    if limits
-        .memory_bytes
-        .is_none_or(|next| found.limits.memory_bytes.is_some_and(|now| now <= next))
-    {
+    let container = ctx.runtime.inspect(id).await?;
+
+    // The resize is dangerous only if it adds a memory limit or lowers the limit.
+    let Some(new_limit) = limits.memory_bytes else { return Ok(()) };
+    if container.limits.memory_bytes.is_some_and(|old_limit| old_limit <= new_limit) {
         return Ok(());
     }
-    let name = found.label(labels::CONTAINER);
-    let mut all = spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
-    let own = all.find(|own| own.name == name).and_then(|own| own.resources.as_ref());
-    let Some(limit) = memory_limit_of(spec(pod), own) else { return Ok(()) };
+
+    // Find the limit that the pod's spec sets for this container.
+    let name = container.label(labels::CONTAINER);
+    let pod_spec = spec(pod);
+    let mut containers = pod_spec.init_containers.iter().flatten().chain(&pod_spec.containers);
+    let desired = containers.find(|candidate| candidate.name == name);
+    let resources = desired.and_then(|desired| desired.resources.as_ref());
+    let Some(limit) = memory_limit_of(pod_spec, resources) else { return Ok(()) };
+
+    // Compare that limit with the memory that the container uses now.
     let used = ctx.runtime.stats(id).await?.memory_bytes;
     if i64::try_from(used).is_ok_and(|used| used < limit) {
         return Ok(());

@@ -8,160 +8,261 @@ use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use skiff_api::pod::{container_named, uid};
 
 use super::super::context::Context;
-use super::{Start, containers_of, create};
+use super::{Start, containers_of, create_container};
 use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, Mount, State, labels};
 use crate::volume::declared::{
-    Directory, MountTable, Source, claim_at, clean, is_storage, volume_at,
+    ClaimDirectory, ContainerMountTable, CopySource, claim_mount_at, is_persistent_storage,
+    normalize_container_path, volume_name_at,
 };
 
 const NOT_ON_CLAIM: &str = "VolumeNotOnClaim";
 const IMAGE_FILES_HIDDEN: &str = "ImageFilesHidden";
 /// Errors of a claim that takes no files from root, such as some NFS exports.
-const REFUSALS: [ErrorKind; 2] = [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
+const WRITE_REFUSED_ERRORS: [ErrorKind; 2] =
+    [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
 
 /// Prepares the directories on the claims, and returns the mounts that `spec` lacks.
-pub(super) async fn mounts(
+pub(super) async fn prepare_mounts(
     ctx: &Context,
     pod: &Pod,
-    wanted: &Spec,
+    desired: &Spec,
     start: &Start,
     spec: &ContainerSpec,
     image_id: &str,
 ) -> Result<Vec<Mount>> {
-    let mut mounts = Vec::new();
-    let Some(table) = MountTable::of(pod, wanted, &spec.mounts) else { return Ok(mounts) };
+    // A container that mounts no claim needs no further mounts.
+    let Some(mount_table) = ContainerMountTable::for_container(pod, desired, &spec.mounts) else {
+        return Ok(Vec::new());
+    };
+
+    // Find the image's `VOLUME`s that are below the mount point of a claim.
     let declared = ctx.runtime.declared_volumes(&spec.image).await?;
-    let mut paths: Vec<_> = declared.iter().map(|path| clean(path)).collect();
-    paths.retain(|path| table.is_below_claim(path));
-    // Outer ones first: an inner directory would make its parent look used.
+    let mut paths: Vec<_> = declared.iter().map(|path| normalize_container_path(path)).collect();
+    paths.retain(|path| mount_table.is_below_claim(path));
+    // Handle outer paths first. Otherwise, creating an inner directory would make its parent look
+    // as if it were already in use.
     paths.sort();
     paths.dedup();
-    let fs_group =
-        skiff_api::pod::spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
-    let warn = |message: String| {
-        ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, NOT_ON_CLAIM, message);
-    };
+
+    let container = NewContainer { ctx, pod, start, spec, image_id };
+    let mut extra_mounts = Vec::new();
     for (index, path) in paths.iter().enumerate() {
-        let failed = || format!("cannot keep the image's VOLUME {path:?} on its claim");
-        let old = old_volumes(ctx, pod, wanted, path).await?;
-        let mut directory = table.follow(path).await.with_context(failed)?;
-        match &directory {
-            None => warn(format!(
+        // Prepare the directory on the claim that corresponds to this path.
+        let old_volumes = find_old_volumes(ctx, pod, desired, path).await?;
+        let directory = container.prepare_directory(&mount_table, path, &old_volumes).await?;
+        container.warn_of_uncopied_files(directory.as_ref(), path, &old_volumes).await;
+        let Some(directory) = directory else { continue };
+
+        // Bind the directory to a path on the host, from where Docker mounts it.
+        let relative_path =
+            format!("subpaths/{}/{}/declared-{index}", directory.volume, start.name);
+        let host_path = ctx.config.pod_dir(uid(pod)).join(relative_path);
+        let mount = directory
+            .bind_for_container(&host_path, path)
+            .await
+            .with_context(|| error_context(path))?;
+        extra_mounts.push(mount);
+    }
+    Ok(extra_mounts)
+}
+
+/// Returns the text that precedes an error about the image's `VOLUME` at `path`.
+fn error_context(path: &Path) -> String {
+    format!("cannot keep the image's VOLUME {path:?} on its claim")
+}
+
+/// A container that is about to be created, and whose `VOLUME`s must be put on its claims.
+struct NewContainer<'a> {
+    ctx: &'a Context,
+    pod: &'a Pod,
+    start: &'a Start,
+    /// The container's parameters for the runtime, still without the mounts for its `VOLUME`s.
+    spec: &'a ContainerSpec,
+    image_id: &'a str,
+}
+
+impl NewContainer<'_> {
+    /// Finds the claim's directory for the `VOLUME` at `path`, and gives a new directory its first
+    /// files. Returns `None` if the container must use Docker's anonymous volume instead.
+    async fn prepare_directory(
+        &self,
+        mount_table: &ContainerMountTable,
+        path: &Path,
+        old_volumes: &[OldVolume],
+    ) -> Result<Option<ClaimDirectory>> {
+        let directory =
+            mount_table.resolve_claim_directory(path).await.with_context(|| error_context(path))?;
+        let Some(directory) = directory else {
+            let message = format!(
                 "a symbolic link leads the image's VOLUME {path:?} off its claim, so files there \
                  are deleted with the container; replace the link by a directory"
-            )),
-            Some(new) if new.needs_files().await.with_context(failed)? => {
-                // Docker's volume stays if the claim cannot take files, or if they are still in use.
-                if new.is_read_only() || old.first().is_some_and(|(owner, _)| owner.is_running()) {
-                    directory = None;
-                } else {
-                    let source = match old.first() {
-                        Some((_, dir)) => dir.clone(),
-                        None => image_files(ctx, start, spec, path).await?,
-                    };
-                    let image_id = old.is_empty().then(|| image_id.to_owned());
-                    match new.fill(Source { dir: source.clone(), image_id }, fs_group).await {
-                        Err(error) if REFUSALS.contains(&error.kind()) => directory = None,
-                        filled if old.is_empty() => filled.with_context(failed)?,
-                        filled => filled.with_context(|| {
-                            format!("{}; save {source:?} before you delete the pod", failed())
-                        })?,
-                    }
-                }
-            }
-            Some(used) => {
-                // The comparison only leads to a warning, so the container starts without it too.
-                let compared = warn_of_image_files(ctx, pod, start, spec, image_id, used, path);
-                if let Err(error) = compared.await {
-                    let error = format!("{error:#}");
-                    tracing::warn!(error, ?path, "cannot compare an image's VOLUME with its claim");
-                }
-            }
+            );
+            self.record_warning(NOT_ON_CLAIM, message);
+            return Ok(None);
+        };
+
+        // A new directory gets the files that the container would have seen at this path.
+        if directory.needs_first_copy().await.with_context(|| error_context(path))? {
+            let has_files = self.copy_first_files(&directory, path, old_volumes.first()).await?;
+            return Ok(has_files.then_some(directory));
         }
-        for (_, dir) in old.iter().filter(|(owner, _)| owner.label(labels::CONTAINER) == start.name)
-        {
-            if let Some(directory) = &directory
-                && directory.is_from(dir).await
+
+        // A directory that is already in use keeps its files, which may hide files of the image.
+        // That only leads to a warning, so the container starts even if the comparison fails.
+        if let Err(error) = self.warn_of_hidden_image_files(&directory, path).await {
+            let error = format!("{error:#}");
+            tracing::warn!(error, ?path, "cannot compare an image's VOLUME with its claim");
+        }
+        Ok(Some(directory))
+    }
+
+    /// Copies the first files into a new directory on the claim. They come from `old_volume` if
+    /// there is one, and otherwise from the image.
+    ///
+    /// Returns `false` if the claim does not accept files, or if a running container still uses
+    /// the old volume.
+    async fn copy_first_files(
+        &self,
+        directory: &ClaimDirectory,
+        path: &Path,
+        old_volume: Option<&OldVolume>,
+    ) -> Result<bool> {
+        let is_still_in_use = old_volume.is_some_and(|old| old.container.is_running());
+        if directory.is_read_only() || is_still_in_use {
+            return Ok(false);
+        }
+
+        // Choose the files to copy.
+        let source_dir = match old_volume {
+            Some(old) => old.host_dir.clone(),
+            None => create_volume_from_image(self.ctx, self.start, self.spec, path).await?,
+        };
+        let is_image_content = old_volume.is_none();
+        let image_id = if is_image_content { Some(self.image_id.to_owned()) } else { None };
+        let source = CopySource { dir: source_dir.clone(), image_id };
+
+        let security_context = skiff_api::pod::spec(self.pod).security_context.as_ref();
+        let fs_group = security_context.and_then(|context| context.fs_group);
+        match directory.fill_from(source, fs_group).await {
+            Ok(()) => Ok(true),
+            Err(error) if WRITE_REFUSED_ERRORS.contains(&error.kind()) => Ok(false),
+            Err(error) if is_image_content => Err(error).context(error_context(path)),
+            // The old volume may contain the only copy of the user's data.
+            Err(error) => Err(error).context(format!(
+                "{}; save {source_dir:?} before you delete the pod",
+                error_context(path)
+            )),
+        }
+    }
+
+    /// Records a warning Event if this container's previous attempt had an anonymous volume at
+    /// `path`, unless that volume is known to have been copied to `directory` on the claim.
+    async fn warn_of_uncopied_files(
+        &self,
+        directory: Option<&ClaimDirectory>,
+        path: &Path,
+        old_volumes: &[OldVolume],
+    ) {
+        for OldVolume { container, host_dir } in old_volumes {
+            if container.label(labels::CONTAINER) != self.start.name {
+                continue;
+            }
+            if let Some(directory) = directory
+                && directory.is_copied_from(host_dir).await
             {
                 continue;
             }
-            warn(format!(
+            let message = format!(
                 "the claim may lack the previous container's files in {path:?}; copy them from \
-                 {dir:?} on the node before the container restarts again or the pod is deleted"
-            ));
+                 {host_dir:?} on the node before the container restarts again or the pod is deleted"
+            );
+            self.record_warning(NOT_ON_CLAIM, message);
         }
-        let Some(directory) = directory else { continue };
-        let place = format!("subpaths/{}/{}/declared-{index}", directory.volume, start.name);
-        let place = ctx.config.pod_dir(uid(pod)).join(place);
-        mounts.push(directory.bind(&place, path).await.with_context(failed)?);
-    }
-    Ok(mounts)
-}
-
-/// Records an Event if the claim's `directory` hides files that the image has at `path`.
-async fn warn_of_image_files(
-    ctx: &Context,
-    pod: &Pod,
-    start: &Start,
-    spec: &ContainerSpec,
-    image_id: &str,
-    directory: &Directory,
-    path: &Path,
-) -> Result<()> {
-    // Docker must copy the image's files for the comparison, so avoid it where it tells nothing new.
-    if directory.is_from_image(image_id).await {
-        return Ok(());
-    }
-    let is_restart = containers_of(ctx, pod).await?.iter().any(|container| {
-        container.label(labels::CONTAINER) == start.name
-            && container.image_id == image_id
-            && container.state != State::Created
-    });
-    if is_restart {
-        return Ok(());
     }
 
-    let image_dir = image_files(ctx, start, spec, path).await?;
-    let targets = spec.mounts.iter().map(|mount| clean(&mount.target));
-    let mounted = targets.filter_map(|target| Some(target.strip_prefix(path).ok()?.to_owned()));
-    let Some(file) = directory.find_hidden_file(image_dir, mounted.collect()).await? else {
-        return Ok(());
-    };
-    let message = format!(
-        "the container does not see its image's version of {file:?}, because the image's VOLUME \
-         {path:?} is on the volume {volume:?}, which keeps the files that it already has; if that \
-         directory holds data, no action is needed; if it holds program files, move them to a \
-         path in the image that is not below the volume's mountPath",
-        file = path.join(file),
-        volume = directory.volume,
-    );
-    ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, IMAGE_FILES_HIDDEN, message);
-    Ok(())
+    /// Records a warning Event if `directory` on the claim hides files that the image has at
+    /// `path`.
+    async fn warn_of_hidden_image_files(
+        &self,
+        directory: &ClaimDirectory,
+        path: &Path,
+    ) -> Result<()> {
+        // For the comparison, Docker must copy the image's files. Skip this work if the directory
+        // got its files from this image, or if the container only restarts with the same image.
+        if directory.is_from_image(self.image_id).await {
+            return Ok(());
+        }
+        let is_restart = containers_of(self.ctx, self.pod).await?.iter().any(|container| {
+            container.label(labels::CONTAINER) == self.start.name
+                && container.image_id == self.image_id
+                && container.state != State::Created
+        });
+        if is_restart {
+            return Ok(());
+        }
+
+        // Search for a hidden file, except where the container has other mounts below `path`.
+        let image_dir = create_volume_from_image(self.ctx, self.start, self.spec, path).await?;
+        let mut inner_mount_points = Vec::new();
+        for mount in &self.spec.mounts {
+            let mount_point = normalize_container_path(&mount.target);
+            if let Ok(relative_path) = mount_point.strip_prefix(path) {
+                inner_mount_points.push(relative_path.to_owned());
+            }
+        }
+        let Some(file) = directory.find_hidden_file(image_dir, inner_mount_points).await? else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "the container does not see its image's version of {file:?}, because the image's \
+             VOLUME {path:?} is on the volume {volume:?}, which keeps the files that it already \
+             has; if that directory holds data, no action is needed; if it holds program files, \
+             move them to a path in the image that is not below the volume's mountPath",
+            file = path.join(file),
+            volume = directory.volume,
+        );
+        self.record_warning(IMAGE_FILES_HIDDEN, message);
+        Ok(())
+    }
+
+    /// Records a warning Event about this container.
+    fn record_warning(&self, reason: &str, message: String) {
+        self.ctx.recorder.pod(self.pod, Some(&self.start.name), Severity::Warning, reason, message);
+    }
 }
 
 /// Calls [`warn_of_hidden`] for adopted containers. They keep running.
-pub(super) async fn warn_of_adopted(ctx: &Context, pod: &Pod) {
-    if storage(pod).next().is_some() {
-        let all = containers_of(ctx, pod).await.unwrap_or_default();
-        for found in all.iter().filter(|found| found.is_running()) {
-            warn_of_hidden(ctx, pod, found).await;
+pub(super) async fn check_volumes_of_adopted_pod(ctx: &Context, pod: &Pod) {
+    if !has_storage_volume(pod) {
+        return;
+    }
+    for container in &containers_of(ctx, pod).await.unwrap_or_default() {
+        if container.is_running() {
+            warn_of_anonymous_volumes(ctx, pod, container).await;
         }
     }
 }
 
 /// Warns of a container's anonymous volumes that hide a part of the pod's storage.
-pub(super) async fn warn_of_hidden(ctx: &Context, pod: &Pod, found: &Container) {
-    let name = found.label(labels::CONTAINER);
-    let Some(wanted) = storage(pod).next().and_then(|_| container_named(pod, name)) else { return };
-    let root = match found.state {
+pub(super) async fn warn_of_anonymous_volumes(ctx: &Context, pod: &Pod, container: &Container) {
+    if !has_storage_volume(pod) {
+        return;
+    }
+    let name = container.label(labels::CONTAINER);
+    let Some(desired) = container_named(pod, name) else { return };
+
+    // The file system of a running container is needed to follow the symbolic links in its image.
+    let root = match container.state {
         State::Running { pid, .. } => Some(PathBuf::from(format!("/proc/{pid}/root"))),
         _ => None,
     };
-    for (path, dir) in ctx.runtime.anonymous_volumes(&found.id).await.unwrap_or_default() {
-        if let Some(volume) = volume_at(&wanted, root.as_deref(), &path).await
-            && storage(pod).any(|one| *one == volume)
-        {
+
+    for (path, dir) in ctx.runtime.anonymous_volumes(&container.id).await.unwrap_or_default() {
+        let Some(volume) = volume_name_at(&desired, root.as_deref(), &path).await else { continue };
+        let hides_storage = storage_volume_names(pod).any(|storage_name| *storage_name == volume);
+        if hides_storage {
             let message = format!(
                 "the image's VOLUME {path:?} is not on the volume {volume:?} but in {dir:?} on the \
                  node, which is deleted with the container; back up its files, and add a \
@@ -172,52 +273,75 @@ pub(super) async fn warn_of_hidden(ctx: &Context, pod: &Pod, found: &Container) 
     }
 }
 
-fn storage(pod: &Pod) -> impl Iterator<Item = &String> {
+/// Whether the pod has a volume whose files are meant to outlast its containers.
+fn has_storage_volume(pod: &Pod) -> bool {
+    storage_volume_names(pod).next().is_some()
+}
+
+/// Returns the names of the pod's volumes whose files are meant to outlast its containers, such as
+/// claims and host paths.
+fn storage_volume_names(pod: &Pod) -> impl Iterator<Item = &String> {
     let volumes = skiff_api::pod::spec(pod).volumes.iter().flatten();
-    volumes.filter(|one| is_storage(one)).map(|one| &one.name)
+    volumes.filter(|volume| is_persistent_storage(volume)).map(|volume| &volume.name)
 }
 
 /// The containers that mount the same directory at `path` as `wanted`, the main ones first.
-fn sharers<'a>(pod: &'a Pod, wanted: &Spec, path: &Path) -> Vec<&'a str> {
-    let place = |container: &Spec| {
-        let mount = claim_at(pod, container, path)?.clone();
+fn containers_sharing_directory<'a>(pod: &'a Pod, desired: &Spec, path: &Path) -> Vec<&'a str> {
+    // Two containers share the directory if these fields of their mounts are equal.
+    let mount_key = |container: &Spec| {
+        let mount = claim_mount_at(pod, container, path)?.clone();
+        let mount_point = normalize_container_path(&mount.mount_path);
         let is_read_only = mount.read_only == Some(true);
-        Some((
-            mount.name,
-            clean(&mount.mount_path),
-            mount.sub_path,
-            mount.sub_path_expr,
-            is_read_only,
-        ))
+        Some((mount.name, mount_point, mount.sub_path, mount.sub_path_expr, is_read_only))
     };
-    let spec = skiff_api::pod::spec(pod);
-    let all = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    all.filter(|one| place(one) == place(wanted)).map(|one| one.name.as_str()).collect()
+
+    let pod_spec = skiff_api::pod::spec(pod);
+    let containers = pod_spec.containers.iter().chain(pod_spec.init_containers.iter().flatten());
+    containers
+        .filter(|container| mount_key(container) == mount_key(desired))
+        .map(|container| container.name.as_str())
+        .collect()
 }
 
-/// The anonymous volumes at `path` of the last attempts of [`sharers`], as an older agent left them.
-async fn old_volumes(
+/// An anonymous volume of an earlier container, which may contain the user's data. Older versions
+/// of the agent leave such volumes, because they do not put an image's `VOLUME`s on the claim.
+struct OldVolume {
+    /// The container to which the volume belongs.
+    container: Container,
+    /// The directory on the host that contains the volume's files.
+    host_dir: PathBuf,
+}
+
+/// Finds the anonymous volumes that earlier containers have at `path`. Looks at the last attempt
+/// of each container that shares this directory with the container `desired`.
+async fn find_old_volumes(
     ctx: &Context,
     pod: &Pod,
-    wanted: &Spec,
+    desired: &Spec,
     path: &Path,
-) -> Result<Vec<(Container, PathBuf)>> {
-    let all = containers_of(ctx, pod).await?;
-    let mut old = Vec::new();
-    for name in sharers(pod, wanted, path) {
-        let last = all
-            .iter()
-            .filter(|one| one.label(labels::CONTAINER) == name && one.state != State::Created)
-            .max_by_key(|one| one.label(labels::ATTEMPT).parse::<u32>().ok());
-        if let Some(last) = last {
-            old.extend(anonymous_at(ctx, &last.id, path).await?.map(|dir| (last.clone(), dir)));
+) -> Result<Vec<OldVolume>> {
+    let containers = containers_of(ctx, pod).await?;
+    let mut volumes = Vec::new();
+    for name in containers_sharing_directory(pod, desired, path) {
+        let Some(container) = last_started_attempt(&containers, name) else { continue };
+        if let Some(host_dir) = anonymous_volume_dir(ctx, &container.id, path).await? {
+            volumes.push(OldVolume { container: container.clone(), host_dir });
         }
     }
-    Ok(old)
+    Ok(volumes)
+}
+
+/// Returns the newest attempt of the container `name`, ignoring attempts that were only created.
+fn last_started_attempt<'a>(containers: &'a [Container], name: &str) -> Option<&'a Container> {
+    containers
+        .iter()
+        .filter(|container| container.label(labels::CONTAINER) == name)
+        .filter(|container| container.state != State::Created)
+        .max_by_key(|container| container.label(labels::ATTEMPT).parse::<u32>().ok())
 }
 
 /// A new anonymous volume with the image's files at `path`.
-async fn image_files(
+async fn create_volume_from_image(
     ctx: &Context,
     start: &Start,
     spec: &ContainerSpec,
@@ -225,15 +349,19 @@ async fn image_files(
 ) -> Result<PathBuf> {
     // Docker copies the image's files at the creation. This container never starts: the real one
     // has the same name and replaces it, as after an interrupted start.
-    let id = create(ctx, spec, &start.shared).await?;
-    anonymous_at(ctx, &id, path)
+    let id = create_container(ctx, spec, &start.shared).await?;
+    anonymous_volume_dir(ctx, &id, path)
         .await?
         .with_context(|| format!("Docker has made no volume for {path:?}"))
 }
 
-async fn anonymous_at(ctx: &Context, id: &str, path: &Path) -> Result<Option<PathBuf>> {
-    let mut volumes = ctx.runtime.anonymous_volumes(id).await?.into_iter();
-    Ok(volumes.find(|(target, _)| clean(target) == path).map(|(_, dir)| dir))
+async fn anonymous_volume_dir(ctx: &Context, id: &str, path: &Path) -> Result<Option<PathBuf>> {
+    for (mount_point, host_dir) in ctx.runtime.anonymous_volumes(id).await? {
+        if normalize_container_path(&mount_point) == path {
+            return Ok(Some(host_dir));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -244,8 +372,8 @@ mod tests {
 
     #[test]
     fn main_containers_with_the_same_directory_come_first() {
-        let container = |name: &str, sub: &str| {
-            let mount = json!({"name": "v", "mountPath": "/db", "subPath": sub});
+        let container = |name: &str, sub_path: &str| {
+            let mount = json!({"name": "v", "mountPath": "/db", "subPath": sub_path});
             json!({"name": name, "volumeMounts": [mount]})
         };
         let pod = crate::pod::testing::pod(json!({
@@ -254,6 +382,9 @@ mod tests {
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "v"}}],
         }));
         let init = container_named(&pod, "init").unwrap();
-        assert_eq!(sharers(&pod, &init, Path::new("/db/data")), ["db", "init"]);
+        assert_eq!(
+            containers_sharing_directory(&pod, &init, Path::new("/db/data")),
+            ["db", "init"]
+        );
     }
 }

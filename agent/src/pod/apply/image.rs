@@ -13,135 +13,192 @@ use super::super::context::Context;
 use super::Failed;
 use crate::events::Severity;
 use crate::images::access::{Access, PullSecret};
-use crate::images::{self, Fallback, ImageError, Policy};
+use crate::images::{self, ImageError, Policy, RegistryFallback};
 use crate::runtime::{Image, Progress, program_image};
 
 /// Interval of progress events during a long pull.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(30);
 
 /// Finds or pulls the container's image, according to its policy.
-pub(super) async fn image(ctx: &Context, pod: &Pod, container: &Spec) -> Result<Image, Failed> {
-    let asked = container.image.as_deref().unwrap_or_default();
-    find_image(ctx, pod, Some(&container.name), asked, Policy::of(container)).await
+pub(super) async fn find_container_image(
+    ctx: &Context,
+    pod: &Pod,
+    container: &Spec,
+) -> Result<Image, Failed> {
+    let requested = container.image.as_deref().unwrap_or_default();
+    find_image(ctx, pod, Some(&container.name), requested, Policy::of(container)).await
 }
 
-/// Finds or pulls the image `asked`, for a container or a volume.
+/// Finds or pulls the image `requested`, for a container or a volume.
 pub(in crate::pod) async fn find_image(
     ctx: &Context,
     pod: &Pod,
     container: Option<&str>,
-    asked: &str,
+    requested: &str,
     policy: Policy,
 ) -> Result<Image, Failed> {
-    let report = Report { ctx, pod, container, asked };
-    if asked == skiff_api::gateway::IMAGE {
-        let made = program_image::ensure(ctx.runtime.as_ref()).await;
-        return made
-            .map_err(|error| report.failed(&ImageError::Pull { message: error.to_string() }));
+    let request = ImageRequest { ctx, pod, container, requested };
+    if requested == skiff_api::gateway::IMAGE {
+        return ensure_gateway_image(&request).await;
     }
-    let Some(name) = images::normalized(asked) else {
-        return Err(report.failed(&ImageError::InvalidName(asked.to_owned())));
+    let Some(name) = images::normalized(requested) else {
+        return Err(request.record_failure(&ImageError::InvalidName(requested.to_owned())));
     };
-    let mut secrets = None;
+
+    // Prefer an image that is already on the node, unless the policy is `Always`.
+    let mut known_secrets = None;
     if policy != Policy::Always {
-        let local = ctx.images.local(&name).await.map_err(|error| {
-            let message = format!("Failed to inspect image \"{asked}\": {error}");
-            report.event(Severity::Warning, "InspectFailed", message.clone());
-            Failed::new(reasons::IMAGE_INSPECT_ERROR, message)
-        })?;
-        if let Some(image) = local {
-            let access = ctx.images.access(&image);
-            if access != Access::Everybody {
-                secrets = Some(pull_secrets(ctx, pod, &name).await);
-            }
-            if access.permits(&Access::of(secrets.iter().flat_map(|found| &found.found))) {
+        match find_local_image(&request, &name).await? {
+            LocalImage::Usable(image) => {
                 let message = format!(
-                    "Container image \"{asked}\" {ALREADY_PRESENT} on machine and can be accessed by the pod"
+                    "Container image \"{requested}\" {ALREADY_PRESENT} on machine and can be accessed by the pod"
                 );
-                report.event(Severity::Normal, reasons::PULLED, message);
+                request.record_event(Severity::Normal, reasons::PULLED, message);
                 return Ok(image);
             }
-            if let Some(damage) = ctx.images.damage() {
-                report.event(Severity::Warning, reasons::FAILED, damage.to_owned());
+            LocalImage::Missing if policy == Policy::Never => {
+                return Err(request.record_failure(&ImageError::Never(requested.to_owned())));
             }
-            if policy == Policy::Never {
-                return Err(report.failed(&ImageError::Withheld(asked.to_owned())));
+            LocalImage::Denied(_) if policy == Policy::Never => {
+                return Err(request.record_failure(&ImageError::Withheld(requested.to_owned())));
             }
-        } else if policy == Policy::Never {
-            return Err(report.failed(&ImageError::Never(asked.to_owned())));
+            LocalImage::Missing => {}
+            LocalImage::Denied(secrets) => known_secrets = Some(secrets),
         }
     }
-    report.event(Severity::Normal, reasons::PULLING, format!("Pulling image \"{asked}\""));
-    let secrets = match secrets {
+
+    // Pull the image, with the pod's pull secrets as credentials.
+    let message = format!("Pulling image \"{requested}\"");
+    request.record_event(Severity::Normal, reasons::PULLING, message);
+    let secrets = match known_secrets {
         Some(secrets) => secrets,
-        None => pull_secrets(ctx, pod, &name).await,
+        None => read_pull_secrets(ctx, pod, &name).await,
     };
-    pull(&report, &name, policy, &secrets).await
+    pull_image(&request, &name, policy, &secrets).await
+}
+
+/// Returns the gateway's image. This image is never pulled: the agent builds it on the node.
+async fn ensure_gateway_image(request: &ImageRequest<'_>) -> Result<Image, Failed> {
+    let result = program_image::ensure(request.ctx.runtime.as_ref()).await;
+    result.map_err(|error| request.record_failure(&ImageError::Pull { message: error.to_string() }))
+}
+
+/// The result of looking for an image on the node.
+enum LocalImage<'a> {
+    /// The node has the image, and the pod may use it.
+    Usable(Image),
+    /// The node does not have the image.
+    Missing,
+    /// The node has the image, but these pull secrets of the pod are not known to give access.
+    Denied(PullSecrets<'a>),
+}
+
+/// Looks for the image `name` on the node, and checks whether the pod may use it.
+async fn find_local_image<'a>(
+    request: &ImageRequest<'a>,
+    name: &str,
+) -> Result<LocalImage<'a>, Failed> {
+    let ctx = request.ctx;
+    let image = match ctx.images.local(name).await {
+        Ok(Some(image)) => image,
+        Ok(None) => return Ok(LocalImage::Missing),
+        Err(error) => {
+            let requested = request.requested;
+            let message = format!("Failed to inspect image \"{requested}\": {error}");
+            request.record_event(Severity::Warning, "InspectFailed", message.clone());
+            return Err(Failed::new(reasons::IMAGE_INSPECT_ERROR, message));
+        }
+    };
+
+    // Every pod may use a public image.
+    let image_access = ctx.images.access(&image);
+    if image_access == Access::Everybody {
+        return Ok(LocalImage::Usable(image));
+    }
+
+    // For a private image, the pod needs a pull secret that the registry has accepted before.
+    let secrets = read_pull_secrets(ctx, request.pod, name).await;
+    if image_access.permits(&Access::of(&secrets.credentials)) {
+        return Ok(LocalImage::Usable(image));
+    }
+
+    // If the node cannot read its records of earlier pulls, tell the user about this cause.
+    if let Some(error) = ctx.images.unreadable_records_error() {
+        request.record_event(Severity::Warning, reasons::FAILED, error.to_owned());
+    }
+    Ok(LocalImage::Denied(secrets))
 }
 
 /// Pulls the image `name` with these secrets.
-async fn pull(
-    report: &Report<'_>,
+async fn pull_image(
+    request: &ImageRequest<'_>,
     name: &str,
     policy: Policy,
     secrets: &PullSecrets<'_>,
 ) -> Result<Image, Failed> {
-    let asked = report.asked;
-    if !secrets.missing.is_empty() {
+    let requested = request.requested;
+    if !secrets.missing_names.is_empty() {
         let message = format!(
             "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-            secrets.missing.join(", ")
+            secrets.missing_names.join(", ")
         );
-        report.event(Severity::Warning, "FailedToRetrieveImagePullSecret", message);
+        request.record_event(Severity::Warning, "FailedToRetrieveImagePullSecret", message);
     }
-    let since = Instant::now();
-    let last = Mutex::new(since);
-    let on_progress = |now: Progress| {
-        let mut last = last.lock();
-        if last.elapsed() >= PROGRESS_PERIOD {
-            *last = Instant::now();
-            let came = now.came >> 20;
-            let all = now.all >> 20;
-            let message = format!("Pulling image \"{asked}\": {came} of {all} MiB so far");
-            report.event(Severity::Normal, reasons::PULLING, message);
+
+    // During a long pull, record at most one progress Event in each `PROGRESS_PERIOD`.
+    let started_at = Instant::now();
+    let last_event_at = Mutex::new(started_at);
+    let on_progress = |progress: Progress| {
+        let mut last_event_at = last_event_at.lock();
+        if last_event_at.elapsed() >= PROGRESS_PERIOD {
+            *last_event_at = Instant::now();
+            let received_mib = progress.came >> 20;
+            let total_mib = progress.all >> 20;
+            let message =
+                format!("Pulling image \"{requested}\": {received_mib} of {total_mib} MiB so far");
+            request.record_event(Severity::Normal, reasons::PULLING, message);
         }
     };
-    let pulled = report.ctx.images.obtain(name, policy, &secrets.found, &on_progress).await;
-    let pulled = pulled.map_err(|error| report.failed(&error))?;
-    report.ctx.metrics.pull_seconds.observe(since.elapsed().as_secs_f64());
-    let took = since.elapsed().as_millis();
+
+    let result =
+        request.ctx.images.pull_with_policy(name, policy, &secrets.credentials, &on_progress).await;
+    let pulled = result.map_err(|error| request.record_failure(&error))?;
+    request.ctx.metrics.pull_seconds.observe(started_at.elapsed().as_secs_f64());
+    let duration_ms = started_at.elapsed().as_millis();
     let size = pulled.image.size;
-    let mut fallback = None;
-    if let Some(Fallback { error, node, is_kept }) = pulled.fallback {
-        let from = if is_kept { "this node".to_owned() } else { format!("node {node}") };
+
+    // If the registry has failed, the image may come from a node instead. Warn the user about that.
+    let mut fallback_source = None;
+    if let Some(RegistryFallback { error, node, is_kept }) = pulled.fallback {
+        let source = if is_kept { "this node".to_owned() } else { format!("node {node}") };
         let message = format!(
-            "The registry did not provide \"{asked}\", so the image from {from} runs, which may be outdated: {error}"
+            "The registry did not provide \"{requested}\", so the image from {source} runs, which may be outdated: {error}"
         );
-        report.event(Severity::Warning, reasons::REGISTRY_FAILED, message);
-        fallback = Some(from);
+        request.record_event(Severity::Warning, reasons::REGISTRY_FAILED, message);
+        fallback_source = Some(source);
     }
-    let message = messages::pulled(asked, fallback.as_deref(), took, size);
-    report.event(Severity::Normal, reasons::PULLED, message);
+    let message = messages::pulled(requested, fallback_source.as_deref(), duration_ms, size);
+    request.record_event(Severity::Normal, reasons::PULLED, message);
     Ok(pulled.image)
 }
 
 /// Records events about one image.
-struct Report<'a> {
+struct ImageRequest<'a> {
     ctx: &'a Context,
     pod: &'a Pod,
     /// The container that needs the image; `None` for a volume.
     container: Option<&'a str>,
     /// The image's name in the spec.
-    asked: &'a str,
+    requested: &'a str,
 }
 
-impl Report<'_> {
-    fn event(&self, severity: Severity, reason: &str, message: String) {
+impl ImageRequest<'_> {
+    fn record_event(&self, severity: Severity, reason: &str, message: String) {
         self.ctx.recorder.pod(self.pod, self.container, severity, reason, message);
     }
 
     /// Records events for a failure, and converts it.
-    fn failed(&self, error: &ImageError) -> Failed {
+    fn record_failure(&self, error: &ImageError) -> Failed {
         let failed = Failed::new(error.reason(), error);
         let (reason, message) = match error {
             ImageError::InvalidName(_) => ("InspectFailed", error.to_string()),
@@ -149,11 +206,11 @@ impl Report<'_> {
                 (reasons::ERR_IMAGE_NEVER_PULL, error.to_string())
             }
             ImageError::Pull { message } => {
-                (reasons::FAILED, format!("{}: {message}", messages::pull_failed(self.asked)))
+                (reasons::FAILED, format!("{}: {message}", messages::pull_failed(self.requested)))
             }
         };
-        self.event(Severity::Warning, reason, message);
-        self.event(Severity::Warning, reasons::FAILED, format!("Error: {}", failed.reason));
+        self.record_event(Severity::Warning, reason, message);
+        self.record_event(Severity::Warning, reasons::FAILED, format!("Error: {}", failed.reason));
         failed
     }
 }
@@ -161,23 +218,25 @@ impl Report<'_> {
 /// A pod's pull secrets for an image.
 struct PullSecrets<'a> {
     /// Credentials for the image's registry.
-    found: Vec<PullSecret>,
+    credentials: Vec<PullSecret>,
     /// Names of missing Secrets. As in the kubelet, they are ignored, because the image
     /// may be public.
-    missing: Vec<&'a str>,
+    missing_names: Vec<&'a str>,
 }
 
-async fn pull_secrets<'a>(ctx: &Context, pod: &'a Pod, image: &str) -> PullSecrets<'a> {
+async fn read_pull_secrets<'a>(ctx: &Context, pod: &'a Pod, image: &str) -> PullSecrets<'a> {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut secrets = Vec::new();
-    let mut missing = Vec::new();
-    // Charts often leave an entry without a name.
-    let references = spec(pod).image_pull_secrets.iter().flatten();
-    for reference in references.filter(|reference| !reference.name.is_empty()) {
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let mut missing_names = Vec::new();
+    for reference in spec(pod).image_pull_secrets.iter().flatten() {
+        // Helm charts often produce an entry with an empty name.
+        if reference.name.is_empty() {
+            continue;
+        }
         match ctx.objects.secrets.get(namespace, &reference.name, uid(pod)).await {
             Ok(Some(secret)) => secrets.push(secret),
-            Ok(None) | Err(_) => missing.push(reference.name.as_str()),
+            Ok(None) | Err(_) => missing_names.push(reference.name.as_str()),
         }
     }
-    PullSecrets { found: images::pull_secrets(image, &secrets), missing }
+    PullSecrets { credentials: images::pull_secrets(image, &secrets), missing_names }
 }

@@ -104,58 +104,72 @@ impl Shared {
 }
 
 /// Creates a container, even if the caller is dropped.
-async fn create(
+async fn create_container(
     ctx: &Context,
     spec: &ContainerSpec,
-    work: &Shared,
+    shared: &Shared,
 ) -> Result<String, RuntimeError> {
+    // Docker cannot set an out-of-memory score below `least_oom_score`.
     let spec = ContainerSpec {
         oom_score_adj: spec.oom_score_adj.max(ctx.least_oom_score),
         ..spec.clone()
     };
+
+    // Call the runtime in a separate task, which keeps running if this job is dropped.
     let runtime = ctx.runtime.clone();
-    let name = format!("container {}", spec.name);
-    let create = async move { create_or_take(runtime.as_ref(), &spec).await };
-    let made = work.creating.spawn(subtask(Work::Pod, move || name.clone(), create));
-    match made.await {
+    let task_name = format!("container {}", spec.name);
+    let creation = async move { create_or_adopt(runtime.as_ref(), &spec).await };
+    let task = shared.creating.spawn(subtask(Work::Pod, move || task_name.clone(), creation));
+
+    match task.await {
+        Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         Err(error) => Err(RuntimeError::Unavailable(error.to_string())),
-        Ok(made) => made,
     }
 }
 
 /// Creates a container, or replaces one of the same name from an interrupted start. A
 /// running one with the same spec is adopted: its start succeeded, but the agent did
 /// not see the result.
-async fn create_or_take(
+async fn create_or_adopt(
     runtime: &dyn Runtime,
     spec: &ContainerSpec,
 ) -> Result<String, RuntimeError> {
-    match runtime.create(spec).await {
-        Err(RuntimeError::Conflict(message)) => {
-            let left = runtime.inspect(&spec.name).await?;
-            let same = |key: &&str| {
-                left.label(key) == spec.labels.get(*key).map(String::as_str).unwrap_or_default()
-            };
-            if !same(&labels::INSTANCE) {
-                return Err(RuntimeError::Conflict(message));
-            }
-            if left.is_running() {
-                let all = [labels::POD_UID, labels::SANDBOX_ATTEMPT, labels::SPEC_HASH];
-                return match all.iter().all(same) {
-                    true => Ok(left.id),
-                    false => Err(RuntimeError::Conflict(message)),
-                };
-            }
-            runtime.remove(&left.id).await?;
-            runtime.create(spec).await
-        }
-        other => other,
+    // Usually the name is free, and this call is all that is needed.
+    let conflict_message = match runtime.create(spec).await {
+        Err(RuntimeError::Conflict(message)) => message,
+        result => return result,
+    };
+
+    let existing = runtime.inspect(&spec.name).await?;
+    let has_same_label = |key: &str| {
+        let desired_value = spec.labels.get(key).map(String::as_str).unwrap_or_default();
+        existing.label(key) == desired_value
+    };
+
+    // Never touch a container that does not belong to this Skiff installation.
+    if !has_same_label(labels::INSTANCE) {
+        return Err(RuntimeError::Conflict(conflict_message));
     }
+
+    // If the container is running, an earlier start succeeded but the agent missed the result.
+    if existing.is_running() {
+        let is_desired_container = has_same_label(labels::POD_UID)
+            && has_same_label(labels::SANDBOX_ATTEMPT)
+            && has_same_label(labels::SPEC_HASH);
+        if is_desired_container {
+            return Ok(existing.id);
+        }
+        return Err(RuntimeError::Conflict(conflict_message));
+    }
+
+    // The existing container is not running, so replace it.
+    runtime.remove(&existing.id).await?;
+    runtime.create(spec).await
 }
 
 /// Path of a container's termination message.
-fn termination_log(ctx: &Context, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
+fn termination_message_path(ctx: &Context, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
     ctx.config
         .pod_dir(uid(pod))
         .join("containers")
@@ -165,12 +179,12 @@ fn termination_log(ctx: &Context, pod: &Pod, container: &str, attempt: u32) -> P
 
 /// All containers of a pod in the runtime.
 pub async fn containers_of(ctx: &Context, pod: &Pod) -> Result<Vec<Container>, RuntimeError> {
-    ctx.runtime.list(&labels_of(ctx, pod)).await
+    ctx.runtime.list(&pod_container_labels(ctx, pod)).await
 }
 
 /// Labels of all containers of a pod. The node's name is left out, since containers
 /// from before a change of that name use the pod's files as well.
-fn labels_of(ctx: &Context, pod: &Pod) -> BTreeMap<String, String> {
+fn pod_container_labels(ctx: &Context, pod: &Pod) -> BTreeMap<String, String> {
     BTreeMap::from([
         (labels::INSTANCE.into(), ctx.config.instance.clone()),
         (labels::POD_UID.into(), uid(pod).into()),
@@ -194,12 +208,12 @@ mod tests {
                 .into(),
             ..ContainerSpec::default()
         };
-        let first = create_or_take(&runtime, &spec("1")).await.unwrap();
+        let first = create_or_adopt(&runtime, &spec("1")).await.unwrap();
         runtime.start(&first).await.unwrap();
-        assert_eq!(create_or_take(&runtime, &spec("1")).await.unwrap(), first);
-        let other = create_or_take(&runtime, &spec("2")).await;
+        assert_eq!(create_or_adopt(&runtime, &spec("1")).await.unwrap(), first);
+        let other = create_or_adopt(&runtime, &spec("2")).await;
         assert!(matches!(other, Err(RuntimeError::Conflict(_))), "{other:?}");
         runtime.exit(&first, 1);
-        assert_ne!(create_or_take(&runtime, &spec("1")).await.unwrap(), first);
+        assert_ne!(create_or_adopt(&runtime, &spec("1")).await.unwrap(), first);
     }
 }

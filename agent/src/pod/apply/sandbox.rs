@@ -14,129 +14,198 @@ use skiff_api::reasons;
 use skiff_client::Api;
 use skiff_pod_network::HostPort;
 
-use super::super::api::{ApiLookup, Tokens};
+use super::super::api::{Tokens, VolumeSourceLookup};
 use super::super::container;
 use super::super::context::Context;
 use super::super::files;
 use super::super::model::Attempt;
 use super::super::vanished;
-use super::{Failed, Ready, Shared, cgroup, create, declared_volumes};
-use crate::add_on::Step;
+use super::{Failed, Ready, Shared, cgroup, create_container, declared_volumes};
+use crate::add_on::SandboxStep;
 use crate::env::Sources;
-use crate::error::{StepError, tolerate};
+use crate::error::{StepError, ignore_error_kind};
 use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sandbox_image};
 use crate::selinux;
 use crate::volume::{self, Volumes};
 
 /// Prepares the pod's files and volumes, starts its sandbox, and connects it to the
-/// network. `old` is the previous sandbox, running or not; `known` are volumes that
+/// network. `old_sandbox` is the previous sandbox, running or not; `known_volumes` are volumes that
 /// were prepared before.
 pub async fn set_up(
     ctx: &Context,
     pod: &Pod,
     attempt: u32,
-    old: Option<Attempt>,
-    work: &Shared,
-    known: &Volumes,
+    old_sandbox: Option<Attempt>,
+    shared: &Shared,
+    known_volumes: &Volumes,
 ) -> Result<Ready, Failed> {
     if spec(pod).host_users == Some(false) {
         // Docker maps users either for all of its containers or for none.
         let message = "the container runtime cannot give a pod a user namespace (hostUsers: false)";
-        return Err(no_sandbox(message));
+        return Err(sandbox_failure(message));
     }
-    // Volumes. If no container is running, the next ones get new files.
-    if !old.as_ref().is_some_and(Attempt::is_running) {
-        if let Some(why) = vanished::obstacle(ctx, pod) {
-            return Err(Failed::new(reasons::FAILED_MOUNT, why));
+
+    let has_running_sandbox = old_sandbox.as_ref().is_some_and(Attempt::is_running);
+    if !has_running_sandbox {
+        // Do not start while a pod that has vanished from the API still uses what this pod needs.
+        if let Some(message) = vanished::reason_to_wait(ctx, pod) {
+            return Err(Failed::new(reasons::FAILED_MOUNT, message));
         }
-        remove_files(ctx, pod).await.map_err(no_sandbox)?;
+        // No container is running, so the next containers can get new files for `/etc`.
+        remove_etc_files(ctx, pod).await.map_err(sandbox_failure)?;
     }
-    let volumes = prepare_volumes(ctx, pod, &[], &work.tokens, known).await?;
-    // Sandbox: the container that holds the pod's namespaces.
-    let sandbox = match old {
-        Some(old) if old.is_running() => {
-            Box::pin(declared_volumes::warn_of_adopted(ctx, pod)).await;
-            old.container
+
+    // Prepare the volumes, which the pod's containers will mount.
+    let volumes = prepare_volumes(ctx, pod, &[], &shared.tokens, known_volumes).await?;
+
+    // Adopt the sandbox if it is still running. Otherwise, start a new sandbox.
+    let sandbox = match old_sandbox {
+        Some(running) if running.is_running() => {
+            Box::pin(declared_volumes::check_volumes_of_adopted_pod(ctx, pod)).await;
+            running.container
         }
-        dead => new_sandbox(ctx, pod, attempt, dead, work).await?,
+        dead_sandbox => start_new_sandbox(ctx, pod, attempt, dead_sandbox, shared).await?,
     };
-    // Network, and the files that name the pod's addresses.
-    let is_on_host = spec(pod).host_network == Some(true);
-    let ips = if is_on_host { Vec::new() } else { attach(ctx, pod, &sandbox).await? };
-    ensure_files(ctx, pod, &ips).await.map_err(no_sandbox)?;
+
+    // Connect the sandbox to the pod network. Only then can `/etc/hosts` be written, because it
+    // contains the pod's addresses.
+    let ips = if uses_host_network(pod) {
+        Vec::new()
+    } else {
+        attach_to_network(ctx, pod, &sandbox).await?
+    };
+    ensure_etc_files(ctx, pod, &ips).await.map_err(sandbox_failure)?;
+
     Ok(Ready { sandbox, ips, volumes })
 }
 
-async fn new_sandbox(
+/// Whether the pod uses the node's network namespace (`hostNetwork: true`).
+fn uses_host_network(pod: &Pod) -> bool {
+    spec(pod).host_network == Some(true)
+}
+
+/// Starts a new sandbox for the pod, and then removes the dead sandbox that it replaces.
+async fn start_new_sandbox(
     ctx: &Context,
     pod: &Pod,
     attempt: u32,
-    dead: Option<Attempt>,
-    work: &Shared,
+    dead_sandbox: Option<Attempt>,
+    shared: &Shared,
 ) -> Result<Container, Failed> {
-    let parent = cgroup::parent(ctx, pod).await;
-    let parent =
-        parent.map_err(|error| Failed::new(reasons::FAILED_CREATE_POD_CONTAINER, error))?;
+    let spec = build_sandbox_spec(ctx, pod, attempt, dead_sandbox.as_ref()).await?;
+
+    // The permit limits how many containers start on this node at the same time.
+    let permit = ctx.starts.acquire().await;
+    let result = start_with_seccomp_filter(ctx, &spec, attempt, shared).await;
+    let sandbox = result.map_err(sandbox_failure)?;
+    drop(permit);
+
+    if let Some(dead_sandbox) = dead_sandbox {
+        remove_dead_sandbox(ctx, &dead_sandbox).await;
+    }
+    Ok(sandbox)
+}
+
+/// Creates the pod's cgroup, and computes the parameters with which the runtime creates the
+/// pod's sandbox.
+async fn build_sandbox_spec(
+    ctx: &Context,
+    pod: &Pod,
+    attempt: u32,
+    dead_sandbox: Option<&Attempt>,
+) -> Result<ContainerSpec, Failed> {
+    let cgroup_parent = cgroup::ensure_pod_cgroup(ctx, pod)
+        .await
+        .map_err(|error| Failed::new(reasons::FAILED_CREATE_POD_CONTAINER, error))?;
+
     let netns = ctx.netns.as_deref();
-    let hostname = files::sandbox_hostname(pod, &ctx.config.cluster_domain).map_err(no_sandbox)?;
+    let hostname =
+        files::sandbox_hostname(pod, &ctx.config.cluster_domain).map_err(sandbox_failure)?;
     let spec = container::sandbox(&ctx.owner(pod), attempt, &ctx.sandbox_image, netns, hostname);
-    let spec = ContainerSpec { cgroup_parent: parent, ..with_devices(ctx, pod, spec) };
-    let handler = match &dead {
-        // The handler cannot change, and the API may be unavailable.
-        Some(dead) => dead.container.label(labels::HANDLER).to_owned(),
-        None => runtime_handler(ctx, pod).await?,
+    let spec = ContainerSpec { cgroup_parent, ..with_devices_label(ctx, pod, spec) };
+
+    // Choose the OCI runtime. A pod's handler never changes, so a replacement copies it from the
+    // dead sandbox. That also works while the API server is unavailable.
+    let handler = match dead_sandbox {
+        Some(dead_sandbox) => dead_sandbox.container.label(labels::HANDLER).to_owned(),
+        None => runtime_class_handler(ctx, pod).await?,
     };
     let mut spec = spec.with_handler(&handler);
-    if selinux::confines(ctx.runtime.as_ref()).await.map_err(no_sandbox)? {
-        if netns.is_some() && skiff_api::pod::spec(pod).host_network == Some(true) {
-            // A confined process may not join the node's network namespace.
-            spec.security_opt.push("label=type:spc_t".to_owned());
-        }
-        selinux::level::assign(pod, &mut spec);
+
+    add_selinux_options(ctx, pod, &mut spec).await.map_err(sandbox_failure)?;
+    Ok(spec)
+}
+
+/// Gives the sandbox its pod's SELinux level, if the runtime confines containers with SELinux.
+async fn add_selinux_options(
+    ctx: &Context,
+    pod: &Pod,
+    spec: &mut ContainerSpec,
+) -> Result<(), RuntimeError> {
+    if !selinux::confines_containers(ctx.runtime.as_ref()).await? {
+        return Ok(());
     }
-    let permit = ctx.starts.acquire().await;
-    let started = start_filtered(ctx, &spec, attempt, work).await.map_err(no_sandbox)?;
-    drop(permit);
-    if let Some(dead) = dead
-        && let Err(error) = ctx.runtime.remove(dead.id()).await
-    {
-        tracing::warn!(%error, id = dead.id(), "dead sandbox not removed");
+    if ctx.netns.is_some() && uses_host_network(pod) {
+        // This sandbox must join the node's network namespace by itself. SELinux forbids that for
+        // a confined process, so the sandbox gets the unconfined type `spc_t`.
+        spec.security_opt.push("label=type:spc_t".to_owned());
     }
-    Ok(started)
+    selinux::level::assign_to_sandbox(pod, spec);
+    Ok(())
+}
+
+/// Removes a sandbox that has been replaced. A failure is only logged.
+async fn remove_dead_sandbox(ctx: &Context, dead_sandbox: &Attempt) {
+    if let Err(error) = ctx.runtime.remove(dead_sandbox.id()).await {
+        tracing::warn!(%error, id = dead_sandbox.id(), "dead sandbox not removed");
+    }
 }
 
 /// Gives a sandbox its interface and addresses, after its NetworkPolicies are in force.
-async fn attach(ctx: &Context, pod: &Pod, sandbox: &Container) -> Result<Vec<IpAddr>, Failed> {
+async fn attach_to_network(
+    ctx: &Context,
+    pod: &Pod,
+    sandbox: &Container,
+) -> Result<Vec<IpAddr>, Failed> {
     let State::Running { pid, .. } = sandbox.state else {
-        return Err(no_sandbox("the sandbox ended right after its start"));
+        return Err(sandbox_failure("the sandbox ended right after its start"));
     };
-    ctx.notify_add_ons(pod, Step::Attaching).await.map_err(no_sandbox)?;
+
+    // Add-ons are notified before and after the sandbox gets its interface and addresses.
+    ctx.notify_add_ons(pod, SandboxStep::Attaching).await.map_err(sandbox_failure)?;
     let attached = ctx.network.attach(uid(pod), pid, &HostPort::all_of(spec(pod))).await;
     let mut ips = Vec::new();
-    ips.extend(attached.map_err(no_sandbox)?.iter());
-    ctx.notify_add_ons(pod, Step::Attached(&ips)).await.map_err(no_sandbox)?;
+    ips.extend(attached.map_err(sandbox_failure)?.iter());
+    ctx.notify_add_ons(pod, SandboxStep::Attached(&ips)).await.map_err(sandbox_failure)?;
     Ok(ips)
 }
 
-fn no_sandbox(why: impl ToString) -> Failed {
-    Failed::new(reasons::FAILED_CREATE_POD_SANDBOX, why)
+fn sandbox_failure(cause: impl ToString) -> Failed {
+    Failed::new(reasons::FAILED_CREATE_POD_SANDBOX, cause)
 }
 
 /// Adds the label with the pod's devices to a container.
-pub(super) fn with_devices(ctx: &Context, pod: &Pod, mut spec: ContainerSpec) -> ContainerSpec {
-    let label = ctx.devices.label(pod);
-    spec.labels.extend(label.map(|label| (labels::DEVICES.to_owned(), label)));
+pub(super) fn with_devices_label(
+    ctx: &Context,
+    pod: &Pod,
+    mut spec: ContainerSpec,
+) -> ContainerSpec {
+    if let Some(devices) = ctx.devices.label(pod) {
+        spec.labels.insert(labels::DEVICES.to_owned(), devices);
+    }
     spec
 }
 
 /// The handler in the pod's RuntimeClass, which is the name of an OCI runtime in
 /// Docker; empty for the default.
-async fn runtime_handler(ctx: &Context, pod: &Pod) -> Result<String, Failed> {
+async fn runtime_class_handler(ctx: &Context, pod: &Pod) -> Result<String, Failed> {
     let Some(name) = &spec(pod).runtime_class_name else { return Ok(String::new()) };
     let classes = Api::<RuntimeClass>::all(ctx.client.clone());
-    let unread = |error| StepError::during(format!("{RUNTIME_CLASS} {name:?} not read"), error);
-    Ok(classes.get(name).await.map_err(unread).map_err(no_sandbox)?.handler)
+    let class = classes.get(name).await.map_err(|error| {
+        sandbox_failure(StepError::during(format!("{RUNTIME_CLASS} {name:?} not read"), error))
+    })?;
+    Ok(class.handler)
 }
 
 /// Starts a sandbox with the short seccomp filter, or else with Docker's: another version of runc
@@ -144,44 +213,48 @@ async fn runtime_handler(ctx: &Context, pod: &Pod) -> Result<String, Failed> {
 ///
 /// A sandbox without any filter would offer all calls to a container that can trace it, even to
 /// one of another pod with `hostPID`.
-async fn start_filtered(
+async fn start_with_seccomp_filter(
     ctx: &Context,
     spec: &ContainerSpec,
     attempt: u32,
-    work: &Shared,
+    shared: &Shared,
 ) -> Result<Container, RuntimeError> {
-    // The filter may have ended an earlier attempt. It has no calls for other runtimes or for
-    // further capabilities.
-    let is_plain = attempt == 0 && spec.handler.is_none() && spec.cap_add.is_empty();
-    if is_plain && ctx.runtime.has_stock_seccomp().await.unwrap_or(false) {
-        let mut short = spec.clone();
-        short.security_opt.push(sandbox_image::SECCOMP.to_owned());
-        match start_sandbox(ctx, &short, work).await {
+    // Use the short filter only for the first attempt, because it may be the reason why an earlier
+    // sandbox died. It also lacks the system calls for other OCI runtimes and added capabilities.
+    let fits_short_filter = attempt == 0 && spec.handler.is_none() && spec.cap_add.is_empty();
+    if fits_short_filter && ctx.runtime.has_stock_seccomp().await.unwrap_or(false) {
+        let mut short_filter_spec = spec.clone();
+        short_filter_spec.security_opt.push(sandbox_image::SECCOMP_OPTION.to_owned());
+        match create_and_start_sandbox(ctx, &short_filter_spec, shared).await {
+            Ok(sandbox) if sandbox.is_running() => return Ok(sandbox),
+            Ok(exited_sandbox) => ctx.runtime.remove(&exited_sandbox.id).await?,
             Err(RuntimeError::Refused(error)) => {
                 tracing::debug!(error, "sandbox not started, trying Docker's seccomp filter");
             }
-            Ok(ended) if !ended.is_running() => ctx.runtime.remove(&ended.id).await?,
-            other => return other,
+            Err(error) => return Err(error),
         }
     }
-    start_sandbox(ctx, spec, work).await
+
+    // Without a filter in the spec, Docker applies its own filter.
+    create_and_start_sandbox(ctx, spec, shared).await
 }
 
-async fn start_sandbox(
+async fn create_and_start_sandbox(
     ctx: &Context,
     spec: &ContainerSpec,
-    work: &Shared,
+    shared: &Shared,
 ) -> Result<Container, RuntimeError> {
-    let id = match create(ctx, spec, work).await {
+    let id = match create_container(ctx, spec, shared).await {
         Err(RuntimeError::NotFound(_)) => {
             // A user removed the sandbox image.
             sandbox_image::ensure(ctx.runtime.as_ref()).await?;
-            create(ctx, spec, work).await?
+            create_container(ctx, spec, shared).await?
         }
-        other => other?,
+        result => result?,
     };
+
     if let Err(error) = ctx.runtime.start(&id).await {
-        // Otherwise every attempt would leave a sandbox behind.
+        // Remove the container, because every failed attempt would otherwise leave one behind.
         if let Err(error) = ctx.runtime.remove(&id).await {
             tracing::warn!(%error, id, "sandbox that did not start is not removed");
         }
@@ -191,109 +264,130 @@ async fn start_sandbox(
 }
 
 /// Files that are mounted at `/etc/hosts`, `/etc/resolv.conf` and `/etc/hostname`.
-const FILES: [&str; 3] = ["etc-hosts", "resolv.conf", "hostname"];
+const ETC_FILES: [&str; 3] = ["etc-hosts", "resolv.conf", "hostname"];
 
 /// Writes those of the pod's [`FILES`] that are missing. Existing
 /// ones may have been changed by the pod, for example by a VPN client.
-async fn ensure_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Result<()> {
-    let dir = ctx.config.pod_dir(uid(pod));
-    // A missing file on the node counts as empty.
-    let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
-    for name in FILES {
-        let path = dir.join(name);
+async fn ensure_etc_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Result<()> {
+    let pod_dir = ctx.config.pod_dir(uid(pod));
+    for name in ETC_FILES {
+        let path = pod_dir.join(name);
         if tokio::fs::try_exists(&path).await? {
             continue;
         }
-        let text = match name {
-            "resolv.conf" => {
-                let dns = ctx.config.cluster_dns;
-                let domain = &ctx.config.cluster_domain;
-                let host = read("/etc/resolv.conf").await;
-                files::resolv_conf(pod, dns, domain, &host, &read(UPLINK).await)
-            }
-            "hostname" => hostname(ctx, pod)? + "\n",
-            _ if spec(pod).host_network == Some(true) => {
-                files::node_hosts(pod, &read("/etc/hosts").await)
-            }
-            _ => files::hosts(pod, ips, &ctx.config.cluster_domain),
-        };
-        // Written completely before it gets its name.
-        let half = dir.join(format!(".{name}"));
-        tokio::fs::write(&half, text).await?;
-        // Every user must read it, whatever the umask.
-        tokio::fs::set_permissions(&half, std::fs::Permissions::from_mode(0o644)).await?;
-        tokio::fs::rename(half, path).await?;
+        let text = etc_file_text(ctx, pod, ips, name).await?;
+
+        // Write a temporary file and rename it, so that an incomplete file never has the real name.
+        let temporary_path = pod_dir.join(format!(".{name}"));
+        tokio::fs::write(&temporary_path, text).await?;
+        // Every user in the container must be able to read the file, whatever the agent's umask is.
+        tokio::fs::set_permissions(&temporary_path, std::fs::Permissions::from_mode(0o644)).await?;
+        tokio::fs::rename(temporary_path, path).await?;
     }
     Ok(())
 }
 
-/// The host name that the pod's containers have.
-fn hostname(ctx: &Context, pod: &Pod) -> std::io::Result<String> {
-    let own = files::sandbox_hostname(pod, &ctx.config.cluster_domain);
-    let own = own.unwrap_or_else(|_| files::hostname(pod));
-    match container::sandbox(&ctx.owner(pod), 0, "", ctx.netns.as_deref(), own).hostname {
+/// Computes the content of the file `name`, which is one of the [`ETC_FILES`].
+async fn etc_file_text(
+    ctx: &Context,
+    pod: &Pod,
+    ips: &[IpAddr],
+    name: &str,
+) -> std::io::Result<String> {
+    let domain = &ctx.config.cluster_domain;
+    let text = match name {
+        "resolv.conf" => {
+            let node_conf = read_node_file("/etc/resolv.conf").await;
+            let systemd_conf = read_node_file(SYSTEMD_RESOLV_CONF).await;
+            files::resolv_conf(pod, ctx.config.cluster_dns, domain, &node_conf, &systemd_conf)
+        }
+        "hostname" => effective_hostname(ctx, pod)? + "\n",
+        // The remaining file is `etc-hosts`.
+        _ if uses_host_network(pod) => files::node_hosts(pod, &read_node_file("/etc/hosts").await),
+        _ => files::hosts(pod, ips, domain),
+    };
+    Ok(text)
+}
+
+/// Reads a file of the node. A file that is missing or unreadable counts as empty.
+async fn read_node_file(path: &str) -> String {
+    tokio::fs::read_to_string(path).await.unwrap_or_default()
+}
+
+/// Returns the host name that the pod's containers see. This is the node's host name if the
+/// sandbox does not get its own.
+fn effective_hostname(ctx: &Context, pod: &Pod) -> std::io::Result<String> {
+    let pod_hostname = files::sandbox_hostname(pod, &ctx.config.cluster_domain)
+        .unwrap_or_else(|_| files::hostname(pod));
+    let sandbox_spec =
+        container::sandbox(&ctx.owner(pod), 0, "", ctx.netns.as_deref(), pod_hostname);
+    match sandbox_spec.hostname {
         Some(name) => Ok(name),
         None => Ok(nix::unistd::gethostname()?.to_string_lossy().into_owned()),
     }
 }
 
 /// systemd-resolved's file with its upstream servers.
-const UPLINK: &str = "/run/systemd/resolve/resolv.conf";
+const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
-async fn remove_files(ctx: &Context, pod: &Pod) -> std::io::Result<()> {
-    for name in FILES {
+async fn remove_etc_files(ctx: &Context, pod: &Pod) -> std::io::Result<()> {
+    for name in ETC_FILES {
         let removed = tokio::fs::remove_file(ctx.config.pod_dir(uid(pod)).join(name)).await;
-        tolerate(std::io::ErrorKind::NotFound, removed)?;
+        ignore_error_kind(std::io::ErrorKind::NotFound, removed)?;
     }
     Ok(())
 }
 
-/// Prepares the pod's volumes. With `known`, updates those that were prepared before.
+/// Prepares the pod's volumes. With `known_volumes`, updates those that were prepared before.
 pub async fn prepare_volumes(
     ctx: &Context,
     pod: &Pod,
     ips: &[IpAddr],
     tokens: &Tokens,
-    known: &Volumes,
+    known_volumes: &Volumes,
 ) -> Result<Volumes, Failed> {
-    let failed = |error: std::io::Error| Failed::new(reasons::FAILED_MOUNT, error);
-    let dir = ctx.config.pod_dir(uid(pod));
-    let made = dir.clone();
-    let make = move || volume::ensure_pod_dirs(&made);
-    volume::blocking(make).await.map_err(failed)?;
-    vanished::note(pod, &dir).await;
-    if spec(pod).host_network == Some(true) {
-        // The setup may be skipped for a running sandbox, so the files are checked
-        // here.
-        ensure_files(ctx, pod, &[]).await.map_err(failed)?;
+    let mount_failure = |error: std::io::Error| Failed::new(reasons::FAILED_MOUNT, error);
+
+    // Create the pod's directory, which contains its volumes.
+    let pod_dir = ctx.config.pod_dir(uid(pod));
+    let dir_to_create = pod_dir.clone();
+    let create_dirs = move || volume::ensure_pod_dirs(&dir_to_create);
+    volume::run_blocking(create_dirs).await.map_err(mount_failure)?;
+
+    // Save on disk what the agent needs to stop the pod, in case the pod vanishes from the API.
+    vanished::ensure_stop_file(pod, &pod_dir).await;
+
+    // The pod worker may skip `set_up` if the sandbox is already running. So the files for `/etc`
+    // of a pod on the host's network are also checked here.
+    if uses_host_network(pod) {
+        ensure_etc_files(ctx, pod, &[]).await.map_err(mount_failure)?;
     }
-    let sources = base_sources(ctx, pod, ips);
-    let lookup = ApiLookup { ctx, pod, tokens: tokens.clone() };
-    let prepared =
-        volume::prepare_with(&ctx.pods.drivers, pod, &dir, &sources, &lookup, known).await;
-    prepared.map_err(|error| Failed::new(error.reason(), error))
+
+    // Prepare each volume. Some volumes contain data about the pod, or objects from the API.
+    let sources = downward_api_sources(ctx, pod, ips);
+    let lookup = VolumeSourceLookup { ctx, pod, tokens: tokens.clone() };
+    volume::prepare_with_drivers(&ctx.pods.drivers, pod, &pod_dir, &sources, &lookup, known_volumes)
+        .await
+        .map_err(|error| Failed::new(error.reason(), error))
 }
 
 /// Has the drivers tear down the pod's volumes. A failure becomes an Event.
 pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), StepError> {
-    let dir = ctx.config.pod_dir(uid(pod));
-    Box::pin(ctx.pods.drivers.tear_down(&dir)).await.inspect_err(|error| {
-        // Remains without containers have no name.
-        if pod.metadata.name.as_ref().is_some_and(|name| !name.is_empty()) {
-            ctx.recorder.pod(
-                pod,
-                None,
-                Severity::Warning,
-                reasons::FAILED_UNMOUNT,
-                error.to_string(),
-            );
-        }
-    })
+    let pod_dir = ctx.config.pod_dir(uid(pod));
+    let result = Box::pin(ctx.pods.drivers.tear_down(&pod_dir)).await;
+
+    // An Event needs the pod's name. The name is unknown for a leftover pod without containers.
+    let has_name = pod.metadata.name.as_ref().is_some_and(|name| !name.is_empty());
+    if has_name && let Err(error) = &result {
+        let message = error.to_string();
+        ctx.recorder.pod(pod, None, Severity::Warning, reasons::FAILED_UNMOUNT, message);
+    }
+    result
 }
 
 /// Data on the node and the pod for environment variables and volumes.
-pub(super) fn base_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> Sources {
-    let ips = if spec(pod).host_network == Some(true) { &ctx.node_ips } else { ips };
+pub(super) fn downward_api_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> Sources {
+    let ips = if uses_host_network(pod) { &ctx.node_ips } else { ips };
     Sources {
         host_ips: ctx.node_ips.iter().map(IpAddr::to_string).collect(),
         pod_ips: ips.iter().map(IpAddr::to_string).collect(),
@@ -308,15 +402,22 @@ pub async fn release_sandbox(
     pod: &Pod,
     sandbox: Option<Attempt>,
 ) -> Result<(), String> {
-    ctx.notify_add_ons(pod, Step::Ending).await?;
-    if spec(pod).host_network != Some(true) {
+    // Disconnect the pod from the network.
+    ctx.notify_add_ons(pod, SandboxStep::Ending).await?;
+    if !uses_host_network(pod) {
         ctx.detach(pod).await?;
     }
+
+    // The pod no longer needs the ConfigMaps and Secrets that it refers to.
     ctx.objects.release(uid(pod));
-    // Before the sandbox, whose presence makes the next plan try again.
+
+    // Remove the volumes before the sandbox. If this fails, the sandbox still exists, and so the
+    // next plan tries again.
     tear_down_volumes(ctx, pod).await?;
     let released = volume::release(&ctx.config.pod_dir(uid(pod))).await;
     released.map_err(|error| format!("volumes not removed: {error}"))?;
+
+    // Remove the sandbox, and then the cgroup in which it ran.
     if let Some(sandbox) = sandbox {
         ctx.runtime.kill_now(&sandbox.container).await;
         ctx.runtime.remove(sandbox.id()).await.map_err(|error| error.to_string())?;

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container as Spec, Pod};
+use k8s_openapi::api::core::v1::{Container as Spec, EnvVarSource, Pod};
 use skiff_api::pod::{container_named, is_static, uid};
 use skiff_api::reasons;
 use tokio::sync::SemaphorePermit;
 
 use super::super::container::{self, Inputs};
 use super::super::context::Context;
-use super::image::image;
-use super::sandbox::{base_sources, with_devices};
-use super::{Failed, Start, cgroup, create, declared_volumes, termination_log};
+use super::super::image_users::ImageUsers;
+use super::image::find_container_image;
+use super::sandbox::{downward_api_sources, with_devices_label};
+use super::{Failed, Start, cgroup, create_container, declared_volumes, termination_message_path};
 use crate::env::{self, EnvFile, FileKey, Sources};
 use crate::error::StepError;
 use crate::events::Severity;
@@ -26,106 +27,129 @@ use crate::selinux::{self, level};
 use crate::volume::{self, Volumes};
 
 /// Maximum size of a file with variables, since containers write it.
-const ENV_FILE_BYTES: usize = 1 << 20;
+const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
 /// Time after which a creation or start does not count as work for the runtime.
-const HANGING: Duration = Duration::from_secs(30);
+const HANGING_CALL_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// Gets the image, then creates and starts the container.
 pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container, Failed> {
-    let Some(wanted) = container_named(pod, &start.name) else {
+    let Some(desired) = container_named(pod, &start.name) else {
         return Err(config_error(format!("no container {} in the pod", start.name)));
     };
-    let say = |severity, reason: &str, message: String| {
+    let record_event = |severity, reason: &str, message: String| {
         ctx.recorder.pod(pod, Some(&start.name), severity, reason, message);
     };
-    let image = image(ctx, pod, &wanted).await?;
-    let spec = container_spec(ctx, pod, &wanted, start, &image).await.inspect_err(|failed| {
-        say(Severity::Warning, reasons::FAILED, format!("Error: {}", failed.message));
-    })?;
-    cgroup::warn_of_void_limits(ctx, pod, &start.name, &spec.limits);
+
+    // Get the image, and compute the container's parameters for the runtime.
+    let image = find_container_image(ctx, pod, &desired).await?;
+    let spec = match build_container_spec(ctx, pod, &desired, start, &image).await {
+        Ok(spec) => spec,
+        Err(failed) => {
+            record_event(Severity::Warning, reasons::FAILED, format!("Error: {}", failed.message));
+            return Err(failed);
+        }
+    };
+    cgroup::warn_of_unenforceable_limits(ctx, pod, &start.name, &spec.limits);
+
+    // Wait for a permit, because only a few containers may start on the node at the same time.
     let mut permit = ctx.starts.acquire().await.ok();
     ctx.metrics.starts.inc();
     let timer = ctx.metrics.start_seconds.start_timer();
-    let id = holding(&mut permit, create(ctx, &spec, &start.shared)).await.map_err(|error| {
-        say(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
-        ctx.metrics.start_errors.inc();
-        Failed::new("CreateContainerError", error)
-    })?;
-    say(Severity::Normal, "Created", "Container created".to_owned());
+
+    // Create the container.
+    let create_result =
+        release_permit_if_hanging(&mut permit, create_container(ctx, &spec, &start.shared)).await;
+    let id = match create_result {
+        Ok(id) => id,
+        Err(error) => {
+            record_event(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
+            ctx.metrics.start_errors.inc();
+            return Err(create_error(error));
+        }
+    };
+    record_event(Severity::Normal, "Created", "Container created".to_owned());
+
+    // Start the container's process.
     ctx.cgroups.before_start(&id, &start.sandbox.container);
-    let started = holding(&mut permit, ctx.runtime.start(&id)).await;
+    let start_result = release_permit_if_hanging(&mut permit, ctx.runtime.start(&id)).await;
     drop(permit);
     timer.observe_duration();
     if start.attempt > 0 {
         ctx.metrics.restarts.inc();
     }
-    let found = ctx.runtime.inspect(&id).await;
-    ctx.metrics.start_errors.inc_by(started.is_err().into());
-    match started {
-        Ok(()) => {
-            say(Severity::Normal, reasons::STARTED, "Container started".to_owned());
-            let found = found.map_err(|error| Failed::new("RunContainerError", error))?;
-            Box::pin(declared_volumes::warn_of_hidden(ctx, pod, &found)).await;
-            Ok(found)
-        }
-        Err(error) => {
-            say(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
-            // The container remains as a record of the failed attempt.
-            Err(Failed { container: found.ok(), ..Failed::new("RunContainerError", error) })
-        }
+
+    // Read the container's new state, even if the start has failed. The container is then kept as
+    // the record of the failed attempt.
+    let inspect_result = ctx.runtime.inspect(&id).await;
+    ctx.metrics.start_errors.inc_by(start_result.is_err().into());
+    if let Err(error) = start_result {
+        record_event(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
+        return Err(Failed { container: inspect_result.ok(), ..run_error(error) });
     }
+
+    record_event(Severity::Normal, reasons::STARTED, "Container started".to_owned());
+    let container = inspect_result.map_err(run_error)?;
+    Box::pin(declared_volumes::warn_of_anonymous_volumes(ctx, pod, &container)).await;
+    Ok(container)
 }
 
 /// Awaits a call of the runtime. One that hangs, as on a dead mount, gives up its `permit`, so
 /// that other pods can start.
-async fn holding<T>(permit: &mut Option<SemaphorePermit<'_>>, call: impl Future<Output = T>) -> T {
+async fn release_permit_if_hanging<T>(
+    permit: &mut Option<SemaphorePermit<'_>>,
+    call: impl Future<Output = T>,
+) -> T {
     let mut call = std::pin::pin!(call);
-    if let Ok(done) = tokio::time::timeout(HANGING, &mut call).await {
-        return done;
+    if let Ok(result) = tokio::time::timeout(HANGING_CALL_THRESHOLD, &mut call).await {
+        return result;
     }
     *permit = None;
     call.await
 }
 
 /// Reads all objects that the container's spec refers to, and computes its parameters.
-async fn container_spec(
+async fn build_container_spec(
     ctx: &Context,
     pod: &Pod,
-    wanted: &Spec,
+    desired: &Spec,
     start: &Start,
     image: &Image,
 ) -> Result<ContainerSpec, Failed> {
     let target = start.target.clone().map_err(config_error)?;
     let pod_dir = ctx.config.pod_dir(uid(pod));
-    let access = volume::Access::check(wanted, &pod_dir).await.map_err(|message| {
-        ctx.pods.volumes_changed(uid(pod));
-        Failed::new("CreateContainerError", message)
-    })?;
-    let mut sources = env_sources(ctx, pod, wanted, &start.ips).await.map_err(config_error)?;
-    sources.files = env_files(wanted, &start.volumes).await;
-    let mut env = env::resolve(pod, wanted, &sources).map_err(config_error)?;
-    for warning in env::binary_data_warnings(wanted, &sources) {
-        ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, "BinaryDataInEnv", warning);
-    }
-    let mut devices = ctx.devices.grant(pod, wanted).await.map_err(config_error)?;
-    let of_plugins = ctx.devices.grant_of_plugins(pod, wanted).await.map_err(config_error)?;
-    of_plugins.apply_env(&mut env, &mut devices);
-    let seccomp = seccomp_text(ctx, pod, wanted).await.map_err(config_error)?;
-    volume::restore_host_paths(pod, wanted, &pod_dir).await.map_err(config_error)?;
-    let volumes = volume::container_mounts(wanted, &start.volumes, &env, &pod_dir)
+
+    // Check that the container's volumes are still usable. If not, notify the pod worker.
+    let volume_access =
+        volume::DriverVolumeAccess::check_volumes(desired, &pod_dir).await.map_err(|error| {
+            ctx.pods.volumes_changed(uid(pod));
+            create_error(error)
+        })?;
+
+    let mut env = resolve_env(ctx, pod, desired, start).await?;
+
+    // Get the container's devices, such as GPUs. Device plug-ins can add environment variables.
+    let mut devices = ctx.devices.grant(pod, desired).await.map_err(config_error)?;
+    let plugin_devices =
+        ctx.devices.prepare_plugin_devices(pod, desired).await.map_err(config_error)?;
+    plugin_devices.apply_env(&mut env, &mut devices);
+
+    let seccomp = read_localhost_seccomp_profile(ctx, pod, desired).await.map_err(config_error)?;
+
+    // Turn the container's `volumeMounts` into paths on the host.
+    volume::restore_host_paths(pod, desired, &pod_dir).await.map_err(config_error)?;
+    let volumes = volume::container_mounts(desired, &start.volumes, &env, &pod_dir)
         .await
         .map_err(|error| Failed::new(error.reason, error))?;
-    let termination_log = termination_log(ctx, pod, &start.name, start.attempt);
-    make_empty(&termination_log).await.map_err(config_error)?;
-    let image_users = if container::needs_image_users(pod, wanted, image) {
-        let read = ctx.image_users.of(image, ctx.runtime.as_ref(), &ctx.config).await;
-        read.map_err(|error| config_error(format!("cannot read the image's users: {error}")))?
-    } else {
-        Arc::default()
-    };
-    let parent = cgroup::parent(ctx, pod).await;
-    let parent = parent.map_err(|error| Failed::new("CreateContainerError", error))?;
+
+    // Create the file to which the container can write its termination message.
+    let message_path = termination_message_path(ctx, pod, &start.name, start.attempt);
+    create_world_writable_file(&message_path).await.map_err(config_error)?;
+
+    let image_users = read_image_users_if_needed(ctx, pod, desired, image).await?;
+    let cgroup_parent = cgroup::ensure_pod_cgroup(ctx, pod).await.map_err(create_error)?;
+
+    // All inputs are known now, so translate the Kubernetes container for the runtime.
     let inputs = Inputs {
         attempt: start.attempt,
         crashes: start.crashes,
@@ -137,139 +161,239 @@ async fn container_spec(
         env,
         volumes,
         pod_dir: &pod_dir,
-        termination_log: &termination_log,
+        termination_log: &message_path,
         seccomp,
         node_memory_bytes: ctx.memory_bytes,
         pids: ctx.config.container_pids,
-        cgroup_parent: parent,
+        cgroup_parent,
         devices,
     };
-    let made = container::container(&ctx.owner(pod), wanted, inputs);
-    // Containers use the same OCI runtime as their sandbox, since they share
-    // namespaces.
+    let spec = container::container(&ctx.owner(pod), desired, inputs).map_err(config_error)?;
+
+    // A container must use the same OCI runtime as its sandbox, because they share namespaces.
     let handler = start.sandbox.container.label(labels::HANDLER);
-    let mut spec = made
-        .map(|spec| with_devices(ctx, pod, spec).with_handler(handler))
-        .map_err(config_error)?;
-    let asked = wanted.image.as_deref().unwrap_or_default();
-    spec.labels.insert(labels::IMAGE.into(), images::reference(asked, image));
-    of_plugins.apply(&mut spec);
-    access.grant(wanted, &mut spec);
-    confine(ctx, pod, wanted, start, &mut spec).await.map_err(config_error)?;
-    let data_dir = &ctx.config.data_dir;
-    let logs_dir = ctx.runtime.logs_dir();
-    volume::for_add_ons::complete(&mut spec.mounts, data_dir, logs_dir)
-        .await
-        .map_err(config_error)?;
-    for add_on in ctx.add_ons() {
-        add_on.complete(pod, wanted, &mut spec).await.map_err(config_error)?;
-    }
-    let declared =
-        Box::pin(declared_volumes::mounts(ctx, pod, wanted, start, &spec, &image.id)).await;
-    spec.mounts.extend(
-        declared.map_err(|error| Failed::new("CreateContainerError", format!("{error:#}")))?,
-    );
+    let mut spec = with_devices_label(ctx, pod, spec).with_handler(handler);
+
+    // Record in a label which image the container runs.
+    let requested_image = desired.image.as_deref().unwrap_or_default();
+    spec.labels.insert(labels::IMAGE.into(), images::reference(requested_image, image));
+
+    // Let the optional features add their settings and mounts.
+    plugin_devices.apply_to_spec(&mut spec);
+    volume_access.add_groups_and_devices(desired, &mut spec);
+    apply_seccomp_and_selinux(ctx, pod, desired, start, &mut spec).await.map_err(config_error)?;
+    apply_add_on_settings(ctx, pod, desired, &mut spec).await?;
+
+    // Keep the image's `VOLUME`s on the pod's claims. This step must see all other mounts.
+    let declared_mounts =
+        Box::pin(declared_volumes::prepare_mounts(ctx, pod, desired, start, &spec, &image.id))
+            .await
+            .map_err(|error| create_error(format!("{error:#}")))?;
+    spec.mounts.extend(declared_mounts);
     Ok(spec)
 }
 
+/// Prepares the mounts that add-ons such as log collectors need. Then lets each of the agent's own
+/// add-ons change `spec`.
+async fn apply_add_on_settings(
+    ctx: &Context,
+    pod: &Pod,
+    desired: &Spec,
+    spec: &mut ContainerSpec,
+) -> Result<(), Failed> {
+    let data_dir = &ctx.config.data_dir;
+    let logs_dir = ctx.runtime.logs_dir();
+    volume::for_add_ons::prepare_propagation_and_log_mounts(&mut spec.mounts, data_dir, logs_dir)
+        .await
+        .map_err(config_error)?;
+    for add_on in ctx.add_ons() {
+        add_on.extend_container_spec(pod, desired, spec).await.map_err(config_error)?;
+    }
+    Ok(())
+}
+
+/// Returns the users and groups that are defined in the image. The result is empty if the
+/// container's security context does not depend on them.
+async fn read_image_users_if_needed(
+    ctx: &Context,
+    pod: &Pod,
+    desired: &Spec,
+    image: &Image,
+) -> Result<Arc<ImageUsers>, Failed> {
+    if !container::needs_image_users(pod, desired, image) {
+        return Ok(Arc::default());
+    }
+    let result = ctx.image_users.of(image, ctx.runtime.as_ref(), &ctx.config).await;
+    result.map_err(|error| config_error(format!("cannot read the image's users: {error}")))
+}
+
+/// Returns the failure for a container whose configuration cannot be computed, for example
+/// because a ConfigMap is missing.
 fn config_error(cause: impl ToString) -> Failed {
     Failed::new("CreateContainerConfigError", cause)
 }
 
+/// Returns the failure for a container that cannot be created.
+fn create_error(cause: impl ToString) -> Failed {
+    Failed::new("CreateContainerError", cause)
+}
+
+/// Returns the failure for a container that was created, but did not start properly.
+fn run_error(cause: impl ToString) -> Failed {
+    Failed::new("RunContainerError", cause)
+}
+
 /// Applies the node's default for seccomp, and SELinux labels to the container and its files.
-async fn confine(
+async fn apply_seccomp_and_selinux(
     ctx: &Context,
     pod: &Pod,
-    wanted: &Spec,
+    desired: &Spec,
     start: &Start,
     spec: &mut ContainerSpec,
 ) -> Result<(), StepError> {
-    let context = wanted.security_context.clone().unwrap_or_default();
+    // Docker applies its seccomp profile by default. Turn that off if neither the node's settings
+    // nor the pod request a profile.
+    let context = desired.security_context.clone().unwrap_or_default();
     if !ctx.runtime.seccomp_default() && container::seccomp_profile(pod, &context).is_none() {
         spec.security_opt.push("seccomp=unconfined".to_owned());
     }
-    if !selinux::confines(ctx.runtime.as_ref()).await? {
+
+    if !selinux::confines_containers(ctx.runtime.as_ref()).await? {
         return Ok(());
     }
-    let level = start.sandbox.container.label(level::LABEL);
-    level::inherit(level, spec);
-    let paths = start.volumes.paths.values().map(|volume| volume.path.clone());
-    let paths = paths.chain(spec.mounts.iter().map(|mount| mount.source.clone().into()));
-    let files = level::own_files(&ctx.config.pod_dir(uid(pod)), paths);
-    let level = level::of_files(pod, level);
-    let relabel = move || {
-        files.iter().for_each(|path| selinux::relabel(path, &level));
+
+    // The container gets the SELinux level of its sandbox, unless it sets its own level.
+    let sandbox_level = start.sandbox.container.label(level::LABEL);
+    level::inherit_from_sandbox(sandbox_level, spec);
+
+    // Label the files that belong only to this pod, so that SELinux lets the container use them.
+    let volume_paths = start.volumes.paths.values().map(|volume| volume.path.clone());
+    let mount_paths = spec.mounts.iter().map(|mount| PathBuf::from(mount.source.clone()));
+    let files =
+        level::paths_private_to_pod(&ctx.config.pod_dir(uid(pod)), volume_paths.chain(mount_paths));
+    let file_level = level::level_for_files(pod, sandbox_level);
+    let relabel_files = move || {
+        for path in &files {
+            selinux::relabel(path, &file_level);
+        }
         Ok(())
     };
-    Ok(volume::blocking(relabel).await?)
+    volume::run_blocking(relabel_files).await?;
+    Ok(())
 }
 
 /// The text of a `Localhost` seccomp profile: a file below `seccomp/` in the data
 /// directory. Validation ensures that the name stays within it.
-async fn seccomp_text(
+async fn read_localhost_seccomp_profile(
     ctx: &Context,
     pod: &Pod,
     container: &Spec,
 ) -> Result<Option<String>, StepError> {
     let context = container.security_context.clone().unwrap_or_default();
-    let profile = container::seccomp_profile(pod, &context);
-    let local = profile.filter(|profile| profile.type_ == "Localhost");
-    let Some(name) = local.and_then(|profile| profile.localhost_profile.as_deref()) else {
+    let Some(profile) = container::seccomp_profile(pod, &context) else { return Ok(None) };
+    if profile.type_ != "Localhost" {
         return Ok(None);
-    };
+    }
+    let Some(name) = &profile.localhost_profile else { return Ok(None) };
+
     let path = ctx.config.data_dir.join("seccomp").join(name);
-    let step = format!("cannot load seccomp profile {:?}", path.display());
-    tokio::fs::read_to_string(&path).await.map(Some).map_err(|error| StepError::during(step, error))
+    match tokio::fs::read_to_string(&path).await {
+        Ok(text) => Ok(Some(text)),
+        Err(error) => {
+            let step = format!("cannot load seccomp profile {:?}", path.display());
+            Err(StepError::during(step, error))
+        }
+    }
 }
 
-async fn env_sources(
+/// Computes the container's environment variables, as pairs of a name and a value.
+async fn resolve_env(
+    ctx: &Context,
+    pod: &Pod,
+    desired: &Spec,
+    start: &Start,
+) -> Result<Vec<(String, String)>, Failed> {
+    let mut sources =
+        read_env_sources(ctx, pod, desired, &start.ips).await.map_err(config_error)?;
+    sources.files = read_env_files(desired, &start.volumes).await;
+
+    let variables = env::resolve(pod, desired, &sources).map_err(config_error)?;
+    for warning in env::binary_data_warnings(desired, &sources) {
+        ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, "BinaryDataInEnv", warning);
+    }
+    Ok(variables)
+}
+
+async fn read_env_sources(
     ctx: &Context,
     pod: &Pod,
     container: &Spec,
     ips: &[IpAddr],
 ) -> Result<Sources, StepError> {
-    let mut sources = base_sources(ctx, pod, ips);
-    // Without `KUBERNETES_SERVICE_HOST` the container would never find the API.
-    if !is_static(pod) && !ctx.objects.knows_services().await {
+    let mut sources = downward_api_sources(ctx, pod, ips);
+
+    // Do not start the container until the Services are known. Without the variable
+    // `KUBERNETES_SERVICE_HOST`, the container would never find the API server.
+    if !is_static(pod) && !ctx.objects.wait_for_services_synced().await {
         return Err("the API has not listed the Services for the container's variables yet".into());
     }
     sources.services = ctx.services(pod).await;
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let from = container.env_from.iter().flatten();
-    let keys = container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref());
-    let maps = from.clone().filter_map(|from| Some(&from.config_map_ref.as_ref()?.name));
-    let map_keys = keys.clone().filter_map(|from| Some(&from.config_map_key_ref.as_ref()?.name));
-    for name in maps.chain(map_keys) {
-        let found = ctx.objects.config_maps.get(namespace, name, uid(pod)).await?;
-        sources.config_maps.insert(name.clone(), found);
+    for name in referenced_config_maps(container) {
+        let config_map = ctx.objects.config_maps.get(namespace, name, uid(pod)).await?;
+        sources.config_maps.insert(name.clone(), config_map);
     }
-    let secrets = from.filter_map(|from| Some(&from.secret_ref.as_ref()?.name));
-    let secret_keys = keys.filter_map(|from| Some(&from.secret_key_ref.as_ref()?.name));
-    for name in secrets.chain(secret_keys) {
-        let found = ctx.objects.secrets.get(namespace, name, uid(pod)).await?;
-        sources.secrets.insert(name.clone(), found);
+    for name in referenced_secrets(container) {
+        let secret = ctx.objects.secrets.get(namespace, name, uid(pod)).await?;
+        sources.secrets.insert(name.clone(), secret);
     }
     Ok(sources)
 }
 
+/// Returns the names of the ConfigMaps that the container's `envFrom` and `env` refer to.
+fn referenced_config_maps(container: &Spec) -> impl Iterator<Item = &String> + Send {
+    let env_from = container.env_from.iter().flatten();
+    let whole_objects = env_from.filter_map(|source| source.config_map_ref.as_ref());
+    let single_keys =
+        env_var_sources(container).filter_map(|source| source.config_map_key_ref.as_ref());
+    whole_objects.map(|object| &object.name).chain(single_keys.map(|key| &key.name))
+}
+
+/// Returns the names of the Secrets that the container's `envFrom` and `env` refer to.
+fn referenced_secrets(container: &Spec) -> impl Iterator<Item = &String> + Send {
+    let env_from = container.env_from.iter().flatten();
+    let whole_objects = env_from.filter_map(|source| source.secret_ref.as_ref());
+    let single_keys =
+        env_var_sources(container).filter_map(|source| source.secret_key_ref.as_ref());
+    whole_objects.map(|object| &object.name).chain(single_keys.map(|key| &key.name))
+}
+
+/// Returns the `valueFrom` of each of the container's environment variables that has one.
+fn env_var_sources(container: &Spec) -> impl Iterator<Item = &EnvVarSource> + Send {
+    container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref())
+}
+
 /// Files in volumes that the container's variables refer to.
-async fn env_files(container: &Spec, volumes: &Volumes) -> BTreeMap<FileKey, EnvFile> {
+async fn read_env_files(container: &Spec, volumes: &Volumes) -> BTreeMap<FileKey, EnvFile> {
     let mut files = BTreeMap::new();
-    let sources = container.env.iter().flatten().filter_map(|one| one.value_from.as_ref());
-    for key in sources.filter_map(|from| from.file_key_ref.as_ref()) {
-        let read = match volumes.paths.get(&key.volume_name) {
-            Some(volume) => volume::read_beneath(&volume.path, &key.path, ENV_FILE_BYTES)
-                .await
-                .map_err(|error| error.to_string()),
+    for source in env_var_sources(container) {
+        let Some(key) = &source.file_key_ref else { continue };
+        let content = match volumes.paths.get(&key.volume_name) {
+            Some(volume) => {
+                volume::read_file_in_volume(&volume.path, &key.path, MAX_ENV_FILE_BYTES)
+                    .await
+                    .map_err(|error| error.to_string())
+            }
             None => Err(format!("volume {:?} is not there", key.volume_name)),
         };
-        files.insert((key.volume_name.clone(), key.path.clone()), read);
+        files.insert((key.volume_name.clone(), key.path.clone()), content);
     }
     files
 }
 
 /// Creates an empty file that every user in the container can write to.
-async fn make_empty(path: &Path) -> std::io::Result<()> {
+async fn create_world_writable_file(path: &Path) -> std::io::Result<()> {
     if let Some(parent) = path.parent() {
         tokio::fs::create_dir_all(parent).await?;
     }

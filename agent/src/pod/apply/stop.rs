@@ -16,24 +16,24 @@ use super::super::context::Context;
 use super::super::hooks;
 use super::super::model::Attempt;
 use super::sandbox::tear_down_volumes;
-use super::{labels_of, lift_cpu_limit, termination_log};
-use crate::add_on::Step;
-use crate::error::tolerate;
+use super::{lift_cpu_limit, pod_container_labels, termination_message_path};
+use crate::add_on::SandboxStep;
+use crate::error::ignore_error_kind;
 use crate::events::Severity;
 use crate::runtime::{Container, LogOptions, Output, Runtime, RuntimeError};
 use crate::volume;
 
 /// Maximum size of a termination message.
-const MESSAGE_BYTES: usize = 4096;
-const MESSAGE_LOG_BYTES: usize = 2048;
-const MESSAGE_LOG_LINES: i64 = 80;
+const MAX_MESSAGE_BYTES: usize = 4096;
+const MAX_LOG_MESSAGE_BYTES: usize = 2048;
+const MAX_LOG_MESSAGE_LINES: i64 = 80;
 
 /// Minimum rest of the grace period after a preStop hook; as in the kubelet.
-const AFTER_HOOK: Duration = Duration::from_secs(2);
+const MIN_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
 /// Time for a killed container to end before its CPU limit is removed. Thousands of
 /// processes end within less, and within their limit they do not disturb others.
-const AFTER_KILL: Duration = Duration::from_secs(5);
+const EXIT_TIME_AFTER_KILL: Duration = Duration::from_secs(5);
 
 /// The termination message of an ended container.
 pub async fn termination_message(
@@ -42,35 +42,44 @@ pub async fn termination_message(
     name: &str,
     attempt: &Attempt,
 ) -> String {
-    let path = termination_log(ctx, pod, name, attempt.number);
-    // A container that failed to start has no file; an unreadable one counts as
-    // missing.
-    let written = volume::read_end(&path, MESSAGE_BYTES).await.unwrap_or_default();
+    // Prefer the message that the container has written to its file. A container that failed to
+    // start has no file. An unreadable file is treated like a missing file.
+    let path = termination_message_path(ctx, pod, name, attempt.number);
+    let written = volume::read_file_tail(&path, MAX_MESSAGE_BYTES).await.unwrap_or_default();
     if !written.is_empty() {
         return String::from_utf8_lossy(&written).into_owned();
     }
-    let fallback = container_named(pod, name).is_some_and(|container| {
+
+    // If the container has failed, its spec can request the end of its log as the message.
+    let falls_back_to_logs = container_named(pod, name).is_some_and(|container| {
         container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
     });
-    if !fallback || attempt.exit_code() == Some(0) {
+    if !falls_back_to_logs || attempt.exit_code() == Some(0) {
         return String::new();
     }
+    read_log_tail(ctx, attempt.id()).await
+}
+
+/// Returns the last lines of a container's log, or an empty string if the log cannot be read.
+async fn read_log_tail(ctx: &Context, id: &str) -> String {
     let options = LogOptions {
-        tail: Some(MESSAGE_LOG_LINES),
+        tail: Some(MAX_LOG_MESSAGE_LINES),
         stdout: true,
         stderr: true,
         ..LogOptions::default()
     };
-    let Ok(mut pieces) = ctx.runtime.logs(attempt.id(), &options).await else {
+    let Ok(mut log) = ctx.runtime.logs(id, &options).await else {
         return String::new();
     };
-    let mut text = Vec::new();
-    while let Some(Ok(Output::Stdout(piece) | Output::Stderr(piece))) = pieces.next().await {
-        text.extend_from_slice(&piece);
-        // Lines may have any length, and only the end is kept.
-        text.drain(..text.len().saturating_sub(MESSAGE_LOG_BYTES));
+
+    let mut tail = Vec::new();
+    while let Some(Ok(Output::Stdout(chunk) | Output::Stderr(chunk))) = log.next().await {
+        tail.extend_from_slice(&chunk);
+        // A line can have any length, so drop the oldest bytes that exceed the size limit.
+        let excess_bytes = tail.len().saturating_sub(MAX_LOG_MESSAGE_BYTES);
+        tail.drain(..excess_bytes);
     }
-    String::from_utf8_lossy(&text).into_owned()
+    String::from_utf8_lossy(&tail).into_owned()
 }
 
 /// Removes an unneeded container and its termination message.
@@ -81,11 +90,12 @@ pub async fn discard(
     attempt: &Attempt,
 ) -> Result<(), RuntimeError> {
     ctx.runtime.remove(attempt.id()).await?;
-    let words = termination_log(ctx, pod, name, attempt.number);
-    if let Err(error) = tolerate(std::io::ErrorKind::NotFound, tokio::fs::remove_file(&words).await)
-    {
-        // The file is removed with the pod's directory at the latest.
-        tracing::debug!(%error, file = %words.display(), "termination message not removed");
+
+    let message_path = termination_message_path(ctx, pod, name, attempt.number);
+    let removal = tokio::fs::remove_file(&message_path).await;
+    if let Err(error) = ignore_error_kind(std::io::ErrorKind::NotFound, removal) {
+        // The failure is harmless, because the file is later removed with the pod's directory.
+        tracing::debug!(%error, file = %message_path.display(), "termination message not removed");
     }
     Ok(())
 }
@@ -94,22 +104,23 @@ pub async fn discard(
 #[derive(Debug)]
 pub struct Turn {
     /// Ids of the containers that end first.
-    after: Vec<String>,
+    preceding_ids: Vec<String>,
     /// Ids of running containers.
     running_rx: watch::Receiver<BTreeSet<String>>,
 }
 
 impl Turn {
     /// Waits for these containers.
-    pub fn new(after: Vec<String>, running_rx: watch::Receiver<BTreeSet<String>>) -> Self {
-        Self { after, running_rx }
+    pub fn new(preceding_ids: Vec<String>, running_rx: watch::Receiver<BTreeSet<String>>) -> Self {
+        Self { preceding_ids, running_rx }
     }
 
     /// Waits until they have ended.
-    async fn comes(mut self) {
-        let over = |running: &BTreeSet<String>| !self.after.iter().any(|id| running.contains(id));
-        // Fails only if the worker has finished.
-        let _ = self.running_rx.wait_for(over).await;
+    async fn wait_for_preceding_containers(mut self) {
+        let have_all_exited =
+            |running: &BTreeSet<String>| !self.preceding_ids.iter().any(|id| running.contains(id));
+        // The wait fails only if the pod worker has finished, so the error can be ignored.
+        let _ = self.running_rx.wait_for(have_all_exited).await;
     }
 }
 
@@ -140,28 +151,23 @@ pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Contain
     let event_message =
         if message.is_empty() { format!("Stopping container {name}") } else { message };
     ctx.recorder.pod(pod, Some(name), Severity::Normal, reasons::KILLING, event_message);
-    let since = Instant::now();
-    let hook = container_named(pod, name)
-        .and_then(|container| container.lifecycle.as_ref()?.pre_stop.clone());
-    if let Some(hook) = &hook
-        && !grace.is_zero()
-    {
-        let run = run_hook(ctx, pod, name, id, hook, &ips);
-        match tokio::time::timeout(grace, run).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                let error = format!("PreStopHook failed: {error}");
-                ctx.recorder.pod(pod, Some(name), Severity::Warning, "FailedPreStopHook", error);
-            }
-            Err(_) => tracing::info!(container = name, "preStop hook used up the grace period"),
-        }
-    }
-    // After this time-out the signal is sent anyway.
-    let _ = tokio::time::timeout(grace.saturating_sub(since.elapsed()), turn.comes()).await;
-    // The container always gets some time between signal and kill.
-    let left = grace.saturating_sub(since.elapsed()).max(AFTER_HOOK.min(grace));
-    let lift = async || lift_cpu_limit(ctx, pod, id).await;
-    end(ctx.runtime.as_ref(), id, left, lift).await?;
+
+    // The grace period begins now, and includes the time that the hook takes.
+    let grace_started_at = Instant::now();
+    let remaining_grace = || grace.saturating_sub(grace_started_at.elapsed());
+    run_pre_stop_hook(ctx, pod, name, id, &ips, grace).await;
+
+    // Wait for the containers that must stop first. When the grace period is over, go on anyway.
+    let _ = tokio::time::timeout(remaining_grace(), turn.wait_for_preceding_containers()).await;
+
+    // Send the stop signal. Even if the grace period is used up, the container gets a short time
+    // before it is killed. That time is never longer than the whole grace period.
+    let minimum_time = MIN_GRACE_AFTER_HOOK.min(grace);
+    let time_until_kill = remaining_grace().max(minimum_time);
+    let remove_cpu_limit = async || lift_cpu_limit(ctx, pod, id).await;
+    stop_even_if_throttled(ctx.runtime.as_ref(), id, time_until_kill, remove_cpu_limit).await?;
+
+    // Read the container's final state.
     match ctx.runtime.inspect(id).await {
         Ok(container) => Ok(Some(container)),
         Err(RuntimeError::NotFound(_)) => Ok(None),
@@ -169,27 +175,56 @@ pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Contain
     }
 }
 
-/// Stops a container. If it does not end soon after the kill, `lift` removes its CPU
+/// Runs the container's `preStop` hook, if it has one, for at most the grace period. A failure is
+/// only reported, because the container must stop in any case.
+async fn run_pre_stop_hook(
+    ctx: &Context,
+    pod: &Pod,
+    name: &str,
+    id: &str,
+    ips: &[IpAddr],
+    grace: Duration,
+) {
+    let hook = container_named(pod, name)
+        .and_then(|container| container.lifecycle.as_ref()?.pre_stop.clone());
+    let Some(hook) = hook else { return };
+    if grace.is_zero() {
+        return;
+    }
+
+    match tokio::time::timeout(grace, run_hook(ctx, pod, name, id, &hook, ips)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => {
+            let message = format!("PreStopHook failed: {error}");
+            ctx.recorder.pod(pod, Some(name), Severity::Warning, "FailedPreStopHook", message);
+        }
+        Err(_) => tracing::info!(container = name, "preStop hook used up the grace period"),
+    }
+}
+
+/// Stops a container. If it does not end soon after the kill, `remove_cpu_limit` removes its CPU
 /// limit.
 ///
 /// A killed process needs CPU time of its container to end. A fork bomb at its memory
-/// limit leaves none, because the kernel spends it on reclaiming memory; without `lift`
+/// limit leaves none, because the kernel spends it on reclaiming memory; without `remove_cpu_limit`
 /// the kill could take minutes.
-async fn end(
+async fn stop_even_if_throttled(
     runtime: &dyn Runtime,
     id: &str,
     grace: Duration,
-    lift: impl AsyncFnOnce() -> Result<(), String>,
+    remove_cpu_limit: impl AsyncFnOnce() -> Result<(), String>,
 ) -> Result<(), RuntimeError> {
-    let mut stop = pin!(runtime.stop(id, grace));
-    if let Ok(ended) = tokio::time::timeout(grace.saturating_add(AFTER_KILL), &mut stop).await {
-        return ended;
+    let mut stopping = pin!(runtime.stop(id, grace));
+    let time_limit = grace.saturating_add(EXIT_TIME_AFTER_KILL);
+    if let Ok(result) = tokio::time::timeout(time_limit, &mut stopping).await {
+        return result;
     }
-    if let Err(error) = lift().await {
-        // The container may have ended; otherwise it will later.
+
+    if let Err(error) = remove_cpu_limit().await {
+        // The container may have just exited. If not, it exits later even with its CPU limit.
         tracing::debug!(error, container = id, "CPU limit not lifted");
     }
-    stop.await
+    stopping.await
 }
 
 /// Runs a lifecycle hook of a container.
@@ -201,12 +236,13 @@ pub async fn run_hook(
     hook: &LifecycleHandler,
     ips: &[IpAddr],
 ) -> Result<(), String> {
-    let host = match spec(pod).host_network {
-        Some(true) => ctx.node_ips.first(),
-        _ => ips.first(),
+    // An HTTP hook is sent to the pod's first address, unless the hook specifies a host.
+    let pod_ip = match spec(pod).host_network {
+        Some(true) => ctx.node_ips.first().copied(),
+        _ => ips.first().copied(),
     };
     let container = container_named(pod, name).unwrap_or_default();
-    let warning = hooks::run(ctx.runtime.as_ref(), id, hook, host.copied(), &container).await?;
+    let warning = hooks::run(ctx.runtime.as_ref(), id, hook, pod_ip, &container).await?;
     if let Some(warning) = warning {
         ctx.recorder.pod(pod, None, Severity::Warning, "LifecycleHTTPFallback", warning);
     }
@@ -216,27 +252,39 @@ pub async fn run_hook(
 /// Removes everything of a pod from this node: its sandbox, containers, network and
 /// files. Carries on past failures and returns them all.
 pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Result<(), String> {
-    let ending = ctx.notify_add_ons(pod, Step::Ending).await;
-    let mut failures = Vec::from_iter(ending.err().map(String::from));
+    let mut failures = Vec::new();
+    if let Err(error) = ctx.notify_add_ons(pod, SandboxStep::Ending).await {
+        failures.push(error.to_string());
+    }
+
+    // Remove all of the pod's containers concurrently. Killing the sandbox first makes its removal
+    // cheaper.
     if let Some(sandbox) = sandbox {
         ctx.runtime.kill_now(&sandbox.container).await;
     }
-    match ctx.runtime.ids(&labels_of(ctx, pod)).await {
-        Ok(found) => {
-            let removals = found.iter().map(|id| ctx.runtime.remove(id));
-            let removed = futures::future::join_all(removals).await;
-            failures
-                .extend(removed.into_iter().filter_map(Result::err).map(|error| error.to_string()));
+    match ctx.runtime.ids(&pod_container_labels(ctx, pod)).await {
+        Ok(ids) => {
+            let removals = ids.iter().map(|id| ctx.runtime.remove(id));
+            for result in futures::future::join_all(removals).await {
+                if let Err(error) = result {
+                    failures.push(error.to_string());
+                }
+            }
         }
         Err(error) => failures.push(error.to_string()),
     }
-    failures.extend(ctx.detach(pod).await.err());
+
+    // Disconnect the pod from the network.
+    if let Err(error) = ctx.detach(pod).await {
+        failures.push(error);
+    }
     if !failures.is_empty() {
         return Err(failures.join("; "));
     }
+
+    // Remove the cgroup and the files last, because a remaining container could still use them.
     ctx.cgroups.remove(uid(pod)).await?;
     tear_down_volumes(ctx, pod).await?;
-    // Files are removed last, because remaining containers may write to them.
     volume::remove(&ctx.config.pod_dir(uid(pod))).await.map_err(|error| error.to_string())
 }
 
@@ -248,7 +296,7 @@ mod tests {
 
     /// A running container in a fake runtime where containers with a CPU limit never
     /// end.
-    async fn throttled(cpu_quota_us: Option<i64>) -> (FakeRuntime, String) {
+    async fn start_in_throttling_runtime(cpu_quota_us: Option<i64>) -> (FakeRuntime, String) {
         let runtime = FakeRuntime::new();
         runtime.add_image("img:1");
         runtime.throttle();
@@ -259,40 +307,50 @@ mod tests {
         (runtime, id)
     }
 
-    fn lift(runtime: &FakeRuntime, id: &str) -> impl AsyncFnOnce() -> Result<(), String> {
+    fn cpu_limit_remover(
+        runtime: &FakeRuntime,
+        id: &str,
+    ) -> impl AsyncFnOnce() -> Result<(), String> {
         async move || runtime.lift_cpu_limit(id).await.map_err(|error| error.to_string())
     }
 
     #[tokio::test(start_paused = true)]
     async fn throttled_containers_lose_their_cpu_limit_after_the_kill() {
-        let (runtime, id) = throttled(Some(50_000)).await;
-        let since = Instant::now();
+        let (runtime, id) = start_in_throttling_runtime(Some(50_000)).await;
+        let started_at = Instant::now();
         let grace = Duration::from_secs(30);
-        end(&runtime, &id, grace, lift(&runtime, &id)).await.unwrap();
-        assert_eq!(since.elapsed(), grace + AFTER_KILL);
-        let ended = runtime.inspect(&id).await.unwrap();
-        assert!(!ended.is_running());
-        assert_eq!(ended.limits, Limits { pids: Some(7), ..Limits::default() });
+        stop_even_if_throttled(&runtime, &id, grace, cpu_limit_remover(&runtime, &id))
+            .await
+            .unwrap();
+        assert_eq!(started_at.elapsed(), grace + EXIT_TIME_AFTER_KILL);
+        let exited = runtime.inspect(&id).await.unwrap();
+        assert!(!exited.is_running());
+        assert_eq!(exited.limits, Limits { pids: Some(7), ..Limits::default() });
     }
 
     #[tokio::test(start_paused = true)]
     async fn containers_that_end_in_time_keep_their_limits() {
-        let (runtime, id) = throttled(None).await;
+        let (runtime, id) = start_in_throttling_runtime(None).await;
         runtime.slow_stops(Duration::from_secs(30));
-        end(&runtime, &id, Duration::from_secs(30), lift(&runtime, &id)).await.unwrap();
+        let remove_cpu_limit = cpu_limit_remover(&runtime, &id);
+        stop_even_if_throttled(&runtime, &id, Duration::from_secs(30), remove_cpu_limit)
+            .await
+            .unwrap();
         assert!(!runtime.calls().contains(&format!("lift_cpu_limit {id}")));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_removal_of_the_limit_does_not_end_the_wait() {
-        let (runtime, id) = throttled(None).await;
-        runtime.slow_stops(2 * AFTER_KILL);
+        let (runtime, id) = start_in_throttling_runtime(None).await;
+        runtime.slow_stops(2 * EXIT_TIME_AFTER_KILL);
         // It ends before its limit is removed.
-        let (ended, ()) =
-            tokio::join!(end(&runtime, &id, Duration::ZERO, lift(&runtime, &id)), async {
+        let (result, ()) = tokio::join!(
+            stop_even_if_throttled(&runtime, &id, Duration::ZERO, cpu_limit_remover(&runtime, &id)),
+            async {
                 runtime.exit(&id, 137);
-            });
-        ended.unwrap();
+            }
+        );
+        result.unwrap();
         assert!(runtime.calls().contains(&format!("lift_cpu_limit {id}")));
     }
 }

@@ -15,10 +15,10 @@ use super::model::spec_hash;
 use super::plan::spec_grace;
 use super::resources;
 use crate::devices::{Granted, VISIBLE};
-use crate::env::{expand, value_of};
+use crate::env::{expand, variable_value};
 use crate::pod::fields;
 use crate::runtime::{ContainerSpec, Image, Limits, Mount, labels, sandbox_image};
-use crate::volume::mount_target;
+use crate::volume::normalize_mount_path;
 
 /// An invalid container spec. Shows as `CreateContainerConfigError` with this message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -74,7 +74,7 @@ pub struct Inputs<'a> {
 }
 
 /// Default path of the termination message.
-const TERMINATION_PATH: &str = "/dev/termination-log";
+const DEFAULT_TERMINATION_MESSAGE_PATH: &str = "/dev/termination-log";
 
 /// The labels of one container of a pod.
 pub fn labels_of(
@@ -84,25 +84,30 @@ pub fn labels_of(
     sandbox: u32,
 ) -> BTreeMap<String, String> {
     let namespace = fields::namespace(owner.pod);
-    let pod = fields::name(owner.pod);
-    let mut all = labels::of_container(owner.instance, owner.node, namespace, pod, container);
-    all.insert(labels::POD_UID.into(), uid(owner.pod).into());
-    all.insert(labels::ATTEMPT.into(), attempt.to_string());
-    all.insert(labels::SANDBOX_ATTEMPT.into(), sandbox.to_string());
-    all
+    let pod_name = fields::name(owner.pod);
+    let mut container_labels =
+        labels::of_container(owner.instance, owner.node, namespace, pod_name, container);
+    container_labels.insert(labels::POD_UID.into(), uid(owner.pod).into());
+    container_labels.insert(labels::ATTEMPT.into(), attempt.to_string());
+    container_labels.insert(labels::SANDBOX_ATTEMPT.into(), sandbox.to_string());
+    container_labels
 }
 
 /// The name of a container, unique on the machine: creating the same attempt twice
 /// fails.
 pub fn name_of(owner: &Owner<'_>, container: &str, attempt: u32) -> String {
     let container = if container == labels::SANDBOX { "POD" } else { container };
-    let pod = fields::name(owner.pod);
+    let pod_name = fields::name(owner.pod);
     let namespace = fields::namespace(owner.pod);
-    format!("skiff_{}_{container}_{pod}_{namespace}_{}_{attempt}", owner.instance, uid(owner.pod))
+    format!(
+        "skiff_{}_{container}_{pod_name}_{namespace}_{}_{attempt}",
+        owner.instance,
+        uid(owner.pod)
+    )
 }
 
 /// The kernel's maximum length of a host name.
-const MAX_HOSTNAME: usize = 64;
+const MAX_HOSTNAME_LENGTH: usize = 64;
 
 /// The sandbox: a waiting process that holds the pod's namespaces.
 ///
@@ -118,33 +123,49 @@ pub fn sandbox(
 ) -> ContainerSpec {
     let spec = spec(owner.pod);
     let host_network = spec.host_network == Some(true);
-    let joined = netns.filter(|_| host_network);
-    let mounts = Vec::from_iter(joined.map(|netns| Mount::private(netns, NETNS_PATH.into(), true)));
-    let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.as_ref());
+
+    // Docker's `host` network is the namespace in which Docker runs. If the node has a different
+    // namespace, it is mounted into the sandbox, and the sandbox's process joins it.
+    let netns_to_join = netns.filter(|_| host_network);
+    let mut mounts = Vec::new();
+    let mut args = Vec::new();
+    let mut cap_add = Vec::new();
+    if let Some(netns) = netns_to_join {
+        mounts.push(Mount::without_propagation(netns, SANDBOX_NETNS_PATH.into(), true));
+        args.push(SANDBOX_NETNS_PATH.to_owned());
+        cap_add.push("SYS_ADMIN".to_owned());
+    }
+    let network_mode = if host_network && netns_to_join.is_none() { "host" } else { "none" };
+
+    let hostname = match (host_network, netns_to_join) {
+        (false, _) => Some(hostname),
+        // This sandbox has its own UTS namespace, so it needs to be given the node's host name.
+        (true, Some(_)) => Some(owner.node.chars().take(MAX_HOSTNAME_LENGTH).collect()),
+        (true, None) => None,
+    };
+
+    let pod_sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.as_ref());
+    let sysctls = pod_sysctls
+        .into_iter()
+        .flatten()
+        .map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()))
+        .collect();
+
     ContainerSpec {
         name: name_of(owner, labels::SANDBOX, attempt),
         labels: labels_of(owner, labels::SANDBOX, attempt, attempt),
         image: image.to_owned(),
         entrypoint: vec![sandbox_image::PAUSE_PATH.into()],
-        args: joined.map(|_| NETNS_PATH.to_owned()).into_iter().collect(),
-        // The node's host name, if the sandbox has its own UTS namespace.
-        hostname: match (host_network, joined) {
-            (false, _) => Some(hostname),
-            (true, Some(_)) => Some(owner.node.chars().take(MAX_HOSTNAME).collect()),
-            (true, None) => None,
-        },
-        network: if host_network && joined.is_none() { "host" } else { "none" }.into(),
+        args,
+        hostname,
+        network: network_mode.into(),
         ipc: if spec.host_ipc == Some(true) { "host" } else { "shareable" }.into(),
         pid: if spec.host_pid == Some(true) { "host" } else { "" }.into(),
         mounts,
-        // Killed last, because the whole pod ends with it.
+        // When memory runs out, the sandbox is killed last, because the whole pod depends on it.
         oom_score_adj: -998,
-        cap_add: joined.map(|_| "SYS_ADMIN".to_owned()).into_iter().collect(),
-        sysctls: sysctls
-            .into_iter()
-            .flatten()
-            .map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()))
-            .collect(),
+        cap_add,
+        sysctls,
         read_only_rootfs: true,
         // It only sleeps, so it needs no limits, variables or terminal.
         ..ContainerSpec::default()
@@ -152,7 +173,7 @@ pub fn sandbox(
 }
 
 /// Path in the sandbox of the network namespace to join.
-const NETNS_PATH: &str = "/netns";
+const SANDBOX_NETNS_PATH: &str = "/netns";
 
 /// The parameters of one container.
 pub fn container(
@@ -162,38 +183,59 @@ pub fn container(
 ) -> Result<ContainerSpec, ConfigError> {
     let spec = spec(owner.pod);
     let context = container.security_context.clone().unwrap_or_default();
-    let get = |name: &str| value_of(&inputs.env, name);
-    let expanded = |list: Option<&Vec<String>>| -> Vec<String> {
-        list.into_iter().flatten().map(|text| expand(text, get)).collect()
+
+    // Expand references of the form `$(NAME)` in the command and in the arguments.
+    let lookup_variable = |name: &str| variable_value(&inputs.env, name);
+    let expand_all = |list: Option<&Vec<String>>| -> Vec<String> {
+        list.into_iter().flatten().map(|text| expand(text, lookup_variable)).collect()
     };
-    let entrypoint = expanded(container.command.as_ref());
-    let args = expanded(container.args.as_ref());
+    let entrypoint = expand_all(container.command.as_ref());
+    let args = expand_all(container.args.as_ref());
     if entrypoint.is_empty() && args.is_empty() && !inputs.image.has_command {
         return Err(ConfigError(NO_COMMAND.into()));
     }
+
     let (user, groups) =
-        identity(owner.pod, container, &context, inputs.image, &inputs.image_users)?;
-    let (cap_add, cap_drop) = capabilities(&context);
-    let mut all = labels_of(owner, &container.name, inputs.attempt, inputs.sandbox);
-    all.insert(labels::CRASHES.into(), inputs.crashes.to_string());
-    // Otherwise the container would inherit this label from its image.
-    all.insert(labels::BACK_OFF.into(), String::new());
-    all.insert(labels::SPEC_HASH.into(), spec_hash(container));
+        resolve_user_and_groups(owner.pod, container, &context, inputs.image, &inputs.image_users)?;
+    let (cap_add, cap_drop) = capabilities_to_add_and_drop(&context);
+
+    // The labels contain the state that the agent needs again after a restart.
+    let mut container_labels = labels_of(owner, &container.name, inputs.attempt, inputs.sandbox);
+    container_labels.insert(labels::CRASHES.into(), inputs.crashes.to_string());
+    // Set an empty value, so that the container does not inherit this label from its image.
+    container_labels.insert(labels::BACK_OFF.into(), String::new());
+    container_labels.insert(labels::SPEC_HASH.into(), spec_hash(container));
     let grace_seconds = spec_grace(owner.pod).as_secs().max(2);
-    all.insert(labels::STOP_TIMEOUT.into(), grace_seconds.to_string());
-    let joined = format!("container:{}", inputs.sandbox_id);
+    container_labels.insert(labels::STOP_TIMEOUT.into(), grace_seconds.to_string());
+
+    // The container joins the namespaces of its sandbox, unless the spec asks for other ones.
+    let sandbox_mode = format!("container:{}", inputs.sandbox_id);
+    let network = sandbox_mode.clone();
+    let ipc = if spec.host_ipc == Some(true) { "host".to_owned() } else { sandbox_mode.clone() };
+    let pid = if spec.host_pid == Some(true) {
+        "host".to_owned()
+    } else if spec.share_process_namespace == Some(true) {
+        sandbox_mode
+    } else if let Some(target) = inputs.target {
+        format!("container:{target}")
+    } else {
+        String::new()
+    };
+
+    // An environment variable tells the container which GPUs it sees. Only a privileged container
+    // may choose its GPUs by setting this variable itself.
     let mut env = inputs.env.clone();
     let privileged = context.privileged == Some(true);
-    if let Some(visible) = &inputs.devices.visible
-        // Privileged containers may choose their devices.
-        && !(privileged && get(VISIBLE).is_some())
+    let chooses_its_gpus = privileged && lookup_variable(VISIBLE).is_some();
+    if let Some(visible_gpus) = &inputs.devices.visible
+        && !chooses_its_gpus
     {
         env.retain(|(name, _)| name != VISIBLE);
-        env.push((VISIBLE.to_owned(), visible.clone()));
+        env.push((VISIBLE.to_owned(), visible_gpus.clone()));
     }
     Ok(ContainerSpec {
         name: name_of(owner, &container.name, inputs.attempt),
-        labels: all,
+        labels: container_labels,
         image: inputs.image.id.clone(),
         // With a command in the spec, the image's arguments do not apply.
         args,
@@ -204,15 +246,10 @@ pub fn container(
         groups,
         hostname: None,
         domainname: None,
-        network: joined.clone(),
-        ipc: if spec.host_ipc == Some(true) { "host".into() } else { joined.clone() },
-        pid: match (spec.host_pid, spec.share_process_namespace, inputs.target) {
-            (Some(true), _, _) => "host".into(),
-            (_, Some(true), _) => joined,
-            (_, _, Some(target)) => format!("container:{target}"),
-            _ => String::new(),
-        },
-        mounts: mounts(container, &inputs),
+        network,
+        ipc,
+        pid,
+        mounts: container_mounts(container, &inputs),
         devices: inputs.devices.requests.clone(),
         limits: Limits {
             pids: inputs.pids,
@@ -223,7 +260,7 @@ pub fn container(
         privileged,
         cap_add,
         cap_drop,
-        security_opt: security_options(owner.pod, &context, inputs.seccomp.as_deref())?,
+        security_opt: docker_security_options(owner.pod, &context, inputs.seccomp.as_deref())?,
         sysctls: BTreeMap::new(),
         read_only_rootfs: context.read_only_root_filesystem == Some(true),
         tty: container.tty == Some(true),
@@ -240,102 +277,125 @@ pub fn container(
 }
 
 /// Capabilities to add and to drop. One in both lists is dropped; Docker would add it.
-fn capabilities(context: &SecurityContext) -> (Vec<String>, Vec<String>) {
+fn capabilities_to_add_and_drop(context: &SecurityContext) -> (Vec<String>, Vec<String>) {
     let lists = context.capabilities.clone().unwrap_or_default();
     let mut added = lists.add.unwrap_or_default();
     let dropped = lists.drop.unwrap_or_default();
-    added.retain(|one| !dropped.iter().any(|other| other.eq_ignore_ascii_case(one)));
+    let is_dropped =
+        |capability: &str| dropped.iter().any(|name| name.eq_ignore_ascii_case(capability));
+    added.retain(|capability| !is_dropped(capability));
     (added, dropped)
 }
 
 /// User and groups of the container. Checks `runAsNonRoot`, which depends on the image.
-fn identity(
+fn resolve_user_and_groups(
     pod: &Pod,
     container: &Container,
     context: &SecurityContext,
     image: &Image,
     image_users: &ImageUsers,
 ) -> Result<(Option<String>, Vec<i64>), ConfigError> {
-    let of_pod = spec(pod).security_context.clone().unwrap_or_default();
-    let user = context.run_as_user.or(of_pod.run_as_user);
-    let group = context.run_as_group.or(of_pod.run_as_group);
-    let of_this = format!("(pod: \"{}\", container: {})", fields::reference(pod), container.name);
-    if context.run_as_non_root.or(of_pod.run_as_non_root) == Some(true) {
-        let image_user = image.user.split(':').next().unwrap_or_default();
-        match (user, image_user.parse::<i64>()) {
-            (Some(0), _) => {
-                let message = format!("container's runAsUser breaks {NON_ROOT} policy {of_this}");
-                return Err(ConfigError(message));
-            }
-            (Some(_), _) => {}
-            // A larger number may wrap around to 0.
-            (None, Ok(uid)) if i32::try_from(uid).is_ok_and(|uid| uid > 0) => {}
-            (None, Err(_)) if !image_user.is_empty() && image_user != "root" => {
-                return Err(ConfigError(format!(
-                    "container has {RUN_AS_NON_ROOT} and image has non-numeric user ({image_user}), cannot verify user is non-root {of_this}"
-                )));
-            }
-            (None, _) => {
-                return Err(ConfigError(format!(
-                    "container has {RUN_AS_NON_ROOT} and image will run as root {of_this}"
-                )));
-            }
-        }
+    // The container's security context takes precedence over the pod's.
+    let pod_context = spec(pod).security_context.clone().unwrap_or_default();
+    let run_as_user = context.run_as_user.or(pod_context.run_as_user);
+    let run_as_group = context.run_as_group.or(pod_context.run_as_group);
+    if context.run_as_non_root.or(pod_context.run_as_non_root) == Some(true) {
+        verify_non_root(pod, container, run_as_user, image)?;
     }
-    let asked = Asked::of(pod, context, image);
-    let mut groups = of_pod.supplemental_groups.unwrap_or_default();
-    groups.extend(of_pod.fs_group);
-    let group = match (group, asked.strict) {
-        // With an explicit group the engine adds no supplementary groups.
-        (None, true) if !asked.with_group => image_users.own_group(&asked.user),
-        (group, true) => group,
-        (group, false) => {
-            if asked.with_group {
-                groups.extend(image_users.further_groups(&asked.user));
-            }
-            group
-        }
-    };
+
+    // Docker adds the image's supplementary groups only if the user has no explicit group. In
+    // Kubernetes, `supplementalGroupsPolicy` decides this instead, so two cases need a correction.
+    let requested = RequestedUser::new(pod, context, image);
+    let mut primary_group = run_as_group;
+    let mut groups = pod_context.supplemental_groups.unwrap_or_default();
+    groups.extend(pod_context.fs_group);
+    if requested.is_strict && !requested.has_explicit_group {
+        // Make the primary group explicit, so that Docker adds no groups from the image.
+        primary_group = image_users.own_group(&requested.user);
+    } else if !requested.is_strict && requested.has_explicit_group {
+        // Docker will not add the image's groups, so add them here.
+        groups.extend(image_users.further_groups(&requested.user));
+    }
     groups.sort_unstable();
     groups.dedup();
-    let user = match (user, group) {
+
+    let user = match (run_as_user, primary_group) {
         (Some(user), Some(group)) => Some(format!("{user}:{group}")),
         (Some(user), None) => Some(user.to_string()),
-        (None, Some(group)) => Some(format!("{}:{group}", asked.user)),
+        (None, Some(group)) => Some(format!("{}:{group}", requested.user)),
         (None, None) => None,
     };
     Ok((user, groups))
 }
 
+/// Enforces `runAsNonRoot`. Returns an error unless it is certain that the container will not run
+/// as root. Without `run_as_user`, the image's user is checked.
+fn verify_non_root(
+    pod: &Pod,
+    container: &Container,
+    run_as_user: Option<i64>,
+    image: &Image,
+) -> Result<(), ConfigError> {
+    let pod_reference = fields::kubelet_pod_reference(pod);
+    let subject = format!("(pod: \"{pod_reference}\", container: {})", container.name);
+    let image_user = image.user.split(':').next().unwrap_or_default();
+    let message = match (run_as_user, image_user.parse::<i64>()) {
+        (Some(0), _) => format!("container's runAsUser breaks {NON_ROOT} policy {subject}"),
+        (Some(_), _) => return Ok(()),
+        // The UID must fit into an `i32`, because a larger number may wrap around to 0 (root).
+        (None, Ok(uid)) if i32::try_from(uid).is_ok_and(|uid| uid > 0) => return Ok(()),
+        (None, Err(_)) if !image_user.is_empty() && image_user != "root" => format!(
+            "container has {RUN_AS_NON_ROOT} and image has non-numeric user ({image_user}), \
+             cannot verify user is non-root {subject}"
+        ),
+        (None, _) => {
+            format!("container has {RUN_AS_NON_ROOT} and image will run as root {subject}")
+        }
+    };
+    Err(ConfigError(message))
+}
+
 /// Whether the container needs groups from the image that the engine would not add.
 pub fn needs_image_users(pod: &Pod, container: &Container, image: &Image) -> bool {
     let context = container.security_context.clone().unwrap_or_default();
-    let asked = Asked::of(pod, &context, image);
-    asked.strict != asked.with_group
+    let requested = RequestedUser::new(pod, &context, image);
+    requested.is_strict != requested.has_explicit_group
 }
 
 /// The requested user, from the pod or the image.
-struct Asked {
+struct RequestedUser {
     /// Name or id of the user.
     user: String,
     /// Whether it includes a group.
-    with_group: bool,
+    has_explicit_group: bool,
     /// Whether supplementary groups from the image are excluded.
-    strict: bool,
+    is_strict: bool,
 }
 
-impl Asked {
-    fn of(pod: &Pod, context: &SecurityContext, image: &Image) -> Self {
-        let of_pod = spec(pod).security_context.as_ref();
-        let user = context.run_as_user.or(of_pod.and_then(|of_pod| of_pod.run_as_user));
-        let group = context.run_as_group.or(of_pod.and_then(|of_pod| of_pod.run_as_group));
-        let (own_user, own_group) = image.user.split_once(':').unwrap_or((&image.user, ""));
-        let own_user = if own_user.is_empty() { "0" } else { own_user };
-        let policy = of_pod.and_then(|of_pod| of_pod.supplemental_groups_policy.as_deref());
+impl RequestedUser {
+    fn new(pod: &Pod, context: &SecurityContext, image: &Image) -> Self {
+        let pod_context = spec(pod).security_context.as_ref();
+        let run_as_user =
+            context.run_as_user.or(pod_context.and_then(|defaults| defaults.run_as_user));
+        let run_as_group =
+            context.run_as_group.or(pod_context.and_then(|defaults| defaults.run_as_group));
+        let groups_policy =
+            pod_context.and_then(|defaults| defaults.supplemental_groups_policy.as_deref());
+
+        // The image's user has the form `USER[:GROUP]`. An image without a user runs as root.
+        let (image_user, image_group) = image.user.split_once(':').unwrap_or((&image.user, ""));
+        let user = match run_as_user {
+            Some(uid) => uid.to_string(),
+            None if image_user.is_empty() => "0".to_owned(),
+            None => image_user.to_owned(),
+        };
+        // The image's group applies only together with the image's user.
+        let uses_image_group = run_as_user.is_none() && !image_group.is_empty();
+
         Self {
-            user: user.map_or_else(|| own_user.to_owned(), |user| user.to_string()),
-            with_group: group.is_some() || (user.is_none() && !own_group.is_empty()),
-            strict: policy == Some("Strict"),
+            user,
+            has_explicit_group: run_as_group.is_some() || uses_image_group,
+            is_strict: groups_policy == Some("Strict"),
         }
     }
 }
@@ -345,13 +405,13 @@ pub fn seccomp_profile<'a>(
     pod: &'a Pod,
     context: &'a SecurityContext,
 ) -> Option<&'a SeccompProfile> {
-    let of_pod = spec(pod).security_context.as_ref();
-    let of_pod = of_pod.and_then(|context| context.seccomp_profile.as_ref());
-    context.seccomp_profile.as_ref().or(of_pod)
+    let pod_context = spec(pod).security_context.as_ref();
+    let pod_profile = pod_context.and_then(|context| context.seccomp_profile.as_ref());
+    context.seccomp_profile.as_ref().or(pod_profile)
 }
 
 /// Docker's security options. `seccomp` is the text of a `Localhost` profile.
-fn security_options(
+fn docker_security_options(
     pod: &Pod,
     context: &SecurityContext,
     seccomp: Option<&str>,
@@ -360,19 +420,19 @@ fn security_options(
     if context.allow_privilege_escalation == Some(false) {
         options.push("no-new-privileges:true".to_owned());
     }
-    let of_pod = spec(pod).security_context.as_ref();
-    match (seccomp_profile(pod, context).map(|profile| profile.type_.as_str()), seccomp) {
+    let pod_context = spec(pod).security_context.as_ref();
+    let seccomp_type = seccomp_profile(pod, context).map(|profile| profile.type_.as_str());
+    match (seccomp_type, seccomp) {
         (Some("Unconfined"), _) => options.push("seccomp=unconfined".to_owned()),
         (Some("Localhost"), Some(profile)) => options.push(format!("seccomp={profile}")),
         _ => {}
     }
-    let app_armor = context
-        .app_armor_profile
-        .as_ref()
-        .or(of_pod.and_then(|context| context.app_armor_profile.as_ref()));
+
+    let pod_app_armor = pod_context.and_then(|context| context.app_armor_profile.as_ref());
+    let app_armor = context.app_armor_profile.as_ref().or(pod_app_armor);
     match app_armor.map(|profile| (profile.type_.as_str(), profile.localhost_profile.as_deref())) {
         Some(("Unconfined", _)) => options.push("apparmor=unconfined".to_owned()),
-        Some(("Localhost", Some(profile))) if !is_app_armor_profile(profile) => {
+        Some(("Localhost", Some(profile))) if !is_safe_app_armor_profile_name(profile) => {
             return Err(ConfigError(format!(
                 "AppArmor profile {profile:?} is no profile of the node; name a loaded one, or use \
                  the type Unconfined"
@@ -381,10 +441,9 @@ fn security_options(
         Some(("Localhost", Some(profile))) => options.push(format!("apparmor={profile}")),
         _ => {}
     }
-    let selinux = context
-        .se_linux_options
-        .as_ref()
-        .or(of_pod.and_then(|context| context.se_linux_options.as_ref()));
+
+    let pod_selinux = pod_context.and_then(|context| context.se_linux_options.as_ref());
+    let selinux = context.se_linux_options.as_ref().or(pod_selinux);
     if let Some(selinux) = selinux {
         let parts = [
             ("user", &selinux.user),
@@ -402,7 +461,7 @@ fn security_options(
 
 /// Whether a name can only mean a loaded profile. Docker and the kernel reserve `unconfined`, and
 /// the kernel also reaches it through a namespace (`:NAME:`), a stack (`&`) or a C string's end.
-fn is_app_armor_profile(name: &str) -> bool {
+fn is_safe_app_armor_profile_name(name: &str) -> bool {
     let is_plain = |part: &str| {
         part != "unconfined"
             && !part.starts_with([':', '&', '='])
@@ -413,21 +472,23 @@ fn is_app_armor_profile(name: &str) -> bool {
 
 /// Mounts of volumes, the pod's own files, and the file for the termination message.
 /// The container's volume mounts take precedence.
-fn mounts(container: &Container, inputs: &Inputs<'_>) -> Vec<Mount> {
+fn container_mounts(container: &Container, inputs: &Inputs<'_>) -> Vec<Mount> {
     let mut mounts = inputs.volumes.clone();
-    let file =
-        |source: &Path, target, read_only| Mount::private(source, mount_target(target), read_only);
-    let termination = container.termination_message_path.as_deref().unwrap_or(TERMINATION_PATH);
+    let file_mount = |source: &Path, target, read_only| {
+        Mount::without_propagation(source, normalize_mount_path(target), read_only)
+    };
+    let termination_path =
+        container.termination_message_path.as_deref().unwrap_or(DEFAULT_TERMINATION_MESSAGE_PATH);
     let context = container.security_context.as_ref();
     let read_only = context.is_some_and(|context| context.read_only_root_filesystem == Some(true));
-    let mut own = vec![
-        file(&inputs.pod_dir.join("resolv.conf"), "/etc/resolv.conf", read_only),
-        file(inputs.termination_log, termination, false),
-        file(&inputs.pod_dir.join("etc-hosts"), "/etc/hosts", false),
-        file(&inputs.pod_dir.join("hostname"), "/etc/hostname", read_only),
+    let mut file_mounts = vec![
+        file_mount(&inputs.pod_dir.join("resolv.conf"), "/etc/resolv.conf", read_only),
+        file_mount(inputs.termination_log, termination_path, false),
+        file_mount(&inputs.pod_dir.join("etc-hosts"), "/etc/hosts", false),
+        file_mount(&inputs.pod_dir.join("hostname"), "/etc/hostname", read_only),
     ];
-    own.retain(|mount| mounts.iter().all(|known| known.target != mount.target));
-    mounts.extend(own);
+    file_mounts.retain(|mount| mounts.iter().all(|volume| volume.target != mount.target));
+    mounts.extend(file_mounts);
     mounts
 }
 

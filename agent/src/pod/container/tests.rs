@@ -7,28 +7,32 @@ use crate::pod::testing::pod;
 use crate::runtime::DeviceRequest;
 
 /// The variable `A`, and those in the spec.
-fn own_env(pod: &Pod) -> Vec<(String, String)> {
-    let own = spec(pod).containers[0].env.iter().flatten();
-    let own = own.map(|one| (one.name.clone(), one.value.clone().unwrap_or_default()));
-    std::iter::once(("A".into(), "a".into())).chain(own).collect()
+fn test_env(pod: &Pod) -> Vec<(String, String)> {
+    let variables = spec(pod).containers[0].env.iter().flatten();
+    let pairs = variables
+        .map(|variable| (variable.name.clone(), variable.value.clone().unwrap_or_default()));
+    std::iter::once(("A".into(), "a".into())).chain(pairs).collect()
 }
 
-fn build(spec_json: serde_json::Value, image: &Image) -> Result<ContainerSpec, ConfigError> {
-    build_with(spec_json, image, Granted::default())
+fn build_container(
+    spec_json: serde_json::Value,
+    image: &Image,
+) -> Result<ContainerSpec, ConfigError> {
+    build_container_with_devices(spec_json, image, Granted::default())
 }
 
-fn build_with(
+fn build_container_with_devices(
     spec_json: serde_json::Value,
     image: &Image,
     devices: Granted,
 ) -> Result<ContainerSpec, ConfigError> {
     let pod = pod(spec_json);
     let owner = Owner { instance: "i", node: "n", pod: &pod };
-    let inputs = Inputs { devices, ..inputs(&pod, image) };
+    let inputs = Inputs { devices, ..default_inputs(&pod, image) };
     container(&owner, &spec(&pod).containers[0], inputs)
 }
 
-fn inputs<'a>(pod: &Pod, image: &'a Image) -> Inputs<'a> {
+fn default_inputs<'a>(pod: &Pod, image: &'a Image) -> Inputs<'a> {
     Inputs {
         attempt: 2,
         crashes: 1,
@@ -37,7 +41,7 @@ fn inputs<'a>(pod: &Pod, image: &'a Image) -> Inputs<'a> {
         target: Some("t"),
         image,
         image_users: Arc::default(),
-        env: own_env(pod),
+        env: test_env(pod),
         volumes: Vec::new(),
         pod_dir: Path::new("/pods/u"),
         termination_log: Path::new("/pods/u/t"),
@@ -49,7 +53,7 @@ fn inputs<'a>(pod: &Pod, image: &'a Image) -> Inputs<'a> {
     }
 }
 
-fn image(user: &str) -> Image {
+fn image_with_user(user: &str) -> Image {
     Image { id: "sha256:1".into(), user: user.into(), has_command: true, ..Image::default() }
 }
 
@@ -58,16 +62,20 @@ fn supplemental_groups_follow_the_policy() {
     let image_users =
         ImageUsers::parse("root:x:0:0::/:\napp:x:1000:1001::/:\n", "extra:x:50000:app\n");
     let image_users = Arc::new(image_users);
-    let made = |policy: &str, mut context: serde_json::Value, user: &str| {
+    let user_and_groups = |policy: &str, mut context: serde_json::Value, user: &str| {
         context["supplementalGroupsPolicy"] = json!(policy);
         context["supplementalGroups"] = json!([7]);
         let pod = pod(json!({"containers": [{"name": "c"}], "securityContext": context}));
-        let wanted = &spec(&pod).containers[0];
-        let image = image(user);
-        let known = needs_image_users(&pod, wanted, &image).then(|| image_users.clone());
-        let inputs = Inputs { image_users: known.unwrap_or_default(), ..inputs(&pod, &image) };
+        let container_spec = &spec(&pod).containers[0];
+        let image = image_with_user(user);
+        let needed_users =
+            needs_image_users(&pod, container_spec, &image).then(|| image_users.clone());
+        let inputs = Inputs {
+            image_users: needed_users.unwrap_or_default(),
+            ..default_inputs(&pod, &image)
+        };
         let owner = Owner { instance: "i", node: "n", pod: &pod };
-        container(&owner, wanted, inputs).map(|made| (made.user, made.groups)).unwrap()
+        container(&owner, container_spec, inputs).map(|built| (built.user, built.groups)).unwrap()
     };
     let user = |user: &str| (Some(user.to_owned()), vec![7]);
     let merged = |user: &str| (Some(user.to_owned()), vec![7, 50000]);
@@ -89,9 +97,13 @@ fn supplemental_groups_follow_the_policy() {
         (json!({"runAsUser": 1000}), "other:other", user("1000"), user("1000:1001")),
     ];
     for (context, image, merge, strict) in cases {
-        assert_eq!(made("Merge", context.clone(), image), merge, "{context} of {image:?}");
         assert_eq!(
-            made("Strict", context.clone(), image),
+            user_and_groups("Merge", context.clone(), image),
+            merge,
+            "{context} of {image:?}"
+        );
+        assert_eq!(
+            user_and_groups("Strict", context.clone(), image),
             strict,
             "strict: {context} of {image:?}"
         );
@@ -119,13 +131,13 @@ fn run_as_non_root_is_checked_against_the_image() {
         (json!({"runAsGroup": 8}), "9", Ok(Some("9:8"))),
     ];
     for (context, user, expected) in cases {
-        let found = build(
+        let built = build_container(
             json!({"containers": [{"name": "c", "securityContext": context.clone()}]}),
-            &image(user),
+            &image_with_user(user),
         );
-        let found = found.map(|spec| spec.user).map_err(|error| error.0);
+        let actual = built.map(|spec| spec.user).map_err(|error| error.0);
         assert_eq!(
-            found,
+            actual,
             expected.map(|user| user.map(str::to_owned)).map_err(str::to_owned),
             "{context} {user}"
         );
@@ -141,7 +153,7 @@ fn a_container_joins_its_sandbox() {
     ];
     for (mut spec, network, ipc, pid) in cases {
         spec["containers"] = json!([{"name": "c", "command": ["x", "$(A)"]}]);
-        let built = build(spec.clone(), &image("")).unwrap();
+        let built = build_container(spec.clone(), &image_with_user("")).unwrap();
         assert_eq!(
             (built.network.as_str(), built.ipc.as_str(), built.pid.as_str()),
             (network, ipc, pid),
@@ -172,10 +184,14 @@ fn security_profiles_become_docker_options() {
         (json!({}), armor, vec!["apparmor=k8s-x"]),
         (json!({}), json!({"allowPrivilegeEscalation": false}), vec!["no-new-privileges:true"]),
     ];
-    for (pod, own, expected) in cases {
-        let spec = json!({"securityContext": pod.clone(),
-            "containers": [{"name": "c", "securityContext": own.clone()}]});
-        assert_eq!(build(spec, &image("")).unwrap().security_opt, expected, "{pod} {own}");
+    for (pod_context, container_context, expected) in cases {
+        let spec = json!({"securityContext": pod_context.clone(),
+            "containers": [{"name": "c", "securityContext": container_context.clone()}]});
+        assert_eq!(
+            build_container(spec, &image_with_user("")).unwrap().security_opt,
+            expected,
+            "{pod_context} {container_context}"
+        );
     }
 }
 
@@ -185,13 +201,17 @@ fn a_localhost_profile_cannot_switch_app_armor_off() {
     {
         let context = json!({"appArmorProfile": {"type": "Localhost", "localhostProfile": name}});
         let spec = json!({"securityContext": context, "containers": [{"name": "c"}]});
-        assert!(build(spec, &image("")).unwrap_err().0.contains("AppArmor"), "{name}");
+        assert!(
+            build_container(spec, &image_with_user("")).unwrap_err().0.contains("AppArmor"),
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn volume_mounts_take_precedence_over_the_pods_files() {
-    let built = build(json!({"containers": [{"name": "c"}]}), &image("")).unwrap();
+    let built =
+        build_container(json!({"containers": [{"name": "c"}]}), &image_with_user("")).unwrap();
     let targets: Vec<_> = built.mounts.iter().map(|mount| mount.target.as_str()).collect();
     assert_eq!(
         targets,
@@ -203,9 +223,9 @@ fn volume_mounts_take_precedence_over_the_pods_files() {
 fn the_host_network_is_entered_by_path_or_by_name() {
     let pod = pod(json!({"containers": [], "hostNetwork": true}));
     let owner = Owner { instance: "i", node: "n", pod: &pod };
-    let of = |netns| sandbox(&owner, 0, "img", netns, "p".into());
-    assert_eq!(of(None).network, "host");
-    let entered = of(Some(Path::new("/proc/7/ns/net")));
+    let sandbox_in = |netns| sandbox(&owner, 0, "img", netns, "p".into());
+    assert_eq!(sandbox_in(None).network, "host");
+    let entered = sandbox_in(Some(Path::new("/proc/7/ns/net")));
     assert_eq!(
         (entered.network.as_str(), entered.args.as_slice()),
         ("none", ["/netns".to_owned()].as_slice())
@@ -240,14 +260,18 @@ fn containers_see_only_their_allocated_gpus() {
     ];
     for (name, mut container, granted, expected) in cases {
         container["command"] = json!(["x"]);
-        let built = build_with(json!({"containers": [container]}), &image(""), granted.clone());
+        let built = build_container_with_devices(
+            json!({"containers": [container]}),
+            &image_with_user(""),
+            granted.clone(),
+        );
         let built = built.unwrap();
-        let told: Vec<_> = built
+        let visible_gpus: Vec<_> = built
             .env
             .iter()
-            .filter_map(|one| one.strip_prefix("NVIDIA_VISIBLE_DEVICES="))
+            .filter_map(|variable| variable.strip_prefix("NVIDIA_VISIBLE_DEVICES="))
             .collect();
-        assert_eq!(told, [expected], "{name}");
+        assert_eq!(visible_gpus, [expected], "{name}");
         assert_eq!(built.devices, granted.requests, "{name}");
     }
 }
@@ -256,10 +280,12 @@ fn containers_see_only_their_allocated_gpus() {
 fn restrictions_apply_as_with_containerd() {
     let context = json!({"readOnlyRootFilesystem": true,
         "capabilities": {"add": ["ALL", "KILL", "CHOWN"], "drop": ["all", "KILL"]}});
-    let own = json!({"name": "c", "securityContext": context, "terminationMessagePath": "end"});
-    let built = build(json!({"containers": [own]}), &image("")).unwrap();
+    let container =
+        json!({"name": "c", "securityContext": context, "terminationMessagePath": "end"});
+    let built = build_container(json!({"containers": [container]}), &image_with_user("")).unwrap();
     assert_eq!(built.cap_add, ["CHOWN"]);
-    let files: Vec<_> = built.mounts.iter().map(|one| (&*one.target, one.read_only)).collect();
+    let files: Vec<_> =
+        built.mounts.iter().map(|mount| (&*mount.target, mount.read_only)).collect();
     assert_eq!(
         files,
         [

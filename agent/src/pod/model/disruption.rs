@@ -71,7 +71,7 @@ impl Disruption {
 
     /// Whether the pod has exceeded a disk limit of its own. It then gets no condition
     /// `DisruptionTarget`: a Job that ignores disruptions would repeat it forever.
-    pub(crate) fn is_own_fault(&self) -> bool {
+    pub(crate) fn is_caused_by_disk_limit(&self) -> bool {
         messages::is_over_disk_limit(self.message())
     }
 

@@ -31,6 +31,9 @@ pub const DEADLINE_EXCEEDED: &str = reasons::DEADLINE_EXCEEDED;
 /// Reason for killing a container whose postStart hook failed.
 pub(super) const FAILED_HOOK: &str = reasons::FAILED_POST_START_HOOK;
 
+/// The exit code of a process that was killed by `SIGKILL`: 128 plus the signal's number 9.
+pub(super) const SIGKILL_EXIT_CODE: i32 = 137;
+
 /// Observed state of one pod.
 #[derive(Debug, Clone, Default)]
 pub struct Observed {
@@ -128,20 +131,23 @@ pub const SETTLED: SignedDuration = SignedDuration::from_secs(1);
 
 /// The rules for the delay before a restart.
 #[derive(Clone, Copy)]
-struct Restarts {
+struct BackOffRules {
     /// Running time after which earlier crashes are forgotten.
-    quiet: SignedDuration,
+    reset_after: SignedDuration,
     /// Whether the delay doubles with each crash.
-    grows: bool,
+    delay_doubles: bool,
     /// Whether somebody's `kill -9` counts as a crash.
-    counts_kills: bool,
+    kill_is_crash: bool,
 }
 
-impl Restarts {
-    const KUBERNETES: Self = Self { quiet: QUIET, grows: true, counts_kills: true };
+impl BackOffRules {
+    const KUBERNETES: Self = Self { reset_after: QUIET, delay_doubles: true, kill_is_crash: true };
     /// See [`labels::STEADY`].
-    const STEADY: Self =
-        Self { quiet: SignedDuration::from_secs(1), grows: false, counts_kills: false };
+    const STEADY: Self = Self {
+        reset_after: SignedDuration::from_secs(1),
+        delay_doubles: false,
+        kill_is_crash: false,
+    };
 }
 
 /// Delay after `count` failures: 10 s, doubling, at most 5 min.
@@ -149,8 +155,9 @@ pub fn back_off(count: u32) -> SignedDuration {
     if count == 0 {
         return SignedDuration::ZERO;
     }
-    let doubled = BACK_OFF_MIN.checked_mul(2i32.saturating_pow(count - 1));
-    doubled.map_or(BACK_OFF_MAX, |wait| wait.min(BACK_OFF_MAX))
+    let factor = 2i32.saturating_pow(count - 1);
+    let delay = BACK_OFF_MIN.checked_mul(factor).unwrap_or(BACK_OFF_MAX);
+    delay.min(BACK_OFF_MAX)
 }
 
 /// End of a delay that started at `since`; `None` if it is over. A start in the future
@@ -160,7 +167,8 @@ pub fn waits_until(since: Timestamp, wait: SignedDuration, now: Timestamp) -> Op
     if since > now {
         return None;
     }
-    Some(later(since, wait)).filter(|due| *due > now)
+    let end = later(since, wait);
+    if end > now { Some(end) } else { None }
 }
 
 impl Failure {
@@ -189,16 +197,17 @@ impl Attempt {
         let State::Exited { started: None, error, finished, .. } = &self.container.state else {
             return None;
         };
-        Some((error, waits_until(*finished, PULL_ERROR_SHOWN, now)?))
+        let shown_until = waits_until(*finished, PULL_ERROR_SHOWN, now)?;
+        Some((error, shown_until))
     }
 
     /// Creates an attempt from a container and its labels.
     pub fn new(container: Container) -> Self {
-        let number = |key| container.label(key).parse().unwrap_or(0);
+        let number_in_label = |key| container.label(key).parse().unwrap_or(0);
         Self {
-            number: number(labels::ATTEMPT),
-            crashes: number(labels::CRASHES),
-            sandbox: number(labels::SANDBOX_ATTEMPT),
+            number: number_in_label(labels::ATTEMPT),
+            crashes: number_in_label(labels::CRASHES),
+            sandbox: number_in_label(labels::SANDBOX_ATTEMPT),
             message: String::new(),
             user: None,
             container,
@@ -212,8 +221,9 @@ impl Attempt {
 
     /// Its status in the API, unless that describes another attempt.
     pub(super) fn status_in<'a>(&self, pod: &'a Pod) -> Option<&'a ContainerStatus> {
-        let known = known_status(pod, self.container.label(labels::CONTAINER))?;
-        (known.container_id.as_ref()?.strip_prefix("docker://")? == self.id()).then_some(known)
+        let status = container_status_in_api(pod, self.container.label(labels::CONTAINER))?;
+        let id_in_status = status.container_id.as_ref()?.strip_prefix("docker://")?;
+        if id_in_status == self.id() { Some(status) } else { None }
     }
 
     /// Whether it is running.
@@ -249,21 +259,24 @@ impl Attempt {
     }
 
     /// Whether it ran long enough to forget earlier crashes.
-    fn was_quiet(&self) -> bool {
-        let Restarts { quiet, counts_kills, .. } = self.restarts();
-        match &self.container.state {
-            State::Exited { exit_code: 137, oom_killed: false, .. } if !counts_kills => true,
-            State::Exited { started: Some(started), finished, .. } => {
-                finished.duration_since(*started) >= quiet
-            }
-            _ => false,
+    fn resets_back_off(&self) -> bool {
+        let rules = self.back_off_rules();
+        let State::Exited { exit_code, oom_killed, started, finished, .. } = self.container.state
+        else {
+            return false;
+        };
+
+        let was_killed = exit_code == SIGKILL_EXIT_CODE && !oom_killed;
+        if was_killed && !rules.kill_is_crash {
+            return true;
         }
+        started.is_some_and(|started| finished.duration_since(started) >= rules.reset_after)
     }
 
-    fn restarts(&self) -> Restarts {
+    fn back_off_rules(&self) -> BackOffRules {
         match self.container.label(labels::BACK_OFF) {
-            labels::STEADY => Restarts::STEADY,
-            _ => Restarts::KUBERNETES,
+            labels::STEADY => BackOffRules::STEADY,
+            _ => BackOffRules::KUBERNETES,
         }
     }
 
@@ -275,11 +288,14 @@ impl Attempt {
 
     /// Number of consecutive restarts for the next attempt.
     pub fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
-        match self.is_made_from(next) {
-            true if self.was_quiet() || !self.restarts().grows => 1,
-            true => self.crashes + 1,
-            false => 0,
+        // A changed spec starts without a back-off.
+        if !self.is_made_from(next) {
+            return 0;
         }
+        if self.resets_back_off() || !self.back_off_rules().delay_doubles {
+            return 1;
+        }
+        self.crashes + 1
     }
 
     /// Earliest start of the next attempt; `None` for now, or if this one has not
@@ -289,16 +305,17 @@ impl Attempt {
         if !self.is_made_from(next) {
             return None;
         }
-        let wait = if self.was_quiet() { SignedDuration::ZERO } else { back_off(self.crashes) };
+        let wait =
+            if self.resets_back_off() { SignedDuration::ZERO } else { back_off(self.crashes) };
         waits_until(finished, wait, now)
     }
 }
 
 impl Observed {
     /// Groups a pod's containers by name and attempt.
-    pub fn new(found: impl IntoIterator<Item = Container>) -> Self {
+    pub fn new(containers: impl IntoIterator<Item = Container>) -> Self {
         let mut observed = Self::default();
-        for container in found {
+        for container in containers {
             observed.insert(container);
         }
         observed
@@ -309,28 +326,38 @@ impl Observed {
         let name = container.label(labels::CONTAINER).to_owned();
         let attempt = Attempt::new(container);
         if name == labels::SANDBOX {
-            let is_older =
-                |known: &Attempt| known.number > attempt.number || known.is_newer_than(&attempt);
-            if !self.sandbox.as_ref().is_some_and(is_older) {
-                self.sandbox = Some(attempt);
-            }
+            self.insert_sandbox(attempt);
+        } else {
+            self.insert_attempt(name, attempt);
+        }
+    }
+
+    /// Replaces the known sandbox by `sandbox`, unless the known sandbox is newer.
+    fn insert_sandbox(&mut self, sandbox: Attempt) {
+        if let Some(known) = &self.sandbox
+            && (known.number > sandbox.number || known.is_newer_than(&sandbox))
+        {
             return;
         }
+        self.sandbox = Some(sandbox);
+    }
+
+    /// Adds an attempt of the container `name`, or updates the attempt if it is already known.
+    fn insert_attempt(&mut self, name: String, attempt: Attempt) {
         let attempts = self.containers.entry(name).or_default();
-        match attempts.iter_mut().find(|known| known.id() == attempt.id()) {
-            Some(known) => {
-                if known.is_newer_than(&attempt) {
-                    return;
-                }
-                let message = std::mem::take(&mut known.message);
-                let user = known.user.take();
-                *known = Attempt { message, user, ..attempt };
-            }
-            None => {
-                attempts.push(attempt);
-                attempts.sort_by_key(|attempt| attempt.number);
-            }
+        let Some(known) = attempts.iter_mut().find(|known| known.id() == attempt.id()) else {
+            attempts.push(attempt);
+            attempts.sort_by_key(|attempt| attempt.number);
+            return;
+        };
+        if known.is_newer_than(&attempt) {
+            return;
         }
+
+        // The worker reads the termination message and the user separately, so keep both.
+        let message = std::mem::take(&mut known.message);
+        let user = known.user.take();
+        *known = Attempt { message, user, ..attempt };
     }
 
     /// Removes a container.
@@ -355,10 +382,12 @@ impl Observed {
 
     /// The container with this id, with its name.
     pub fn find(&self, id: &str) -> Option<(&str, &Attempt)> {
-        self.containers.iter().find_map(|(name, attempts)| {
-            let found = attempts.iter().find(|attempt| attempt.id() == id)?;
-            Some((name.as_str(), found))
-        })
+        for (name, attempts) in &self.containers {
+            if let Some(attempt) = attempts.iter().find(|attempt| attempt.id() == id) {
+                return Some((name.as_str(), attempt));
+            }
+        }
+        None
     }
 
     /// The newest attempt of a container.
@@ -368,12 +397,17 @@ impl Observed {
 
     /// Exit code of the newest attempt, even if a user has removed it.
     pub(super) fn exit_code(&self, pod: &Pod, name: &str) -> Option<i32> {
-        self.latest(name).map_or_else(|| Some(known_end(pod, name)?.1), Attempt::exit_code)
+        if let Some(attempt) = self.latest(name) {
+            return attempt.exit_code();
+        }
+        // If a user has removed the container, the pod's status still shows how it exited.
+        let (_, exit_code) = known_end(pod, name)?;
+        Some(exit_code)
     }
 
     /// Moves the ends of running stops with a clock that was set back. Otherwise they would
     /// seem too late, and begin again with their hooks.
-    pub(super) fn shift_stops(&mut self, jump: SignedDuration) {
+    pub(super) fn shift_stop_deadlines(&mut self, jump: SignedDuration) {
         for work in self.busy.values_mut() {
             if let Work::Stopping(until) = work {
                 *until = later(*until, jump);
@@ -407,43 +441,62 @@ impl Observed {
         })
     }
 
+    /// Whether any container of the pod is running. The sandbox does not count.
+    pub(super) fn has_running_containers(&self) -> bool {
+        self.running().next().is_some()
+    }
+
+    /// Whether a job is starting a container or is setting up the sandbox.
+    pub(super) fn has_start_job(&self) -> bool {
+        self.busy.values().any(|work| *work == Work::Starting)
+    }
+
     /// Whether a running container has passed its startup probe and postStart hook.
     pub fn is_started(&self, attempt: &Attempt) -> bool {
-        let health = self.health.get(attempt.id());
-        attempt.is_running()
-            && health.is_none_or(|health| !health.hook_pending && health.started.unwrap_or(true))
+        if !attempt.is_running() {
+            return false;
+        }
+        let Some(health) = self.health.get(attempt.id()) else { return true };
+        let passed_startup_probe = health.started.unwrap_or(true);
+        passed_startup_probe && !health.hook_pending
     }
 
     /// Whether a container is ready.
     pub fn is_ready(&self, attempt: &Attempt, now: Timestamp) -> bool {
-        let ready = self.health.get(attempt.id()).is_none_or(|health| health.ready.unwrap_or(true));
-        self.is_started(attempt) && ready && self.settles_until(attempt, now).is_none()
+        let health = self.health.get(attempt.id());
+        let passes_readiness_probe = health.and_then(|health| health.ready).unwrap_or(true);
+        self.is_started(attempt)
+            && passes_readiness_probe
+            && self.readiness_delay_end(attempt, now).is_none()
     }
 
     /// Time until which a running container without probes is not ready; `None` after
     /// that, or if a probe decides.
-    fn settles_until(&self, attempt: &Attempt, now: Timestamp) -> Option<Timestamp> {
-        let health = self.health.get(attempt.id());
-        let is_probed = health.is_some_and(|one| one.ready.is_some() || one.started.is_some());
-        waits_until(attempt.started().filter(|_| !is_probed)?, SETTLED, now)
+    fn readiness_delay_end(&self, attempt: &Attempt, now: Timestamp) -> Option<Timestamp> {
+        if let Some(health) = self.health.get(attempt.id())
+            && (health.ready.is_some() || health.started.is_some())
+        {
+            return None;
+        }
+        waits_until(attempt.started()?, SETTLED, now)
     }
 
     /// Time at which the next container becomes ready by running long enough.
     pub fn settled_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.running().filter_map(|(_, attempt)| self.settles_until(attempt, now)).min()
+        self.running().filter_map(|(_, attempt)| self.readiness_delay_end(attempt, now)).min()
     }
 }
 
 /// Status of a container in the API.
-fn known_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
-    fields::container_statuses(pod.status.as_ref()?).find(|known| known.name == name)
+fn container_status_in_api<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+    fields::container_statuses(pod.status.as_ref()?).find(|status| status.name == name)
 }
 
 /// The state of a container whose end nobody saw. Reason, message and exit code are the
 /// kubelet's.
-pub(super) fn unknown_end() -> ContainerState {
+pub(super) fn unknown_termination_state() -> ContainerState {
     let terminated = ContainerStateTerminated {
-        exit_code: 137,
+        exit_code: SIGKILL_EXIT_CODE,
         message: Some("The container could not be located when the pod was terminated".to_owned()),
         reason: Some("ContainerStatusUnknown".to_owned()),
         ..Default::default()
@@ -452,24 +505,29 @@ pub(super) fn unknown_end() -> ContainerState {
 }
 
 /// The state of a removed container. One that was last seen running has failed.
-fn removed_state(known: &ContainerStatus) -> Option<ContainerState> {
-    let state = known.state.as_ref()?;
-    Some(if state.running.is_some() { unknown_end() } else { state.clone() })
+fn state_of_removed_container(status: &ContainerStatus) -> Option<ContainerState> {
+    let last_seen = status.state.as_ref()?;
+    if last_seen.running.is_some() {
+        return Some(unknown_termination_state());
+    }
+    Some(last_seen.clone())
 }
 
 /// Status in the API and exit code of a container that a user has removed.
 pub fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i32)> {
-    let known = known_status(pod, name)?;
-    Some((known, removed_state(known)?.terminated?.exit_code))
+    let status = container_status_in_api(pod, name)?;
+    let terminated = state_of_removed_container(status)?.terminated?;
+    Some((status, terminated.exit_code))
 }
 
 /// Restart count and last terminated state of a container that a user has removed; `None`
 /// if it has never run.
 pub fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
-    let known = known_status(pod, name)?;
-    let states = [removed_state(known), known.last_state.clone()];
-    let ended = states.into_iter().flatten().find(|state| state.terminated.is_some())?;
-    Some((u32::try_from(known.restart_count).ok()?, ended))
+    let status = container_status_in_api(pod, name)?;
+    let newest_first = [state_of_removed_container(status), status.last_state.clone()];
+    let terminated = newest_first.into_iter().flatten().find(|state| state.terminated.is_some())?;
+    let restart_count = u32::try_from(status.restart_count).ok()?;
+    Some((restart_count, terminated))
 }
 
 /// Hash that identifies the spec of a container. It covers the mutable fields: the
@@ -504,14 +562,14 @@ mod tests {
                 user: None,
             };
             let running = |second| container(State::Running { pid: 7, started: at(second) });
-            let ended = container(State::Exited {
+            let exited = container(State::Exited {
                 exit_code: 137,
                 oom_killed: false,
                 error: String::new(),
                 started: Some(at(1)),
                 finished: at(5),
             });
-            let mut observed = Observed::new(vec![ended]);
+            let mut observed = Observed::new(vec![exited]);
             let is_running = |observed: &Observed| {
                 let attempt = observed.sandbox.as_ref().or_else(|| observed.latest(name));
                 attempt.unwrap().is_running()
@@ -543,22 +601,22 @@ mod tests {
     fn a_steady_container_restarts_at_once_unless_it_fails_at_its_start() {
         use crate::pod::testing::{at, container};
         let next = ContainerSpec { name: "proxy".into(), ..ContainerSpec::default() };
-        for (rule, exit_code, ran, expected) in [
+        for (rule, exit_code, run_seconds, expected) in [
             (labels::STEADY, 137, 0, None),
             (labels::STEADY, 1, 2, None),
             (labels::STEADY, 1, 0, Some(at(10))),
             ("", 137, 0, Some(at(10))),
         ] {
             let started = Some(at(0));
-            let finished = at(ran);
+            let finished = at(run_seconds);
             let error = String::new();
             let state = State::Exited { exit_code, oom_killed: false, error, started, finished };
-            let mut ended = container("proxy", 1, state);
-            ended.labels.insert(labels::BACK_OFF.into(), rule.into());
-            ended.labels.insert(labels::CRASHES.into(), "1".into());
-            let observed = Observed::new([ended]);
+            let mut exited = container("proxy", 1, state);
+            exited.labels.insert(labels::BACK_OFF.into(), rule.into());
+            exited.labels.insert(labels::CRASHES.into(), "1".into());
+            let observed = Observed::new([exited]);
             let due = observed.latest("proxy").unwrap().successor_waits_until(&next, finished);
-            assert_eq!(due, expected, "{rule} {exit_code} {ran}");
+            assert_eq!(due, expected, "{rule} {exit_code} {run_seconds}");
         }
     }
 

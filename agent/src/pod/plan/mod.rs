@@ -21,10 +21,10 @@ use skiff_clock::later;
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, EVICTED, Failure, Observed, PREEMPTED,
-    PULL_ERROR_SHOWN, TERMINATED, Work, known_end, known_restarts, waits_until,
+    PULL_ERROR_SHOWN, SIGKILL_EXIT_CODE, TERMINATED, Work, known_end, known_restarts, waits_until,
 };
 use super::resize::other_limits;
-use super::restart_policy::{ended_for_good, is_once, is_replaced, restarts};
+use super::restart_policy::{ended_for_good, is_once, restarts, restarts_after_attempt};
 use crate::probe::KillRequest;
 use crate::runtime::{Limits, State, labels};
 
@@ -121,19 +121,21 @@ pub(crate) fn plan_pod_with(
     restart_grace: Option<Duration>,
     now: Timestamp,
 ) -> Plan {
-    // A deleted pod: stop its containers, clean up, and delete its object.
+    // If the pod was deleted, stop its containers, clean up, and delete the Pod object.
     if gone || pod.metadata.deletion_timestamp.is_some() {
         return plan_end(pod, gone, observed, now);
     }
-    // A finished pod: stop what still runs, and keep the containers for their logs.
+
+    // If the pod has finished, stop what is still running, but keep the containers' logs.
     if let Some(outcome) = outcome(pod, observed, now) {
         return plan_finished(pod, outcome, observed, now);
     }
-    // Any other pod should run.
-    let restart_grace = restart_grace.unwrap_or_else(|| end::spec_grace(pod));
-    let mut plan = plan_run(View { pod, observed, now, restart_grace });
-    if let Some(due) = deadline_of(pod) {
-        plan.look_at(due);
+
+    // Any other pod should be running, until it reaches its `activeDeadlineSeconds`.
+    let restart_grace = restart_grace.unwrap_or_else(|| spec_grace(pod));
+    let mut plan = plan_run(PlanInput { pod, observed, now, restart_grace });
+    if let Some(active_deadline) = deadline_of(pod) {
+        plan.plan_again_at(active_deadline);
     }
     plan
 }
@@ -141,62 +143,88 @@ pub(crate) fn plan_pod_with(
 /// The final state of the pod; `None` while it is running. A terminal phase in the API
 /// is final.
 pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome> {
-    let status = pod.status.as_ref();
-    match status.and_then(|status| status.phase.as_deref()) {
-        Some("Succeeded") => return Some(Outcome::Succeeded),
-        Some("Failed") => {
-            return Some(match status.and_then(|status| status.reason.as_deref()) {
-                Some(DEADLINE_EXCEEDED) => Outcome::DeadlineExceeded,
-                Some(EVICTED | PREEMPTED) => Outcome::Evicted,
-                Some(TERMINATED) => Outcome::Terminated,
-                _ => Outcome::Failed,
-            });
-        }
-        _ => {}
+    // Once the API shows a terminal phase, the outcome never changes again.
+    if let Some(outcome) = outcome_from_status(pod) {
+        return Some(outcome);
     }
+
+    // The node can finish a pod regardless of the state of its containers.
     match &observed.disruption {
-        Some(Disruption::Evicted { .. } | Disruption::Preempted) => {
-            return Some(Outcome::Evicted);
-        }
+        Some(Disruption::Evicted { .. } | Disruption::Preempted) => return Some(Outcome::Evicted),
         Some(Disruption::Shutdown { .. }) => return Some(Outcome::Terminated),
         None => {}
     }
     if observed.refused.is_some() {
         return Some(Outcome::Refused);
     }
-    if deadline_of(pod).is_some_and(|due| due <= now) {
+    if deadline_of(pod).is_some_and(|active_deadline| active_deadline <= now) {
         return Some(Outcome::DeadlineExceeded);
     }
-    let spec = spec(pod);
-    // A permanently failed init container fails the pod.
-    for init in spec.init_containers.iter().flatten().filter(|container| !is_sidecar(container)) {
-        let code = observed.exit_code(pod, &init.name);
-        if code.is_some_and(|code| code != 0 && !restarts(pod, init, code)) {
-            return Some(Outcome::Failed);
+
+    // Otherwise the outcome depends on how the containers have exited.
+    if has_failed_init_container(pod, observed) {
+        return Some(Outcome::Failed);
+    }
+    outcome_from_main_containers(pod, observed)
+}
+
+/// Returns the outcome that the pod's status shows, or `None` if the phase is not terminal.
+fn outcome_from_status(pod: &Pod) -> Option<Outcome> {
+    let status = pod.status.as_ref()?;
+    match status.phase.as_deref()? {
+        "Succeeded" => Some(Outcome::Succeeded),
+        "Failed" => match status.reason.as_deref() {
+            Some(DEADLINE_EXCEEDED) => Some(Outcome::DeadlineExceeded),
+            Some(EVICTED | PREEMPTED) => Some(Outcome::Evicted),
+            Some(TERMINATED) => Some(Outcome::Terminated),
+            _ => Some(Outcome::Failed),
+        },
+        _ => None,
+    }
+}
+
+/// Whether an init container has failed and will not be restarted. Sidecars do not count.
+fn has_failed_init_container(pod: &Pod, observed: &Observed) -> bool {
+    for container in spec(pod).init_containers.iter().flatten() {
+        if is_sidecar(container) {
+            continue;
+        }
+        let Some(exit_code) = observed.exit_code(pod, &container.name) else { continue };
+        if exit_code != 0 && !restarts(pod, container, exit_code) {
+            return true;
         }
     }
-    let lost_sandbox = observed.live_sandbox().is_none();
-    let mut failed = false;
-    for container in &spec.containers {
-        match observed.latest(&container.name) {
-            Some(attempt) => match attempt.exit_code() {
-                Some(code) if !is_replaced(pod, container, attempt, observed) => {
-                    failed |= code != 0
-                }
-                _ => return None,
-            },
-            // A user removed the ended container; its result still counts.
-            None if ended_for_good(pod, container) => {
-                failed |= known_end(pod, &container.name).is_some_and(|(_, code)| code != 0);
+    false
+}
+
+/// Returns the pod's outcome if all main containers have finished. Returns `None` if any main
+/// container is running or will run later.
+fn outcome_from_main_containers(pod: &Pod, observed: &Observed) -> Option<Outcome> {
+    let has_lost_sandbox = observed.live_sandbox().is_none() && !observed.containers.is_empty();
+    let mut has_failed = false;
+
+    for container in &spec(pod).containers {
+        if let Some(attempt) = observed.latest(&container.name) {
+            // The container has finished only if it has exited and will not be restarted.
+            let exit_code = attempt.exit_code()?;
+            if restarts_after_attempt(pod, container, attempt, observed) {
+                return None;
             }
-            // Without its sandbox and without restarts it will never run.
-            None if lost_sandbox && is_once(pod) && !observed.containers.is_empty() => {
-                failed = true
-            }
-            None => return None,
+            has_failed |= exit_code != 0;
+        } else if ended_for_good(pod, container) {
+            // A user has removed the exited container, but its exit code still counts.
+            let last_exit = known_end(pod, &container.name);
+            has_failed |= last_exit.is_some_and(|(_, exit_code)| exit_code != 0);
+        } else if has_lost_sandbox && is_once(pod) {
+            // A pod that never restarts gets no new sandbox, so this container can never run.
+            has_failed = true;
+        } else {
+            // The container has not been started yet.
+            return None;
         }
     }
-    Some(if failed { Outcome::Failed } else { Outcome::Succeeded })
+
+    if has_failed { Some(Outcome::Failed) } else { Some(Outcome::Succeeded) }
 }
 
 /// The end of the pod's active deadline.
@@ -206,120 +234,174 @@ pub fn deadline_of(pod: &Pod) -> Option<Timestamp> {
     Some(later(start, SignedDuration::from_secs(seconds)))
 }
 
-fn plan_run(view: View<'_>) -> Plan {
-    let View { pod, observed, .. } = view;
+/// Plans the next steps for a pod that should be running.
+fn plan_run(input: PlanInput<'_>) -> Plan {
+    let PlanInput { pod, observed, .. } = input;
     let mut plan = Plan::default();
-    // The sandbox comes first: it holds the network of all containers.
-    if !plan_sandbox(view, &mut plan) {
+
+    // The sandbox comes first, because all containers use its network namespace.
+    let is_sandbox_ready = plan_sandbox(input, &mut plan);
+    if !is_sandbox_ready {
         return plan;
     }
-    // Ephemeral containers start in any state of the pod.
-    for own in spec(pod).ephemeral_containers.iter().flatten() {
-        plan.container(view, &ephemeral_as_container(own));
+
+    // Ephemeral containers are for debugging, so they do not wait for any other container.
+    for ephemeral in spec(pod).ephemeral_containers.iter().flatten() {
+        plan.plan_container(input, &ephemeral_as_container(ephemeral));
     }
-    // Init containers run one after the other, then the main containers together.
-    if plan_init(view, &mut plan) {
+
+    // The init containers run one after the other. Then the main containers start together.
+    let is_initialized = plan_init(input, &mut plan);
+    if is_initialized {
         for container in &spec(pod).containers {
-            plan.container(view, container);
-            if holds_back(pod, container, observed) {
+            plan.plan_container(input, container);
+            if delays_later_containers(pod, container, observed) {
                 break;
             }
         }
     }
-    plan.remove_old(observed);
+
+    plan.remove_old_attempts(observed);
     plan
 }
 
 /// Plans the sandbox. Returns whether it is ready for containers.
-fn plan_sandbox(view: View<'_>, plan: &mut Plan) -> bool {
-    let View { pod, observed, now, restart_grace } = view;
+fn plan_sandbox(input: PlanInput<'_>, plan: &mut Plan) -> bool {
+    let PlanInput { pod, observed, now, restart_grace } = input;
+
+    // If a job is already working on the sandbox, wait for its result.
     if observed.busy.contains_key(labels::SANDBOX) {
         return false;
     }
-    let network_ready = !observed.ips.is_empty() || spec(pod).host_network == Some(true);
-    match &observed.sandbox {
-        Some(sandbox) if sandbox.is_running() && network_ready => return true,
-        // The network is missing or not checked yet.
-        Some(sandbox) if sandbox.is_running() => plan.set_up(sandbox.number, observed, now),
-        lost => {
-            // Containers of a lost sandbox have no network; they restart in the new
-            // one.
-            let message = "Pod sandbox changed, it will be killed and re-created.";
-            stop_all(pod, restart_grace, message, observed, now, plan);
-            if plan.actions.is_empty() && observed.busy.is_empty() {
-                let known = lost.iter().map(|sandbox| sandbox.number);
-                let used = observed.containers.values().flatten().map(|attempt| attempt.sandbox);
-                let next = known.chain(used).max().map_or(0, |last| last.saturating_add(1));
-                plan.set_up(next, observed, now);
-            }
+
+    // A running sandbox is ready as soon as it has a network. If the network is missing or has
+    // not been checked yet, repeat the set-up for the same sandbox.
+    if let Some(sandbox) = observed.live_sandbox() {
+        let has_network = !observed.ips.is_empty() || spec(pod).host_network == Some(true);
+        if !has_network {
+            plan.plan_set_up(sandbox.number, observed, now);
         }
+        return has_network;
+    }
+
+    // The pod needs a new sandbox. Containers that still run in a lost sandbox have no network,
+    // so stop them first. They will be restarted in the new sandbox.
+    let message = "Pod sandbox changed, it will be killed and re-created.";
+    stop_all(pod, restart_grace, message, observed, now, plan);
+    if plan.actions.is_empty() && observed.busy.is_empty() {
+        plan.plan_set_up(next_sandbox_number(observed), observed, now);
     }
     false
+}
+
+/// Returns the attempt number for a new sandbox, which is higher than every number in use.
+fn next_sandbox_number(observed: &Observed) -> u32 {
+    let mut highest = observed.sandbox.as_ref().map(|sandbox| sandbox.number);
+    // The old sandbox may have been removed, but its containers still carry its number.
+    for attempt in observed.containers.values().flatten() {
+        highest = highest.max(Some(attempt.sandbox));
+    }
+    match highest {
+        Some(number) => number.saturating_add(1),
+        None => 0,
+    }
 }
 
 /// Whether later containers wait for this one's postStart hook, as in the kubelet:
 /// service meshes use this to delay applications until the proxy is ready. A container
 /// that cannot start delays no others.
-fn holds_back(pod: &Pod, container: &Container, observed: &Observed) -> bool {
+fn delays_later_containers(pod: &Pod, container: &Container, observed: &Observed) -> bool {
+    // A container that has no hook, or that cannot start, does not delay other containers.
     let hook = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref());
     if hook.is_none() || observed.failures.contains_key(&container.name) {
         return false;
     }
-    match observed.current(&container.name) {
-        Some(attempt) => {
-            let health = observed.health.get(attempt.id());
-            let starts = observed.busy.get(&container.name) == Some(&Work::Starting);
-            starts || (attempt.is_running() && health.is_some_and(|health| health.hook_pending))
-        }
-        None => match observed.latest(&container.name) {
-            Some(attempt) => is_replaced(pod, container, attempt, observed),
-            None => !ended_for_good(pod, container),
-        },
+
+    // If the container exists in this sandbox, wait while it is starting or its hook is pending.
+    if let Some(attempt) = observed.current(&container.name) {
+        let is_starting = observed.busy.get(&container.name) == Some(&Work::Starting);
+        let health = observed.health.get(attempt.id());
+        let is_hook_pending = health.is_some_and(|health| health.hook_pending);
+        return is_starting || (attempt.is_running() && is_hook_pending);
+    }
+
+    // Otherwise, wait if the container is going to be started in this sandbox.
+    match observed.latest(&container.name) {
+        Some(attempt) => restarts_after_attempt(pod, container, attempt, observed),
+        None => !ended_for_good(pod, container),
     }
 }
 
 /// Plans the init containers. Returns whether the main containers may start.
-fn plan_init(view: View<'_>, plan: &mut Plan) -> bool {
-    let View { pod, observed, .. } = view;
+fn plan_init(input: PlanInput<'_>, plan: &mut Plan) -> bool {
+    let PlanInput { pod, observed, .. } = input;
     let spec = spec(pod);
-    let inits = spec.init_containers.as_deref().unwrap_or_default();
-    let has_begun = |one: &Container| {
-        observed.current(&one.name).is_some()
-            || observed.busy.get(&one.name) == Some(&Work::Starting)
-    };
-    for (at, container) in inits.iter().enumerate() {
-        // After a later container has begun in this sandbox, only sidecars are restarted.
-        let initialized = inits.iter().skip(at + 1).chain(&spec.containers).any(has_begun);
+    let init_containers = spec.init_containers.as_deref().unwrap_or_default();
+
+    for (index, container) in init_containers.iter().enumerate() {
+        // If a later container has begun in this sandbox, the pod has already passed this step.
+        let mut later_containers = init_containers.iter().skip(index + 1).chain(&spec.containers);
+        let is_passed = later_containers.any(|other| has_begun_in_sandbox(other, observed));
+
         if is_sidecar(container) {
-            plan.container(view, container);
-            let started = observed
-                .current(&container.name)
-                .is_some_and(|attempt| observed.is_started(attempt));
-            if !started && !initialized {
+            // A sidecar keeps running, so it is planned even after the pod has passed this step.
+            let has_started = plan_sidecar(input, container, plan);
+            if !has_started && !is_passed {
                 return false;
             }
-            continue;
+        } else if !is_passed {
+            // An ordinary init container must succeed before the next container is planned.
+            let has_succeeded = plan_init_container(input, container, plan);
+            if !has_succeeded {
+                return false;
+            }
         }
-        if initialized {
-            continue;
-        }
-        match observed.current(&container.name) {
-            Some(attempt) if attempt.exit_code() == Some(0) => continue,
-            // A new image does not interrupt it.
-            Some(attempt) if attempt.is_running() && !attempt.is_made_from(container) => {}
-            Some(_) => plan.container(view, container),
-            None if observed.busy.contains_key(&container.name) => {}
-            // It runs in every sandbox, whatever its policy: its results may be gone.
-            None => plan.start(view, container, observed.latest(&container.name)),
-        }
-        return false;
     }
     true
 }
 
+/// Whether `container` was started in the running sandbox, or is being started now.
+fn has_begun_in_sandbox(container: &Container, observed: &Observed) -> bool {
+    observed.current(&container.name).is_some()
+        || observed.busy.get(&container.name) == Some(&Work::Starting)
+}
+
+/// Plans a sidecar, which is an init container that keeps running beside the main containers.
+/// Returns `true` if the sidecar has started, so that the next container may start.
+fn plan_sidecar(input: PlanInput<'_>, container: &Container, plan: &mut Plan) -> bool {
+    plan.plan_container(input, container);
+    let attempt = input.observed.current(&container.name);
+    attempt.is_some_and(|attempt| input.observed.is_started(attempt))
+}
+
+/// Plans an ordinary init container. Returns `true` if the container has succeeded in the running
+/// sandbox, so that the next container may start.
+fn plan_init_container(input: PlanInput<'_>, container: &Container, plan: &mut Plan) -> bool {
+    let observed = input.observed;
+
+    // An init container runs again in every new sandbox, regardless of its restart policy,
+    // because the results of its earlier run may be lost.
+    let Some(attempt) = observed.current(&container.name) else {
+        if !observed.busy.contains_key(&container.name) {
+            plan.plan_start(input, container, observed.latest(&container.name));
+        }
+        return false;
+    };
+    if attempt.exit_code() == Some(0) {
+        return true;
+    }
+
+    // A change of the spec, such as a new image, does not interrupt a running init container.
+    let runs_with_old_spec = attempt.is_running() && !attempt.is_made_from(container);
+    if !runs_with_old_spec {
+        plan.plan_container(input, container);
+    }
+    false
+}
+
 /// The input of the decisions about single containers.
 #[derive(Clone, Copy)]
-struct View<'a> {
+struct PlanInput<'a> {
     pod: &'a Pod,
     observed: &'a Observed,
     now: Timestamp,
@@ -328,132 +410,220 @@ struct View<'a> {
 }
 
 impl Plan {
-    fn look_at(&mut self, at: Timestamp) {
-        self.deadline = Some(self.deadline.map_or(at, |known| known.min(at)));
+    /// Makes the worker plan again at `time`, unless the plan already has an earlier deadline.
+    fn plan_again_at(&mut self, time: Timestamp) {
+        if self.deadline.is_none_or(|deadline| time < deadline) {
+            self.deadline = Some(time);
+        }
     }
 
-    fn set_up(&mut self, attempt: u32, observed: &Observed, now: Timestamp) {
-        match &observed.setup_failure {
-            Some(failure) if failure.waits_until(now).is_some() => self.wait_after(failure, now),
-            _ => self.actions.push(Action::SetUp { attempt }),
+    /// Plans the set-up of the sandbox with the number `attempt`. After a failed set-up, the plan
+    /// first waits for the back-off.
+    fn plan_set_up(&mut self, attempt: u32, observed: &Observed, now: Timestamp) {
+        if let Some(failure) = &observed.setup_failure
+            && failure.waits_until(now).is_some()
+        {
+            self.wait_for_retry(failure, now);
+            return;
         }
+        self.actions.push(Action::SetUp { attempt });
     }
 
     /// Sets the deadline to the next attempt, or to the earlier change of the status
     /// from "failed" to "waiting".
-    fn wait_after(&mut self, failure: &Failure, now: Timestamp) {
-        let shown_until = waits_until(failure.at, PULL_ERROR_SHOWN, now);
-        let shown_until = shown_until.filter(|_| is_pull(failure));
-        if let Some(next) = shown_until.or(failure.waits_until(now)) {
-            self.look_at(next);
+    fn wait_for_retry(&mut self, failure: &Failure, now: Timestamp) {
+        // After a failed image pull, the status first shows the error and then the back-off.
+        // The worker must wake up to report that change.
+        if is_pull(failure)
+            && let Some(error_shown_until) = waits_until(failure.at, PULL_ERROR_SHOWN, now)
+        {
+            self.plan_again_at(error_shown_until);
+        } else if let Some(retry_at) = failure.waits_until(now) {
+            self.plan_again_at(retry_at);
         }
     }
 
-    fn container(&mut self, view: View<'_>, container: &Container) {
-        let View { pod, observed, .. } = view;
-        let name = &container.name;
-        if observed.busy.contains_key(name) {
+    /// Plans the next step for one container that is allowed to run.
+    fn plan_container(&mut self, input: PlanInput<'_>, container: &Container) {
+        let PlanInput { pod, observed, .. } = input;
+
+        // If a job is already working on the container, wait for its result.
+        if observed.busy.contains_key(&container.name) {
             return;
         }
-        let Some(latest) = observed.latest(name) else {
+
+        // Start a missing container, unless it had finished before a user removed it.
+        let Some(latest) = observed.latest(&container.name) else {
             if !ended_for_good(pod, container) {
-                self.start(view, container, None);
+                self.plan_start(input, container, None);
             }
             return;
         };
+
         match &latest.container.state {
-            State::Running { .. } => self.check(view, container, latest),
-            // Left over from an interrupted start.
+            State::Running { .. } => self.plan_stop_or_resize(input, container, latest),
+            // An interrupted start has created this container, but has not started it.
             State::Created => {
                 self.actions.push(Action::Remove { ids: vec![latest.id().to_owned()] });
             }
+            // The restart policy decides whether an exited container is started again.
             State::Exited { .. } => {
-                if is_replaced(pod, container, latest, observed) {
-                    self.start(view, container, Some(latest));
+                if restarts_after_attempt(pod, container, latest, observed) {
+                    self.plan_start(input, container, Some(latest));
                 }
             }
         }
     }
 
-    fn start(&mut self, view: View<'_>, container: &Container, last: Option<&Attempt>) {
-        let View { pod, observed, now, .. } = view;
-        if let Some(failure) = observed.failures.get(&container.name)
+    /// Plans a new attempt of `container`, or waits for its back-off. `last` is the container's
+    /// newest attempt, if there is any.
+    fn plan_start(&mut self, input: PlanInput<'_>, container: &Container, last: Option<&Attempt>) {
+        let PlanInput { pod, observed, now, .. } = input;
+        let name = &container.name;
+
+        // If the last start has failed, for example in the image pull, wait for the back-off.
+        if let Some(failure) = observed.failures.get(name)
             && failure.waits_until(now).is_some()
         {
-            return self.wait_after(failure, now);
-        }
-        // Losing the sandbox does not count as a crash.
-        let crashed = last.filter(|_| observed.current(&container.name).is_some());
-        if let Some(due) = crashed.and_then(|crashed| crashed.successor_waits_until(container, now))
-        {
-            let shown = crashed.and_then(|crashed| crashed.recent_start_error(now));
-            self.look_at(shown.map_or(due, |(_, until)| until.min(due)));
+            self.wait_for_retry(failure, now);
             return;
         }
-        self.actions.push(Action::Start {
-            container: container.name.clone(),
-            attempt: match last {
-                Some(last) => last.number.saturating_add(1),
-                // A user may have removed the earlier attempts.
-                None => known_restarts(pod, &container.name)
-                    .map_or(0, |(known, _)| known.saturating_add(1)),
-            },
-            crashes: crashed.map_or(0, |crashed| crashed.crashes_of_next(container)),
-        });
+
+        // If the last attempt has exited in this sandbox, wait for the crash back-off. An attempt
+        // that was lost together with an older sandbox does not count as a crash.
+        let mut crashes = 0;
+        if let Some(crashed) = last
+            && observed.current(name).is_some()
+        {
+            if let Some(back_off_end) = crashed.successor_waits_until(container, now) {
+                self.plan_again_at(back_off_end);
+                // The worker must also wake up when the status stops showing a start error.
+                if let Some((_, error_shown_until)) = crashed.recent_start_error(now) {
+                    self.plan_again_at(error_shown_until);
+                }
+                return;
+            }
+            crashes = crashed.crashes_of_next(container);
+        }
+
+        let attempt = next_attempt_number(pod, name, last);
+        self.actions.push(Action::Start { container: name.clone(), attempt, crashes });
     }
 
     /// Stops a running container if a probe requires it or its spec has changed;
     /// updates its limits if only those differ.
-    fn check(&mut self, view: View<'_>, container: &Container, attempt: &Attempt) {
-        let View { pod, observed, restart_grace: grace, .. } = view;
-        let kill_request =
-            observed.health.get(attempt.id()).and_then(|health| health.kill_request.as_ref());
-        let (message, grace) = if let Some(kill_request) = kill_request {
-            let own = kill_request.grace_seconds.and_then(|seconds| u64::try_from(seconds).ok());
-            let message = match kill_request.message.strip_suffix(KillRequest::WILL_RESTART) {
-                Some(cause) if !restarts(pod, container, 137) => cause,
-                _ => kill_request.message.as_str(),
-            };
-            (message.to_owned(), own.map_or(grace, Duration::from_secs))
-        } else if !attempt.is_made_from(container) {
-            (format!("Container {} definition changed, will be restarted", container.name), grace)
-        } else {
-            return self.resize(view, container, attempt);
-        };
+    fn plan_stop_or_resize(
+        &mut self,
+        input: PlanInput<'_>,
+        container: &Container,
+        attempt: &Attempt,
+    ) {
+        let PlanInput { pod, observed, restart_grace, .. } = input;
+
+        // A failed probe or postStart hook requests that the container is killed.
+        if let Some(health) = observed.health.get(attempt.id())
+            && let Some(request) = &health.kill_request
+        {
+            let grace = grace_of_kill_request(request).unwrap_or(restart_grace);
+            let message = message_of_kill_request(request, pod, container).to_owned();
+            self.plan_stop(container, attempt, grace, message);
+            return;
+        }
+
+        // A changed spec, such as a new image, requires a new attempt.
+        if !attempt.is_made_from(container) {
+            let message =
+                format!("Container {} definition changed, will be restarted", container.name);
+            self.plan_stop(container, attempt, restart_grace, message);
+            return;
+        }
+
+        self.resize(input, container, attempt);
+    }
+
+    /// Plans to stop one running container, without waiting for any other container.
+    fn plan_stop(
+        &mut self,
+        container: &Container,
+        attempt: &Attempt,
+        grace: Duration,
+        message: String,
+    ) {
         let container = container.name.clone();
         let id = attempt.id().to_owned();
         self.actions.push(Action::Stop { container, id, grace, message, after: Vec::new() });
     }
 
-    fn resize(&mut self, view: View<'_>, container: &Container, attempt: &Attempt) {
-        let View { pod, observed, now, .. } = view;
+    /// Plans to change the resource limits of a running container, if they differ from the spec.
+    fn resize(&mut self, input: PlanInput<'_>, container: &Container, attempt: &Attempt) {
+        let PlanInput { pod, observed, now, .. } = input;
         let Some(limits) = other_limits(spec(pod), container, attempt) else { return };
-        let failure = observed.resize_failures.get(&container.name);
-        match failure.and_then(|failure| failure.waits_until(now)) {
-            Some(due) => self.look_at(due),
-            None => {
-                let container = container.name.clone();
-                let id = attempt.id().to_owned();
-                self.actions.push(Action::Resize { container, id, limits });
-            }
+
+        // If the last resize has failed, wait for the back-off.
+        if let Some(failure) = observed.resize_failures.get(&container.name)
+            && let Some(retry_at) = failure.waits_until(now)
+        {
+            self.plan_again_at(retry_at);
+            return;
         }
+
+        let container = container.name.clone();
+        let id = attempt.id().to_owned();
+        self.actions.push(Action::Resize { container, id, limits });
     }
 
     /// Keeps the newest attempt and the one before it for their logs, and removes the
     /// rest. An earlier attempt that runs again, as after `docker restart`, is removed too:
     /// it would share ports and volumes with its successor.
-    fn remove_old(&mut self, observed: &Observed) {
-        let old = observed
-            .containers
-            .iter()
-            .filter(|(name, _)| !observed.busy.contains_key(*name))
-            .flat_map(|(_, attempts)| attempts.iter().rev().enumerate().skip(1))
-            .filter(|(age, attempt)| *age > 1 || attempt.is_running())
-            .map(|(_, attempt)| attempt.id().to_owned());
-        let ids: Vec<_> = old.collect();
+    fn remove_old_attempts(&mut self, observed: &Observed) {
+        let mut ids = Vec::new();
+        for (name, attempts) in &observed.containers {
+            if observed.busy.contains_key(name) {
+                continue;
+            }
+            // The newest attempt has the age 0, and is never removed.
+            for (age, attempt) in attempts.iter().rev().enumerate().skip(1) {
+                // An old attempt can run again after `docker restart`. It must be removed,
+                // because it would share ports and volumes with the newest attempt.
+                if age > 1 || attempt.is_running() {
+                    ids.push(attempt.id().to_owned());
+                }
+            }
+        }
         if !ids.is_empty() {
             self.actions.push(Action::Remove { ids });
         }
+    }
+}
+
+/// Returns the number for a new attempt of the container `name`, whose newest attempt is `last`.
+fn next_attempt_number(pod: &Pod, name: &str, last: Option<&Attempt>) -> u32 {
+    if let Some(last) = last {
+        return last.number.saturating_add(1);
+    }
+    // If a user has removed the earlier attempts, the pod's status still has their count.
+    match known_restarts(pod, name) {
+        Some((restart_count, _)) => restart_count.saturating_add(1),
+        None => 0,
+    }
+}
+
+/// Returns the grace period of the probe that requested the kill, if the probe specifies one.
+fn grace_of_kill_request(request: &KillRequest) -> Option<Duration> {
+    let seconds = u64::try_from(request.grace_seconds?).ok()?;
+    Some(Duration::from_secs(seconds))
+}
+
+/// Returns the Event message for a kill request. The message of a failed probe announces a
+/// restart. That announcement is removed if the restart policy forbids a restart.
+fn message_of_kill_request<'a>(
+    request: &'a KillRequest,
+    pod: &Pod,
+    container: &Container,
+) -> &'a str {
+    match request.message.strip_suffix(KillRequest::WILL_RESTART) {
+        Some(cause) if !restarts(pod, container, SIGKILL_EXIT_CODE) => cause,
+        _ => request.message.as_str(),
     }
 }
 

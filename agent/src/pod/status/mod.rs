@@ -28,15 +28,16 @@ use super::model::{
     known_restarts, waits_until,
 };
 use super::plan::{Outcome, is_pull, outcome};
-use super::resize::{other_limits, restart_key, status_of};
+use super::resize::{find_container_status, other_limits, restart_key};
 use super::resources::qos_class;
-use super::restart_policy::{ended_for_good, is_replaced, restarts};
+use super::restart_policy::{ended_for_good, restarts, restarts_after_attempt};
 use crate::pod::fields;
 use crate::runtime::State;
-use crate::time::seconds;
+use crate::time::to_api_time;
 pub use container::user_in;
 use container::{
-    close, container_user, image_id, message_bytes, mount_statuses, terminated, waiting,
+    image_id, mark_as_terminated, max_termination_message_bytes, terminated_state,
+    to_container_user, volume_mount_statuses, waiting_state,
 };
 
 /// Reasons of containers that wait for their restart, or for another pull.
@@ -50,136 +51,177 @@ pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 /// Condition of a pod that ends because of its node or cluster.
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// Reason if the node ends it.
-const BY_NODE: &str = "TerminationByKubelet";
+const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 
 /// The disruption in a pod's status, from before the agent was restarted.
 pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
-    let disruption_target = condition(pod, DISRUPTION_TARGET)
-        .filter(|one| one.status == "True" && one.reason.as_deref() == Some(BY_NODE));
-    Some(Disruption::from_condition(disruption_target?.message.as_deref().unwrap_or_default()))
+    let disruption_target = condition(pod, DISRUPTION_TARGET)?;
+    let is_set_by_node = disruption_target.status == "True"
+        && disruption_target.reason.as_deref() == Some(TERMINATION_BY_KUBELET);
+    if !is_set_by_node {
+        return None;
+    }
+    let message = disruption_target.message.as_deref().unwrap_or_default();
+    Some(Disruption::from_condition(message))
 }
 
 /// Computes the status of `pod`. `node_ips` are the addresses of its node.
 pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timestamp) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
-    let view = View { pod, observed, ended: outcome(pod, observed, now), now };
+    let builder = StatusBuilder { pod, observed, outcome: outcome(pod, observed, now), now };
 
     // The phase comes first: the other parts depend on whether the pod is done.
-    let phase = view.phase();
-    let done = is_terminal_phase(phase) && observed.running().next().is_none();
-    let ips = view.addresses(node_ips, done, &old);
-    let [inits, containers, ephemeral] = view.containers(done, &old);
-    let (reason, message) = view.reason(done).unzip();
+    let phase = builder.phase();
+    let is_finished = is_terminal_phase(phase) && observed.running().next().is_none();
+    let ips = builder.pod_ips(node_ips, is_finished, &old);
+    let [init_statuses, main_statuses, ephemeral_statuses] =
+        builder.container_statuses(is_finished, &old);
+    let (reason, message) = builder.reason_and_message(is_finished).unzip();
     // Reason and message explain one phase. A static pod runs again after a shutdown.
-    let stays = old.phase.as_deref() == Some(phase);
+    let is_same_phase = old.phase.as_deref() == Some(phase);
     PodStatus {
-        conditions: Some(view.conditions(phase, old.conditions.as_deref().unwrap_or_default())),
-        container_statuses: containers,
-        init_container_statuses: inits,
-        ephemeral_container_statuses: ephemeral,
+        conditions: Some(
+            builder.pod_conditions(phase, old.conditions.as_deref().unwrap_or_default()),
+        ),
+        container_statuses: main_statuses,
+        init_container_statuses: init_statuses,
+        ephemeral_container_statuses: ephemeral_statuses,
         host_ip: node_ips.first().map(IpAddr::to_string),
         host_ips: Some(node_ips.iter().map(|ip| HostIP { ip: ip.to_string() }).collect()),
-        message: message.or(old.message.filter(|_| stays)),
+        message: message.or(old.message.filter(|_| is_same_phase)),
         observed_generation: pod.metadata.generation,
         phase: Some(phase.to_owned()),
         pod_ip: ips.first().map(|ip| ip.ip.clone()),
         pod_ips: (!ips.is_empty()).then_some(ips),
         qos_class: Some(old.qos_class.clone().unwrap_or_else(|| qos_class(spec(pod)).to_owned())),
-        reason: reason.or(old.reason.filter(|_| stays)),
-        start_time: Some(old.start_time.clone().unwrap_or_else(|| seconds(now))),
+        reason: reason.or(old.reason.filter(|_| is_same_phase)),
+        start_time: Some(old.start_time.clone().unwrap_or_else(|| to_api_time(now))),
         // Other fields belong to other clients.
         ..old
     }
 }
 
-struct View<'a> {
+struct StatusBuilder<'a> {
     pod: &'a Pod,
     observed: &'a Observed,
-    ended: Option<Outcome>,
+    outcome: Option<Outcome>,
     now: Timestamp,
 }
 
-impl View<'_> {
+impl StatusBuilder<'_> {
     fn phase(&self) -> &'static str {
-        let running = self.observed.running().next().is_some();
-        let deleting = self.pod.metadata.deletion_timestamp.is_some();
-        // Jobs that stop or clean up do not prevent a terminal phase.
-        let ends = |work: &Work| matches!(work, Work::Stopping(_) | Work::Clearing);
-        // A terminal phase is final, whoever wrote it. Only static pods return.
-        let is_final = is_terminal(self.pod) && mirrored_uid(self.pod).is_none();
-        if is_final || (!running && self.observed.busy.values().all(ends)) {
-            match self.ended {
-                Some(Outcome::Succeeded) => return "Succeeded",
-                Some(
-                    Outcome::Failed
-                    | Outcome::DeadlineExceeded
-                    | Outcome::Refused
-                    | Outcome::Evicted
-                    | Outcome::Terminated,
-                ) => return "Failed",
-                // The phase of a deleted pod depends on its containers; without any it
-                // has failed.
-                None if deleting => {
-                    let names = spec(self.pod).containers.iter().map(|container| &container.name);
-                    let mut codes = names.map(|name| self.observed.exit_code(self.pod, name));
-                    return if codes.all(|code| code == Some(0)) { "Succeeded" } else { "Failed" };
-                }
-                None => {}
-            }
+        if let Some(phase) = self.terminal_phase() {
+            return phase;
         }
-        let was_running =
-            self.pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running");
-        let never_ran = spec(self.pod).containers.iter().any(|container| {
-            self.observed
-                .latest(&container.name)
-                .is_none_or(|attempt| attempt.container.state == State::Created)
-        });
-        if never_ran && !was_running { "Pending" } else { "Running" }
+        let old_phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        let was_running = old_phase == Some("Running");
+        let has_never_run = |container: &Container| {
+            let latest = self.observed.latest(&container.name);
+            latest.is_none_or(|attempt| attempt.container.state == State::Created)
+        };
+        let is_starting = spec(self.pod).containers.iter().any(has_never_run);
+        if is_starting && !was_running { "Pending" } else { "Running" }
     }
 
-    fn addresses(&self, node_ips: &[IpAddr], done: bool, old: &PodStatus) -> Vec<PodIP> {
-        let is_here = self.ended.is_none() || self.observed.sandbox.is_some();
-        let on_host = spec(self.pod).host_network == Some(true) && is_here;
-        let ips = if on_host { node_ips } else { &self.observed.ips };
-        // An adopted pod whose setup fails still has the network of its containers.
-        let is_used =
+    /// Returns `Succeeded` or `Failed` if the pod has reached a terminal phase, and `None`
+    /// otherwise.
+    fn terminal_phase(&self) -> Option<&'static str> {
+        // A terminal phase in the API is final, no matter which client wrote it. Only a static pod
+        // can run again.
+        let is_final = is_terminal(self.pod) && mirrored_uid(self.pod).is_none();
+
+        // Otherwise, no container may be running. Background jobs of the worker that only stop or
+        // remove containers do not delay the terminal phase.
+        let has_running_container = self.observed.running().next().is_some();
+        let is_teardown = |work: &Work| matches!(work, Work::Stopping(_) | Work::Clearing);
+        let has_stopped = !has_running_container && self.observed.busy.values().all(is_teardown);
+        if !is_final && !has_stopped {
+            return None;
+        }
+
+        match self.outcome {
+            Some(Outcome::Succeeded) => Some("Succeeded"),
+            Some(
+                Outcome::Failed
+                | Outcome::DeadlineExceeded
+                | Outcome::Refused
+                | Outcome::Evicted
+                | Outcome::Terminated,
+            ) => Some("Failed"),
+            // A deleted pod has succeeded only if all its main containers exited with code 0. If a
+            // container never ran, the pod has failed.
+            None if self.pod.metadata.deletion_timestamp.is_some() => {
+                let has_succeeded = |container: &Container| {
+                    self.observed.exit_code(self.pod, &container.name) == Some(0)
+                };
+                let all_succeeded = spec(self.pod).containers.iter().all(has_succeeded);
+                Some(if all_succeeded { "Succeeded" } else { "Failed" })
+            }
+            None => None,
+        }
+    }
+
+    fn pod_ips(&self, node_ips: &[IpAddr], is_finished: bool, old: &PodStatus) -> Vec<PodIP> {
+        let is_active_or_has_sandbox = self.outcome.is_none() || self.observed.sandbox.is_some();
+        let uses_node_ips = spec(self.pod).host_network == Some(true) && is_active_or_has_sandbox;
+        let ips = if uses_node_ips { node_ips } else { &self.observed.ips };
+
+        // If no address is known, the status keeps the old addresses in two cases. A finished or
+        // terminating pod still shows its addresses after its network is removed. And if the setup
+        // of an adopted pod fails, the containers in its sandbox still use the old addresses.
+        let is_terminating = self.pod.metadata.deletion_timestamp.is_some();
+        let has_containers_in_sandbox =
             self.observed.containers.keys().any(|name| self.observed.current(name).is_some());
-        if ips.is_empty() && (done || is_used || self.pod.metadata.deletion_timestamp.is_some()) {
-            // The addresses remain visible after the network is removed.
+        if ips.is_empty() && (is_finished || is_terminating || has_containers_in_sandbox) {
             return old.pod_ips.clone().unwrap_or_default();
         }
         ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect()
     }
 
     /// The statuses of init, regular and ephemeral containers.
-    fn containers(&self, done: bool, old: &PodStatus) -> [Option<Vec<ContainerStatus>>; 3] {
+    fn container_statuses(
+        &self,
+        is_finished: bool,
+        old: &PodStatus,
+    ) -> [Option<Vec<ContainerStatus>>; 3] {
         let spec = spec(self.pod);
-        let mut inits = Vec::new();
-        let mut regular = Vec::new();
+        let mut init_statuses = Vec::new();
+        let mut main_statuses = Vec::new();
+
+        // A rejected pod never has container statuses. Nor does a pod that has reached its final
+        // result without any containers.
+        let is_rejected = self.observed.refused.is_some();
         let has_containers =
             old.container_statuses.is_some() || !self.observed.containers.is_empty();
-        // A refused pod never has containers.
-        if self.observed.refused.is_none() && (self.ended.is_none() || has_containers) {
-            inits
-                .extend(spec.init_containers.iter().flatten().map(|own| self.container(own, true)));
-            regular.extend(spec.containers.iter().map(|own| self.container(own, false)));
+        if !is_rejected && (self.outcome.is_none() || has_containers) {
+            for container in spec.init_containers.iter().flatten() {
+                init_statuses.push(self.container_status(container, true));
+            }
+            for container in &spec.containers {
+                main_statuses.push(self.container_status(container, false));
+            }
         }
-        if done {
-            self.close(&mut inits, &mut regular);
+        if is_finished {
+            self.mark_due_containers_terminated(&mut init_statuses, &mut main_statuses);
         }
-        regular.sort_by(|a, b| a.name.cmp(&b.name));
-        let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
-        let ephemeral = ephemeral.map(|own| ContainerStatus {
+        main_statuses.sort_by(|a, b| a.name.cmp(&b.name));
+
+        // An ephemeral container is never reported as ready or as started.
+        let ephemeral_containers =
+            spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
+        let ephemeral_statuses = ephemeral_containers.map(|container| ContainerStatus {
             ready: false,
             started: None,
-            ..self.container(&own, false)
+            ..self.container_status(&container, false)
         });
-        [inits, regular, ephemeral.collect()].map(|all| (!all.is_empty()).then_some(all))
+
+        let lists = [init_statuses, main_statuses, ephemeral_statuses.collect()];
+        lists.map(|statuses| (!statuses.is_empty()).then_some(statuses))
     }
 
     /// Reason and message, if the agent has ended the pod.
-    fn reason(&self, done: bool) -> Option<(String, String)> {
-        match self.ended? {
+    fn reason_and_message(&self, is_finished: bool) -> Option<(String, String)> {
+        match self.outcome? {
             Outcome::DeadlineExceeded => {
                 let message = "Pod was active on the node longer than the specified deadline";
                 Some((DEADLINE_EXCEEDED.to_owned(), message.to_owned()))
@@ -189,119 +231,171 @@ impl View<'_> {
                 Some((refusal.reason.to_string(), format!("Pod was rejected: {}", refusal.message)))
             }
             // While containers are running, only the condition shows the disruption.
-            Outcome::Evicted | Outcome::Terminated if done => {
-                let why = self.observed.disruption.as_ref()?;
-                Some((why.reason().to_owned(), why.message().to_owned()))
+            Outcome::Evicted | Outcome::Terminated if is_finished => {
+                let disruption = self.observed.disruption.as_ref()?;
+                Some((disruption.reason().to_owned(), disruption.message().to_owned()))
             }
             _ => None,
         }
     }
 
-    fn conditions(&self, phase: &str, old: &[PodCondition]) -> Vec<PodCondition> {
-        let spec = spec(self.pod);
-        let inits = spec.init_containers.as_deref().unwrap_or_default();
-        let not_initialized: Vec<_> = inits
-            .iter()
+    fn pod_conditions(&self, phase: &str, old: &[PodCondition]) -> Vec<PodCondition> {
+        let containers_ready = self.containers_ready_state(phase);
+        // The pod is ready if its containers are ready and all its readiness gates are true.
+        let gate_messages = self.unmet_readiness_gate_messages(old);
+        let ready = if containers_ready.is_true && !gate_messages.is_empty() {
+            let message = gate_messages.join(", ");
+            ConditionState::with_reason(false, reasons::READINESS_GATES_NOT_READY, message)
+        } else {
+            containers_ready.clone()
+        };
+
+        // Every pod has these conditions.
+        let mut states = vec![
+            ("PodReadyToStartContainers", self.sandbox_ready_state(phase)),
+            ("Initialized", self.initialized_state(phase)),
+            ("Ready", ready),
+            ("ContainersReady", containers_ready),
+            ("PodScheduled", ConditionState::true_without_reason()),
+        ];
+
+        // The other conditions exist only while they are true.
+        if let Some(pending) = &self.observed.resize_pending {
+            let state = ConditionState::with_reason(true, pending.reason, pending.message.clone());
+            states.push((RESIZE_PENDING, state));
+        }
+        if let Some(disruption) = &self.observed.disruption
+            && !disruption.is_caused_by_disk_limit()
+        {
+            let message = disruption.condition().to_owned();
+            let state = ConditionState::with_reason(true, TERMINATION_BY_KUBELET, message);
+            states.push((DISRUPTION_TARGET, state));
+        }
+        if let Some(state) = self.resize_in_progress_state() {
+            states.push((RESIZE_IN_PROGRESS, state));
+        }
+
+        states.into_iter().map(|(kind, state)| self.build_condition(kind, state, old)).collect()
+    }
+
+    /// Returns the state of the condition `PodReadyToStartContainers`, which is true if the sandbox
+    /// is running and has its network.
+    fn sandbox_ready_state(&self, phase: &str) -> ConditionState {
+        let has_network =
+            !self.observed.ips.is_empty() || spec(self.pod).host_network == Some(true);
+        // The last status of a deleted pod is written before its sandbox is removed. That status
+        // must already report the sandbox as gone.
+        let is_last_status =
+            is_terminal_phase(phase) && self.pod.metadata.deletion_timestamp.is_some();
+        let is_true = self.observed.live_sandbox().is_some() && has_network && !is_last_status;
+        ConditionState { is_true, reason: None, message: String::new() }
+    }
+
+    /// Returns the state of the condition `Initialized`, which is true if no init container still
+    /// delays the main containers.
+    fn initialized_state(&self, phase: &str) -> ConditionState {
+        if phase == "Succeeded" {
+            return ConditionState::with_reason(true, "PodCompleted", String::new());
+        }
+        let init_containers = spec(self.pod).init_containers.iter().flatten();
+        let incomplete: Vec<_> = init_containers
             .filter(|init| !self.is_initialized(init))
             .map(|init| init.name.as_str())
             .collect();
-        let serving = inits.iter().filter(|init| is_sidecar(init)).chain(&spec.containers);
-        let not_ready: Vec<_> = serving
-            .filter(|container| {
-                self.observed
-                    .latest(&container.name)
-                    .is_none_or(|attempt| !self.observed.is_ready(attempt, self.now))
-            })
+        ConditionState::true_unless_waiting_for(
+            "ContainersNotInitialized",
+            "incomplete",
+            &incomplete,
+        )
+    }
+
+    /// Returns the state of the condition `ContainersReady`, which is true if all sidecars and main
+    /// containers are ready.
+    fn containers_ready_state(&self, phase: &str) -> ConditionState {
+        if phase == "Succeeded" {
+            return ConditionState::with_reason(false, "PodCompleted", String::new());
+        }
+        if phase == "Failed" {
+            return ConditionState::with_reason(false, "PodFailed", String::new());
+        }
+        let is_ready = |container: &Container| {
+            let latest = self.observed.latest(&container.name);
+            latest.is_some_and(|attempt| self.observed.is_ready(attempt, self.now))
+        };
+        let spec = spec(self.pod);
+        let sidecars = spec.init_containers.iter().flatten().filter(|init| is_sidecar(init));
+        let unready: Vec<_> = sidecars
+            .chain(&spec.containers)
+            .filter(|container| !is_ready(container))
             .map(|container| container.name.as_str())
             .collect();
-
-        // The last status of a deleted pod is written before its sandbox is removed.
-        let is_last = is_terminal_phase(phase) && self.pod.metadata.deletion_timestamp.is_some();
-        let sandbox_ready = self.observed.live_sandbox().is_some()
-            && !is_last
-            && (!self.observed.ips.is_empty() || spec.host_network == Some(true));
-        let initialized = match phase {
-            "Succeeded" => Verdict::because(true, "PodCompleted", String::new()),
-            _ => Verdict::waits_for("ContainersNotInitialized", "incomplete", &not_initialized),
-        };
-        let containers_ready = match phase {
-            "Succeeded" => Verdict::because(false, "PodCompleted", String::new()),
-            "Failed" => Verdict::because(false, "PodFailed", String::new()),
-            _ => Verdict::waits_for("ContainersNotReady", "unready", &not_ready),
-        };
-        let ready = match self.closed_gates(old) {
-            why if containers_ready.holds && !why.is_empty() => {
-                Verdict::because(false, reasons::READINESS_GATES_NOT_READY, why.join(", "))
-            }
-            _ => containers_ready.clone(),
-        };
-        let mut verdicts = vec![
-            ("PodReadyToStartContainers", Verdict { holds: sandbox_ready, ..Verdict::yes() }),
-            ("Initialized", initialized),
-            ("Ready", ready),
-            ("ContainersReady", containers_ready),
-            ("PodScheduled", Verdict::yes()),
-        ];
-        if let Some(pending) = &self.observed.resize_pending {
-            let verdict = Verdict::because(true, pending.reason, pending.message.clone());
-            verdicts.push((RESIZE_PENDING, verdict));
-        }
-        if let Some(why) = self.observed.disruption.as_ref().filter(|why| !why.is_own_fault()) {
-            let verdict = Verdict::because(true, BY_NODE, why.condition().to_owned());
-            verdicts.push((DISRUPTION_TARGET, verdict));
-        }
-        verdicts.extend(self.resize_in_progress().map(|verdict| (RESIZE_IN_PROGRESS, verdict)));
-        let verdicts = verdicts.into_iter();
-        verdicts.map(|(kind, verdict)| self.condition(kind, verdict, old)).collect()
+        ConditionState::true_unless_waiting_for("ContainersNotReady", "unready", &unready)
     }
 
     /// Whether some container's limits are not up to date, or it must restart for them.
-    fn resize_in_progress(&self) -> Option<Verdict> {
-        if self.ended.is_some() || self.pod.metadata.deletion_timestamp.is_some() {
+    fn resize_in_progress_state(&self) -> Option<ConditionState> {
+        if self.outcome.is_some() || self.pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
-        let all = spec(self.pod).init_containers.iter().flatten().chain(&spec(self.pod).containers);
-        let mut late = all.filter(|container| {
-            let running = self.observed.current(&container.name).filter(|found| found.is_running());
-            running.is_some_and(|attempt| {
-                other_limits(spec(self.pod), container, attempt).is_some()
-                    || (!restart_key(container).is_empty() && !attempt.is_made_from(container))
-            })
-        });
-        let first = late.next()?;
-        let failed = late
-            .chain([first])
+        let spec = spec(self.pod);
+        let is_resizing = |container: &Container| {
+            let Some(attempt) = self.observed.current(&container.name) else { return false };
+            if !attempt.is_running() {
+                return false;
+            }
+            if other_limits(spec, container, attempt).is_some() {
+                return true;
+            }
+            let restarts_for_resize = !restart_key(container).is_empty();
+            restarts_for_resize && !attempt.is_made_from(container)
+        };
+        let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+        let mut resizing = containers.filter(|container| is_resizing(container));
+        let first_resizing = resizing.next()?;
+
+        // If the resize of any of these containers has failed, the condition shows the error.
+        let failure = resizing
+            .chain([first_resizing])
             .find_map(|container| self.observed.resize_failures.get(&container.name));
-        Some(match failed {
-            Some(failure) => Verdict::because(true, failure.reason, failure.message.clone()),
-            None => Verdict::yes(),
+        Some(match failure {
+            Some(failure) => {
+                ConditionState::with_reason(true, failure.reason, failure.message.clone())
+            }
+            None => ConditionState::true_without_reason(),
         })
     }
 
     /// A message for each readiness gate that is not true.
-    fn closed_gates(&self, old: &[PodCondition]) -> Vec<String> {
-        let why = |gate: &str| match conditions::find(old, gate).map(|found| found.status.as_str())
-        {
-            Some("True") => None,
-            Some(other) => Some(format!(
-                "the status of pod readiness gate {gate:?} is not \"True\", but {other}"
-            )),
-            None => Some(format!(
-                "corresponding condition of pod readiness gate {gate:?} does not exist."
-            )),
+    fn unmet_readiness_gate_messages(&self, old: &[PodCondition]) -> Vec<String> {
+        let message_if_unmet = |gate: &str| {
+            let Some(gate_condition) = conditions::find(old, gate) else {
+                return Some(format!(
+                    "corresponding condition of pod readiness gate {gate:?} does not exist."
+                ));
+            };
+            let status = &gate_condition.status;
+            if status == "True" {
+                return None;
+            }
+            Some(format!("the status of pod readiness gate {gate:?} is not \"True\", but {status}"))
         };
         let gates = spec(self.pod).readiness_gates.iter().flatten();
-        gates.filter_map(|gate| why(&gate.condition_type)).collect()
+        gates.filter_map(|gate| message_if_unmet(&gate.condition_type)).collect()
     }
 
-    fn condition(&self, kind: &str, verdict: Verdict, old: &[PodCondition]) -> PodCondition {
+    fn build_condition(
+        &self,
+        kind: &str,
+        state: ConditionState,
+        old: &[PodCondition],
+    ) -> PodCondition {
         let new = PodCondition {
             type_: kind.to_owned(),
-            status: conditions::status(verdict.holds).to_owned(),
+            status: conditions::status(state.is_true).to_owned(),
             last_probe_time: None,
-            last_transition_time: Some(seconds(self.now)),
-            reason: verdict.reason.map(str::to_owned),
-            message: (!verdict.message.is_empty()).then_some(verdict.message),
+            last_transition_time: Some(to_api_time(self.now)),
+            reason: state.reason.map(str::to_owned),
+            message: (!state.message.is_empty()).then_some(state.message),
             observed_generation: self.pod.metadata.generation,
         };
         conditions::keeping_time(old, new)
@@ -322,72 +416,87 @@ impl View<'_> {
         }
     }
 
-    fn container(&self, container: &Container, init: bool) -> ContainerStatus {
+    fn container_status(&self, container: &Container, is_init: bool) -> ContainerStatus {
         let latest = self.observed.latest(&container.name);
+
+        // A user may have removed the container from the runtime. For an init container, or for a
+        // container that will not run again, keep the result that the API already shows.
         if latest.is_none()
-            && let Some((known, _)) = known_end(self.pod, &container.name)
-            && (init || self.ended.is_some() || ended_for_good(self.pod, container))
+            && let Some((api_status, _)) = known_end(self.pod, &container.name)
+            && (is_init || self.outcome.is_some() || ended_for_good(self.pod, container))
         {
-            let mut known = known.clone();
-            close(&mut known);
-            return known;
+            let mut status = api_status.clone();
+            mark_as_terminated(&mut status);
+            return status;
         }
-        let known = known_restarts(self.pod, &container.name).filter(|_| latest.is_none());
+
+        // For any other removed container, the API still has the restart count and the last state.
+        let (removed_restart_count, removed_last_state) =
+            known_restarts(self.pod, &container.name).filter(|_| latest.is_none()).unzip();
+
+        // The field `state` describes the present, and `lastState` describes the run before it.
         let previous = self.observed.previous(&container.name);
-        let words = message_bytes(self.pod);
-        let ended = |attempt: Option<&Attempt>| terminated(attempt?, words);
+        let max_message_bytes = max_termination_message_bytes(self.pod);
+        let termination_of =
+            |attempt: Option<&Attempt>| terminated_state(attempt?, max_message_bytes);
         let (state, last_state) = match latest {
-            None => (self.waiting(container), known.as_ref().map(|(_, ended)| ended.clone())),
+            None => (self.state_before_start(container), removed_last_state),
             Some(attempt) => match &attempt.container.state {
-                State::Created => (self.waiting(container), ended(previous)),
+                State::Created => (self.state_before_start(container), termination_of(previous)),
                 State::Running { started, .. } => {
-                    let running = ContainerStateRunning { started_at: Some(seconds(*started)) };
+                    let running = ContainerStateRunning { started_at: Some(to_api_time(*started)) };
                     let state = ContainerState { running: Some(running), ..Default::default() };
-                    (state, ended(previous))
+                    (state, termination_of(previous))
                 }
-                State::Exited { .. } => match self.restart_reason(container, attempt) {
-                    Some(waiting) => (waiting, ended(latest)),
-                    None => (ended(latest).unwrap_or_default(), ended(previous)),
+                State::Exited { .. } => match self.state_before_restart(container, attempt) {
+                    Some(waiting) => (waiting, termination_of(latest)),
+                    None => (termination_of(latest).unwrap_or_default(), termination_of(previous)),
                 },
             },
         };
-        let ready = latest.is_some_and(|attempt| {
-            // A regular init container is ready when it has succeeded.
-            if init && !is_sidecar(container) {
-                attempt.exit_code() == Some(0)
-            } else {
-                self.observed.is_ready(attempt, self.now)
-            }
-        });
-        // An attempt keeps its image when the spec gets another.
-        let image = latest.and_then(|attempt| Some(&attempt.status_in(self.pod)?.image));
+
+        let ready = match latest {
+            None => false,
+            // An init container that is not a sidecar counts as ready when it has succeeded.
+            Some(attempt) if is_init && !is_sidecar(container) => attempt.exit_code() == Some(0),
+            Some(attempt) => self.observed.is_ready(attempt, self.now),
+        };
+
+        // The attempts are numbered from 0, so the latest number equals the count of restarts.
+        let restart_count = latest.map(|attempt| attempt.number).or(removed_restart_count);
+        let restart_count =
+            restart_count.and_then(|count| i32::try_from(count).ok()).unwrap_or_default();
+
+        // If the image in the spec changes, the status keeps showing the image of this attempt.
+        let reported_status = latest.and_then(|attempt| attempt.status_in(self.pod));
+        let image = match reported_status {
+            Some(status) => status.image.clone(),
+            None => container.image.clone().unwrap_or_default(),
+        };
+
         ContainerStatus {
             container_id: latest.map(|attempt| format!("docker://{}", attempt.id())),
-            image: image.or(container.image.as_ref()).cloned().unwrap_or_default(),
+            image,
             image_id: latest.map(image_id).unwrap_or_default(),
             last_state: Some(last_state.unwrap_or_default()),
             name: container.name.clone(),
             ready,
-            restart_count: latest
-                .map(|attempt| attempt.number)
-                .or(known.as_ref().map(|(count, _)| *count))
-                .and_then(|count| i32::try_from(count).ok())
-                .unwrap_or_default(),
+            restart_count,
             started: Some(latest.is_some_and(|attempt| self.observed.is_started(attempt))),
             state: Some(state),
-            resources: self.enforced(container, latest),
+            resources: self.enforced_resources(container, latest),
             allocated_resources: latest
                 .and(container.resources.as_ref())
                 .and_then(|resources| resources.requests.clone()),
-            volume_mounts: mount_statuses(container),
-            user: latest.and_then(|attempt| attempt.user.as_ref()).map(container_user),
+            volume_mounts: volume_mount_statuses(container),
+            user: latest.and_then(|attempt| attempt.user.as_ref()).map(to_container_user),
             ..Default::default()
         }
     }
 
     /// The container's enforced resources: the requested ones, or the earlier ones
     /// until the runtime has applied the change.
-    fn enforced(
+    fn enforced_resources(
         &self,
         container: &Container,
         latest: Option<&Attempt>,
@@ -396,35 +505,46 @@ impl View<'_> {
         if !latest.is_running() || other_limits(spec(self.pod), container, latest).is_none() {
             return container.resources.clone();
         }
-        status_of(self.pod.status.as_ref()?, &container.name)?.resources.clone()
+        let old_status = find_container_status(self.pod.status.as_ref()?, &container.name)?;
+        old_status.resources.clone()
     }
 
     /// In an ended pod no container waits: one without a result has failed, unless it
     /// was not due to start.
-    fn close(&self, inits: &mut [ContainerStatus], containers: &mut [ContainerStatus]) {
-        let own = spec(self.pod).init_containers.as_deref().unwrap_or_default();
-        let done = own.iter().take_while(|init| self.is_initialized(init)).count();
-        for status in inits.iter_mut().take(done + 1) {
-            close(status);
+    fn mark_due_containers_terminated(
+        &self,
+        init_statuses: &mut [ContainerStatus],
+        main_statuses: &mut [ContainerStatus],
+    ) {
+        let init_containers = spec(self.pod).init_containers.as_deref().unwrap_or_default();
+        let completed = init_containers.iter().take_while(|init| self.is_initialized(init)).count();
+        // The first incomplete init container was due to start too.
+        for status in init_statuses.iter_mut().take(completed + 1) {
+            mark_as_terminated(status);
         }
-        if done == own.len() {
-            containers.iter_mut().for_each(close);
+        if completed == init_containers.len() {
+            main_statuses.iter_mut().for_each(mark_as_terminated);
         }
     }
 
     /// The state of a container that has not started.
-    fn waiting(&self, container: &Container) -> ContainerState {
+    fn state_before_start(&self, container: &Container) -> ContainerState {
         if let Some(failure) = self.observed.failures.get(&container.name) {
-            return self.failed(container.image.as_deref(), failure);
+            return self.state_after_failure(container.image.as_deref(), failure);
         }
-        // A missing volume image delays all containers like their own.
-        if let Some(failure) = self.observed.setup_failure.as_ref().filter(|one| one.is_of_image())
+        // If the image of a volume is missing, every container shows that failure, in the same way
+        // as for its own image.
+        if let Some(failure) = &self.observed.setup_failure
+            && failure.is_of_image()
         {
-            return self.failed(None, failure);
+            return self.state_after_failure(None, failure);
         }
-        let inits = spec(self.pod).init_containers.as_deref().unwrap_or_default();
-        let reason =
-            if inits.is_empty() { reasons::CONTAINER_CREATING } else { reasons::POD_INITIALIZING };
+        let init_containers = spec(self.pod).init_containers.as_deref().unwrap_or_default();
+        let reason = if init_containers.is_empty() {
+            reasons::CONTAINER_CREATING
+        } else {
+            reasons::POD_INITIALIZING
+        };
         // The kubelet reports a volume's missing ConfigMap or Secret only in an Event. The
         // StatefulSet controller needs it in the status, to tell this pod from a slow one.
         let message = match &self.observed.setup_failure {
@@ -433,57 +553,71 @@ impl View<'_> {
             }
             _ => String::new(),
         };
-        waiting(reason, message)
+        waiting_state(reason, message)
     }
 
     /// The waiting state for a failure. `image` is the container's; `None` for a
     /// volume's.
-    fn failed(&self, image: Option<&str>, failure: &Failure) -> ContainerState {
-        let shown_until = waits_until(failure.at, PULL_ERROR_SHOWN, self.now);
-        if is_pull(failure) && shown_until.is_none() {
+    fn state_after_failure(&self, image: Option<&str>, failure: &Failure) -> ContainerState {
+        let error_shown_until = waits_until(failure.at, PULL_ERROR_SHOWN, self.now);
+        if is_pull(failure) && error_shown_until.is_none() {
             let Failure { reason, message, .. } = failure;
-            let message = format!("{}: {reason}: {message}", pull_back_off(image));
-            return waiting(PULL_BACK_OFF, message);
+            let message = format!("{}: {reason}: {message}", pull_back_off_message(image));
+            return waiting_state(PULL_BACK_OFF, message);
         }
-        waiting(failure.reason, failure.message.clone())
+        waiting_state(failure.reason, failure.message.clone())
     }
 
     /// The reason why an ended container has not restarted yet; `None` if it will not,
     /// or restarts at once.
-    fn restart_reason(&self, container: &Container, attempt: &Attempt) -> Option<ContainerState> {
-        if self.ended.is_some() || self.pod.metadata.deletion_timestamp.is_some() {
+    fn state_before_restart(
+        &self,
+        container: &Container,
+        attempt: &Attempt,
+    ) -> Option<ContainerState> {
+        if self.outcome.is_some() || self.pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
         if let Some(failure) = self.observed.failures.get(&container.name) {
-            return Some(self.failed(container.image.as_deref(), failure));
+            return Some(self.state_after_failure(container.image.as_deref(), failure));
         }
-        if !is_replaced(self.pod, container, attempt, self.observed) {
+        if !restarts_after_attempt(self.pod, container, attempt, self.observed) {
             return None;
         }
-        let due = attempt.successor_waits_until(container, self.now);
-        let due = due.filter(|_| !self.observed.busy.contains_key(&container.name));
-        let Some(due) = due else {
-            // Crashed containers show the back-off; those that were killed for a
-            // restart do not.
+        // The back-off is over if its time has passed, or if a job is already handling the
+        // container.
+        let is_job_running = self.observed.busy.contains_key(&container.name);
+        let back_off_end = attempt.successor_waits_until(container, self.now);
+        let Some(back_off_end) = back_off_end.filter(|_| !is_job_running) else {
+            // A container that has exited by itself shows as terminated until it runs again. A
+            // container that the agent has killed for a restart shows as being created.
             let health = self.observed.health.get(attempt.id());
-            let killed = health.is_some_and(|health| health.kill_request.is_some())
-                || !restarts(self.pod, container, attempt.exit_code()?);
-            return killed.then(|| waiting(reasons::CONTAINER_CREATING, String::new()));
+            let has_kill_request = health.is_some_and(|health| health.kill_request.is_some());
+            let was_killed =
+                has_kill_request || !restarts(self.pod, container, attempt.exit_code()?);
+            return was_killed.then(|| waiting_state(reasons::CONTAINER_CREATING, String::new()));
         };
+
+        // A failed start shows its own error for a short time, and then shows the back-off.
         if let Some((error, _)) = attempt.recent_start_error(self.now) {
-            return Some(waiting("RunContainerError", error.to_owned()));
+            return Some(waiting_state("RunContainerError", error.to_owned()));
         }
+
         let State::Exited { finished, .. } = &attempt.container.state else { return None };
-        let wait = due.duration_since(*finished).as_secs();
-        let wait =
-            if wait >= 60 { format!("{}m{}s", wait / 60, wait % 60) } else { format!("{wait}s") };
-        let what = format!("container={} pod={}", container.name, fields::reference(self.pod));
-        Some(waiting(CRASH_BACK_OFF, format!("back-off {wait} restarting failed {what}")))
+        let delay_seconds = back_off_end.duration_since(*finished).as_secs();
+        let delay = if delay_seconds >= 60 {
+            format!("{}m{}s", delay_seconds / 60, delay_seconds % 60)
+        } else {
+            format!("{delay_seconds}s")
+        };
+        let pod_reference = fields::kubelet_pod_reference(self.pod);
+        let subject = format!("container={} pod={pod_reference}", container.name);
+        Some(waiting_state(CRASH_BACK_OFF, format!("back-off {delay} restarting failed {subject}")))
     }
 }
 
 /// Begins the message of a container that waits for `image`; `None` stands for a volume's.
-pub(super) fn pull_back_off(image: Option<&str>) -> String {
+pub(super) fn pull_back_off_message(image: Option<&str>) -> String {
     match image {
         Some(image) => format!("Back-off pulling image \"{image}\""),
         None => "Back-off pulling the image of a volume".to_owned(),
@@ -491,25 +625,28 @@ pub(super) fn pull_back_off(image: Option<&str>) -> String {
 }
 
 #[derive(Clone)]
-struct Verdict {
-    holds: bool,
+struct ConditionState {
+    is_true: bool,
     reason: Option<&'static str>,
     message: String,
 }
 
-impl Verdict {
-    fn yes() -> Self {
-        Self { holds: true, reason: None, message: String::new() }
+impl ConditionState {
+    fn true_without_reason() -> Self {
+        Self { is_true: true, reason: None, message: String::new() }
     }
 
     /// Holds unless there are `containers` with this status.
-    fn waits_for(reason: &'static str, status: &str, containers: &[&str]) -> Self {
-        let message = || format!("containers with {status} status: [{}]", containers.join(" "));
-        if containers.is_empty() { Self::yes() } else { Self::because(false, reason, message()) }
+    fn true_unless_waiting_for(reason: &'static str, status: &str, containers: &[&str]) -> Self {
+        if containers.is_empty() {
+            return Self::true_without_reason();
+        }
+        let message = format!("containers with {status} status: [{}]", containers.join(" "));
+        Self::with_reason(false, reason, message)
     }
 
-    fn because(holds: bool, reason: &'static str, message: String) -> Self {
-        Self { holds, reason: Some(reason), message }
+    fn with_reason(is_true: bool, reason: &'static str, message: String) -> Self {
+        Self { is_true, reason: Some(reason), message }
     }
 }
 

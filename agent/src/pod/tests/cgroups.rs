@@ -5,123 +5,126 @@ use crate::cgroup::PodCgroups as _;
 use crate::cgroup::controllers::Controller;
 use crate::runtime::Limits;
 
-fn limited() -> Value {
-    let mut pod = one();
-    pod["resources"] = json!({"limits": {"memory": "64Mi"}});
-    pod
+fn spec_with_pod_memory_limit() -> Value {
+    let mut spec = one_container_spec();
+    spec["resources"] = json!({"limits": {"memory": "64Mi"}});
+    spec
 }
 
 #[tokio::test]
 async fn pods_with_pod_level_limits_have_a_cgroup() {
-    let mut node = hollow().await;
-    node.apply("p", limited());
-    node.until("Ready", ready).await;
+    let mut node = node_with_fake_runtime().await;
+    node.apply_pod("p", spec_with_pod_memory_limit());
+    node.wait_for_pod("Ready", is_ready).await;
     for name in [labels::SANDBOX, "a"] {
-        let made = node.runtime.spec(&node.app(name).await.id).unwrap();
-        assert_eq!(made.cgroup_parent.as_deref(), Some("/pod/uid-p"), "{name}");
+        let runtime_spec = node.runtime.spec(&node.latest_container(name).await.id).unwrap();
+        assert_eq!(runtime_spec.cgroup_parent.as_deref(), Some("/pod/uid-p"), "{name}");
     }
     let expected =
         Limits { cpu_shares: Some(2), memory_bytes: Some(64 << 20), ..Limits::default() };
     assert_eq!(node.cgroups.limits("uid-p"), Some(expected));
     // The next agent neither changes the cgroup nor restarts containers.
-    let before = node.app("a").await.id;
-    node.stop().await;
+    let before = node.latest_container("a").await.id;
+    node.stop_agent().await;
     node.cgroups.fail(Some("nobody asks"));
-    node.start();
-    node.until("Ready", ready).await;
-    assert_eq!(node.app("a").await.id, before);
+    node.start_agent();
+    node.wait_for_pod("Ready", is_ready).await;
+    assert_eq!(node.latest_container("a").await.id, before);
     node.runtime.exit(&before, 0);
-    node.stop().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_limit_without_its_controller_is_reported_and_is_no_resize() {
-    let mut node = hollow().await;
+    let mut node = node_with_fake_runtime().await;
     node.cgroups.disable(Controller::Memory);
-    node.apply("p", limited());
-    node.until("Ready", ready).await;
-    node.until_event("LimitNotEnforced").await;
-    node.stop().await;
+    node.apply_pod("p", spec_with_pod_memory_limit());
+    node.wait_for_pod("Ready", is_ready).await;
+    node.wait_for_event("LimitNotEnforced").await;
+    node.stop_agent().await;
     // Docker discards the limit.
-    let app = node.app("a").await;
+    let app = node.latest_container("a").await;
     let discarded = Limits { memory_bytes: None, ..app.limits };
     assert_eq!(discarded.to_string(), "cpu limit none, cpu shares 2, memory limit none");
     node.runtime.update(&app.id, &discarded).await.unwrap();
-    let mut resized = limited();
+    let mut resized = spec_with_pod_memory_limit();
     resized["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
-    node.apply("p", resized);
-    node.start();
+    node.apply_pod("p", resized);
+    node.start_agent();
     let cpu =
         |pod: &Value| pod["status"]["containerStatuses"][0]["resources"]["requests"]["cpu"] == "1";
-    node.until("resized", |pod| cpu(pod) && condition(pod, "PodResizeInProgress").is_null()).await;
-    let limits = node.app("a").await.limits;
+    node.wait_for_pod("resized", |pod| {
+        cpu(pod) && find_condition(pod, "PodResizeInProgress").is_null()
+    })
+    .await;
+    let limits = node.latest_container("a").await.limits;
     assert_eq!((limits.cpu_shares, limits.memory_bytes), (Some(1024), None));
-    node.stop().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn pods_without_pod_level_limits_have_no_cgroup() {
-    let mut node = hollow().await;
+    let mut node = node_with_fake_runtime().await;
     node.cgroups.fail(Some("nobody asks"));
-    node.apply("p", one());
-    node.until("Ready", ready).await;
-    let made = node.runtime.spec(&node.app("a").await.id).unwrap();
-    assert_eq!((made.cgroup_parent, node.cgroups.pods().len()), (None, 0));
-    node.stop().await;
+    node.apply_pod("p", one_container_spec());
+    node.wait_for_pod("Ready", is_ready).await;
+    let runtime_spec = node.runtime.spec(&node.latest_container("a").await.id).unwrap();
+    assert_eq!((runtime_spec.cgroup_parent, node.cgroups.pods().len()), (None, 0));
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn the_process_limit_applies_to_the_pod() {
-    let mut node = hollow().await;
-    node.stop().await;
+    let mut node = node_with_fake_runtime().await;
+    node.stop_agent().await;
     node.pod_pids = Some(40);
-    node.start();
-    node.apply("p", one());
-    node.until("Ready", ready).await;
+    node.start_agent();
+    node.apply_pod("p", one_container_spec());
+    node.wait_for_pod("Ready", is_ready).await;
     assert_eq!(node.cgroups.limits("uid-p").and_then(|limits| limits.pids), Some(40));
-    node.delete("p").await;
-    node.until_empty().await;
-    node.until_no_cgroup().await;
-    node.stop().await;
+    node.delete_pod("p").await;
+    node.wait_for_no_containers().await;
+    node.wait_for_no_cgroups().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn cgroups_of_deleted_pods_are_removed() {
-    let mut node = hollow().await;
-    node.stop().await;
+    let mut node = node_with_fake_runtime().await;
+    node.stop_agent().await;
     node.cgroups.ensure("uid-gone", &Limits::default()).await.unwrap();
-    node.start();
-    node.until_no_cgroup().await;
-    node.stop().await;
+    node.start_agent();
+    node.wait_for_no_cgroups().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn pods_do_not_start_without_their_limits() {
-    let mut node = hollow().await;
+    let mut node = node_with_fake_runtime().await;
     node.cgroups.fail(Some("read-only file system"));
-    node.apply("p", limited());
-    let said = |event: &Value| {
+    node.apply_pod("p", spec_with_pod_memory_limit());
+    let is_failure_event = |event: &Value| {
         event["reason"] == "FailedCreatePodContainer"
             && event["message"].as_str().is_some_and(|text| text.contains("read-only file system"))
     };
-    let mut looks = 0;
-    while !node.api.all("/events/").iter().any(said) {
-        looks += 1;
-        assert!(looks < 2000, "nobody said so: {:?}", node.api.all("/events/"));
+    let mut poll_count = 0;
+    while !node.api.objects_under("/events/").iter().any(is_failure_event) {
+        poll_count += 1;
+        assert!(poll_count < 2000, "nobody said so: {:?}", node.api.objects_under("/events/"));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(node.containers().await.len(), 0);
     node.cgroups.fail(None);
-    node.until("Ready", ready).await;
-    node.stop().await;
+    node.wait_for_pod("Ready", is_ready).await;
+    node.stop_agent().await;
 }
 
 impl<R: Runtime> TestNode<R> {
-    async fn until_no_cgroup(&self) {
-        let mut looks = 0;
+    async fn wait_for_no_cgroups(&self) {
+        let mut poll_count = 0;
         while !self.cgroups.pods().is_empty() {
-            looks += 1;
-            assert!(looks < 2000, "still there: {:?}", self.cgroups.pods());
+            poll_count += 1;
+            assert!(poll_count < 2000, "still there: {:?}", self.cgroups.pods());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

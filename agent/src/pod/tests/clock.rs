@@ -10,21 +10,21 @@ async fn tokens_and_deadlines_follow_the_wall_clock() {
         return;
     }
     let move_hours = |hours| skiff_clock::move_clock(jiff::SignedDuration::from_hours(hours));
-    let node = hollow().await;
-    let mut spec = one();
+    let node = node_with_fake_runtime().await;
+    let mut spec = one_container_spec();
     let sources = json!([{"serviceAccountToken": {"path": "token"}}]);
     spec["volumes"] = json!([{"name": "t", "projected": {"sources": sources}}]);
     spec["containers"][0]["volumeMounts"] = json!([{"name": "t", "mountPath": "/t"}]);
     spec["activeDeadlineSeconds"] = json!(24 * 3600);
-    node.apply("p", spec);
-    node.until("readiness", ready).await;
+    node.apply_pod("p", spec);
+    node.wait_for_pod("readiness", is_ready).await;
     for hours in [-2, 4] {
         let old = node.api.get(TOKEN).unwrap();
         move_hours(hours);
-        node.until_at(TOKEN, "a new token", |token| *token != old).await;
+        node.wait_for_object(TOKEN, "a new token", |token| *token != old).await;
     }
     move_hours(24);
-    assert_eq!(node.until_phase("Failed").await["status"]["reason"], "DeadlineExceeded");
-    node.delete("p").await;
-    node.until("the deletion", Value::is_null).await;
+    assert_eq!(node.wait_for_phase("Failed").await["status"]["reason"], "DeadlineExceeded");
+    node.delete_pod("p").await;
+    node.wait_for_pod("the deletion", Value::is_null).await;
 }

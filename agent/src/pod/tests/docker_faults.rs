@@ -13,7 +13,7 @@ const DOCKER: &str = "/var/run/docker.sock";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProxyMode {
     /// Forwards everything.
-    Well,
+    Forwarding,
     /// Forwards nothing.
     Hanging,
     /// Closes open connections and answers new requests with status 500.
@@ -21,17 +21,17 @@ enum ProxyMode {
 }
 
 /// Copies bytes while Docker is available.
-async fn pass(
+async fn forward_bytes(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut mode: watch::Receiver<ProxyMode>,
 ) {
-    let mut piece = [0; 8192];
-    while let Ok(read) = from.read(&mut piece).await {
+    let mut buffer = [0; 8192];
+    while let Ok(read) = from.read(&mut buffer).await {
         // The proxy stops when the test ends.
         let mode = mode.wait_for(|mode| *mode != ProxyMode::Hanging).await.map(|mode| *mode);
-        let passes = matches!(mode, Ok(ProxyMode::Well));
-        if read == 0 || !passes || to.write_all(&piece[..read]).await.is_err() {
+        let is_forwarding = matches!(mode, Ok(ProxyMode::Forwarding));
+        if read == 0 || !is_forwarding || to.write_all(&buffer[..read]).await.is_err() {
             break;
         }
     }
@@ -40,56 +40,56 @@ async fn pass(
 }
 
 /// Answers one request with an error.
-async fn refuse(mut client: UnixStream) {
+async fn respond_with_error(mut client: UnixStream) {
     let body = r#"{"message":"the disk is on fire"}"#;
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 500 Internal Server Error\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
         body.len()
     );
     // The client may have disconnected.
     let _ = client.read(&mut [0; 8192]).await;
-    let _ = client.write_all(answer.as_bytes()).await;
+    let _ = client.write_all(response.as_bytes()).await;
 }
 
 /// Starts the proxy, and returns a sender that changes its behaviour.
-fn switched(socket: &std::path::Path) -> (JoinSet<()>, watch::Sender<ProxyMode>) {
-    let (switch, mode) = watch::channel(ProxyMode::Well);
+fn start_docker_proxy(socket: &std::path::Path) -> (JoinSet<()>, watch::Sender<ProxyMode>) {
+    let (switch, mode) = watch::channel(ProxyMode::Forwarding);
     let listener = UnixListener::bind(socket).unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         let mut pairs = JoinSet::new();
         while let Ok((client, _)) = listener.accept().await {
             if *mode.borrow() == ProxyMode::Failing {
-                pairs.spawn(refuse(client));
+                pairs.spawn(respond_with_error(client));
                 continue;
             }
             let docker = UnixStream::connect(DOCKER).await.unwrap();
             let (client_rx, client_tx) = client.into_split();
             let (docker_rx, docker_tx) = docker.into_split();
-            pairs.spawn(pass(client_rx, docker_tx, mode.clone()));
-            pairs.spawn(pass(docker_rx, client_tx, mode.clone()));
+            pairs.spawn(forward_bytes(client_rx, docker_tx, mode.clone()));
+            pairs.spawn(forward_bytes(docker_rx, client_tx, mode.clone()));
         }
     });
     (tasks, switch)
 }
 
 /// A node behind the proxy with one running pod; `None` without Docker.
-async fn node_on(
+async fn node_behind_proxy(
     dir: &tempfile::TempDir,
 ) -> Option<(TestNode<Docker>, JoinSet<()>, watch::Sender<ProxyMode>)> {
     if skipped(needs::DOCKER) {
         return None;
     }
     let socket = dir.path().join("docker.sock");
-    let (proxy, switch) = switched(&socket);
+    let (proxy, switch) = start_docker_proxy(&socket);
     let node = TestNode::new(Arc::new(Docker::new(&socket))).await;
-    node.apply("p", spec());
-    node.until("Ready", ready).await;
+    node.apply_pod("p", pause_pod_spec());
+    node.wait_for_pod("Ready", is_ready).await;
     Some((node, proxy, switch))
 }
 
-fn spec() -> Value {
+fn pause_pod_spec() -> Value {
     let container =
         json!({"name": "a", "image": sandbox_image::name(), "imagePullPolicy": "Never"});
     json!({"containers": [container], "terminationGracePeriodSeconds": 1})
@@ -98,43 +98,43 @@ fn spec() -> Value {
 const OTHER: &str = "/api/v1/namespaces/ns/pods/other";
 
 /// Checks that both pods run without restarts, and removes them.
-async fn all_is_well_again(mut node: TestNode<Docker>) {
-    node.until_at(OTHER, "the other is Ready", ready).await;
-    let found = node.containers().await;
-    assert_eq!(found.len(), 4, "nothing was made twice: {found:?}");
-    assert!(found.iter().all(crate::runtime::Container::is_running));
+async fn assert_recovered_and_clean_up(mut node: TestNode<Docker>) {
+    node.wait_for_object(OTHER, "the other is Ready", is_ready).await;
+    let containers = node.containers().await;
+    assert_eq!(containers.len(), 4, "nothing was made twice: {containers:?}");
+    assert!(containers.iter().all(crate::runtime::Container::is_running));
     for name in ["p", "other"] {
-        node.delete(name).await;
+        node.delete_pod(name).await;
     }
-    node.until_empty().await;
-    node.stop().await;
+    node.wait_for_no_containers().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_hanging_docker_delays_only_what_needs_it() {
     let dir = tempfile::tempdir().unwrap();
-    let Some((node, _proxy, switch)) = node_on(&dir).await else { return };
+    let Some((node, _proxy, switch)) = node_behind_proxy(&dir).await else { return };
     switch.send_replace(ProxyMode::Hanging);
-    node.apply("other", spec());
-    node.until_at(OTHER, "a status of the other", |pod| {
+    node.apply_pod("other", pause_pod_spec());
+    node.wait_for_object(OTHER, "a status of the other", |pod| {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "ContainerCreating"
     })
     .await;
-    assert!(ready(&node.api.get(POD).unwrap()), "the pod that runs does not notice");
-    switch.send_replace(ProxyMode::Well);
-    all_is_well_again(node).await;
+    assert!(is_ready(&node.api.get(POD).unwrap()), "the pod that runs does not notice");
+    switch.send_replace(ProxyMode::Forwarding);
+    assert_recovered_and_clean_up(node).await;
 }
 
 #[tokio::test]
 async fn docker_errors_are_reported_and_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let Some((node, _proxy, switch)) = node_on(&dir).await else { return };
+    let Some((node, _proxy, switch)) = node_behind_proxy(&dir).await else { return };
     switch.send_replace(ProxyMode::Failing);
-    node.apply("other", spec());
-    node.until_event("FailedCreatePodSandBox").await;
-    assert!(ready(&node.api.get(POD).unwrap()), "the pod that runs does not notice");
+    node.apply_pod("other", pause_pod_spec());
+    node.wait_for_event("FailedCreatePodSandBox").await;
+    assert!(is_ready(&node.api.get(POD).unwrap()), "the pod that runs does not notice");
     let other = node.api.get(OTHER).unwrap();
     assert_ne!(other["status"]["phase"], "Failed", "it may still come: {other:#}");
-    switch.send_replace(ProxyMode::Well);
-    all_is_well_again(node).await;
+    switch.send_replace(ProxyMode::Forwarding);
+    assert_recovered_and_clean_up(node).await;
 }

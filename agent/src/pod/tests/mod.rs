@@ -109,11 +109,11 @@ struct TestNode<R> {
     facts: watch::Sender<NodeFacts>,
     runtime_hangs: watch::Sender<bool>,
     /// Grace periods for a machine shutdown.
-    grace: GracePeriods,
+    shutdown_grace: GracePeriods,
     /// Largest grace period for evictions by a soft threshold.
     soft_pod_grace: i64,
     /// Address of a D-Bus without logind.
-    bus: Option<String>,
+    bus_address: Option<String>,
     logind: Option<FakeLogind>,
     offers: Offers,
     dir: tempfile::TempDir,
@@ -126,7 +126,7 @@ const POD: &str = "/api/v1/namespaces/ns/pods/p";
 impl<R> Drop for TestNode<R> {
     /// Unmounts the volumes of pods that still run.
     fn drop(&mut self) {
-        let _ = crate::volume::mounts::remove_tree(self.dir.path());
+        let _ = crate::volume::mounts::unmount_and_remove_tree(self.dir.path());
     }
 }
 
@@ -145,23 +145,23 @@ impl<R: Runtime> TestNode<R> {
             pressures: watch::Sender::default(),
             facts: watch::Sender::default(),
             runtime_hangs: watch::Sender::default(),
-            grace: GracePeriods::default(),
+            shutdown_grace: GracePeriods::default(),
             soft_pod_grace: 0,
-            bus: None,
+            bus_address: None,
             logind: None,
             offers: Offers::default(),
             dir: tempfile::tempdir().unwrap(),
             name: "n1",
             agent: None,
         };
-        node.start();
+        node.start_agent();
         node
     }
 
     fn config(&self) -> Config {
         Config {
             pod_pids: self.pod_pids,
-            shutdown: self.grace.clone(),
+            shutdown: self.shutdown_grace.clone(),
             thresholds: Thresholds { soft_pod_grace: self.soft_pod_grace, ..Thresholds::default() },
             logind_conf_dir: self.dir.path().join("logind.conf.d"),
             ..Config::new(self.name, self.dir.path())
@@ -172,7 +172,7 @@ impl<R: Runtime> TestNode<R> {
         self.dir.path().join("static")
     }
 
-    fn start(&mut self) {
+    fn start_agent(&mut self) {
         let cancel = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let client = self.api.client();
@@ -202,7 +202,7 @@ impl<R: Runtime> TestNode<R> {
         let (shutdown_tx, shutting_down) = watch::channel(false);
         let shutdown =
             Shutdown::new(&self.config(), workers.clone(), recorder.clone(), shutdown_tx);
-        let bus = self.logind.as_ref().map(|logind| &logind.address).or(self.bus.as_ref());
+        let bus = self.logind.as_ref().map(|logind| &logind.address).or(self.bus_address.as_ref());
         // Never uses the machine's own bus.
         let shutdown = shutdown.on_bus(bus.map_or("unix:path=/nonexistent", String::as_str));
         tasks.spawn(shutdown.run(cancel.clone()));
@@ -243,38 +243,43 @@ impl<R: Runtime> TestNode<R> {
         let manifests = Some(self.static_dir()).filter(|dir| dir.exists());
         let manifests = manifests.map(|dir| ManifestDir::open(&dir, "n1").unwrap());
         let manager = Manager::new(ctx, workers, runtime_tx, Arc::default(), cancel.clone());
-        let manager = manager.paused_while(self.runtime_hangs.subscribe());
+        let manager = manager.paused_while_runtime_hangs(self.runtime_hangs.subscribe());
         tasks.spawn(manager.with_static_pods(manifests).run());
         self.agent = Some((cancel, tasks));
     }
 
-    async fn stop(&mut self) {
+    async fn stop_agent(&mut self) {
         if let Some((cancel, mut tasks)) = self.agent.take() {
             cancel.cancel();
             while tasks.join_next().await.is_some() {}
         }
     }
 
-    fn apply(&self, name: &str, spec: Value) {
+    fn apply_pod(&self, name: &str, spec: Value) {
         let mut pod = json!({"kind": "Pod", "apiVersion": "v1", "spec": spec,
             "metadata": {"name": name, "namespace": "ns", "uid": format!("uid-{name}"), "generation": 1}});
         pod["spec"]["nodeName"] = json!("n1");
         self.api.put(&format!("/api/v1/namespaces/ns/pods/{name}"), pod);
     }
 
-    async fn delete(&self, name: &str) {
+    async fn delete_pod(&self, name: &str) {
         let pods: kube::Api<k8s_openapi::api::core::v1::Pod> =
             kube::Api::namespaced(self.api.client(), "ns");
         pods.delete(name, &Default::default()).await.unwrap();
     }
 
     /// Waits until the pod's object satisfies `wanted`.
-    async fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        self.until_at(POD, what, wanted).await
+    async fn wait_for_pod(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+        self.wait_for_object(POD, what, wanted).await
     }
 
     /// Waits until the object at a path satisfies `wanted`.
-    async fn until_at(&self, path: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+    async fn wait_for_object(
+        &self,
+        path: &str,
+        what: &str,
+        wanted: impl Fn(&Value) -> bool,
+    ) -> Value {
         // Real time, because workers plan by the wall clock even if Tokio's is paused.
         let began = std::time::Instant::now();
         loop {
@@ -290,8 +295,8 @@ impl<R: Runtime> TestNode<R> {
         }
     }
 
-    async fn until_phase(&self, phase: &str) -> Value {
-        self.until(phase, |pod| pod["status"]["phase"] == phase).await
+    async fn wait_for_phase(&self, phase: &str) -> Value {
+        self.wait_for_pod(phase, |pod| pod["status"]["phase"] == phase).await
     }
 
     async fn containers(&self) -> Vec<crate::runtime::Container> {
@@ -299,13 +304,13 @@ impl<R: Runtime> TestNode<R> {
         self.runtime.list(&labels::of_node(&config.instance, "n1")).await.unwrap()
     }
 
-    async fn until_empty(&self) {
-        self.until_count(0).await;
+    async fn wait_for_no_containers(&self) {
+        self.wait_for_container_count(0).await;
     }
 
     /// Waits for this number of containers, including sandboxes.
-    async fn until_count(&self, count: usize) {
-        for _ in 0..polls() {
+    async fn wait_for_container_count(&self, count: usize) {
+        for _ in 0..max_polls() {
             if self.containers().await.len() == count {
                 return;
             }
@@ -314,50 +319,50 @@ impl<R: Runtime> TestNode<R> {
         panic!("not {count} containers: {:?}", self.containers().await);
     }
 
-    async fn app(&self, name: &str) -> crate::runtime::Container {
-        let mut found = self.containers().await;
-        found.retain(|container| container.label(labels::CONTAINER) == name);
-        found.sort_by_key(|container| container.label(labels::ATTEMPT).parse::<u32>().unwrap());
-        found.pop().unwrap()
+    async fn latest_container(&self, name: &str) -> crate::runtime::Container {
+        let mut attempts = self.containers().await;
+        attempts.retain(|container| container.label(labels::CONTAINER) == name);
+        attempts.sort_by_key(|container| container.label(labels::ATTEMPT).parse::<u32>().unwrap());
+        attempts.pop().unwrap()
     }
 
-    fn events(&self) -> Vec<String> {
-        let events = self.api.all("/events/").into_iter();
+    fn event_reasons(&self) -> Vec<String> {
+        let events = self.api.objects_under("/events/").into_iter();
         events.map(|event| event["reason"].as_str().unwrap().to_owned()).collect()
     }
 
-    async fn until_event(&self, reason: &str) {
-        for _ in 0..polls() {
-            if self.events().iter().any(|known| known == reason) {
+    async fn wait_for_event(&self, reason: &str) {
+        for _ in 0..max_polls() {
+            if self.event_reasons().iter().any(|recorded| recorded == reason) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        panic!("no event {reason}, only {:?}", self.events());
+        panic!("no event {reason}, only {:?}", self.event_reasons());
     }
 }
 
 /// Limit of a loop that polls every five or ten milliseconds.
-fn polls() -> u128 {
+fn max_polls() -> u128 {
     scaled(Duration::from_secs(10)).as_millis() / 5
 }
 
-async fn hollow() -> TestNode<FakeRuntime> {
-    let memory = Arc::new(FakeRuntime::new());
-    memory.add_image("img:1");
-    TestNode::new(memory).await
+async fn node_with_fake_runtime() -> TestNode<FakeRuntime> {
+    let runtime = Arc::new(FakeRuntime::new());
+    runtime.add_image("img:1");
+    TestNode::new(runtime).await
 }
 
-fn one() -> Value {
+fn one_container_spec() -> Value {
     json!({"containers": [{"name": "a", "image": "img:1"}]})
 }
 
-fn condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
+fn find_condition<'a>(pod: &'a Value, kind: &str) -> &'a Value {
     let mut all = pod["status"]["conditions"].as_array().into_iter().flatten();
     all.find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
 }
 
-fn ready(pod: &Value) -> bool {
+fn is_ready(pod: &Value) -> bool {
     let conditions = pod["status"]["conditions"].as_array();
     conditions
         .into_iter()
@@ -366,13 +371,13 @@ fn ready(pod: &Value) -> bool {
 }
 
 /// A node with a ready pod whose container has the liveness probe `check`.
-async fn probed() -> TestNode<FakeRuntime> {
-    let node = hollow().await;
+async fn node_with_probed_pod() -> TestNode<FakeRuntime> {
+    let node = node_with_fake_runtime().await;
     let probe = json!({"exec": {"command": ["check"]}, "periodSeconds": 1, "failureThreshold": 1});
-    node.apply(
+    node.apply_pod(
         "p",
         json!({"containers": [{"name": "a", "image": "img:1", "livenessProbe": probe}]}),
     );
-    node.until("Ready", ready).await;
+    node.wait_for_pod("Ready", is_ready).await;
     node
 }

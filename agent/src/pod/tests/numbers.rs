@@ -4,23 +4,23 @@
 use super::*;
 
 /// Sets `value` at `path` and creates missing parents.
-fn set(spec: &mut Value, path: &str, value: Value) {
-    let mut at = spec;
+fn set_at_path(spec: &mut Value, path: &str, value: Value) {
+    let mut current = spec;
     for part in path.split('/') {
-        at = match part.parse::<usize>() {
+        current = match part.parse::<usize>() {
             Ok(index) => {
-                let list = at.as_array_mut().unwrap();
+                let list = current.as_array_mut().unwrap();
                 list.resize(list.len().max(index + 1), Value::Null);
                 &mut list[index]
             }
-            Err(_) => &mut at[part],
+            Err(_) => &mut current[part],
         };
     }
-    *at = value;
+    *current = value;
 }
 
 /// A pod with all numeric fields.
-fn full() -> Value {
+fn full_spec() -> Value {
     let probe = || json!({"exec": {"command": ["check"]}});
     json!({
         "containers": [{
@@ -40,24 +40,24 @@ fn full() -> Value {
 
 /// Runs a pod with `value` at `path` until its status is reported, ends its container,
 /// and deletes it.
-async fn live(node: &mut TestNode<FakeRuntime>, path: &str, value: &Value) {
+async fn run_life_cycle(node: &mut TestNode<FakeRuntime>, path: &str, value: &Value) {
     let what = format!("{path}: {value}");
-    let mut spec = full();
-    set(&mut spec, path, value.clone());
-    node.apply("p", spec);
-    let told = |pod: &Value| {
+    let mut spec = full_spec();
+    set_at_path(&mut spec, path, value.clone());
+    node.apply_pod("p", spec);
+    let is_reported = |pod: &Value| {
         let state = &pod["status"]["containerStatuses"][0]["state"];
         let waits = state["waiting"]["message"].is_string();
         waits || state["running"].is_object() || pod["status"]["phase"] == "Failed"
     };
-    node.until(&what, told).await;
-    let found = node.containers().await;
-    for app in found.iter().filter(|one| one.label(labels::CONTAINER) == "a") {
+    node.wait_for_pod(&what, is_reported).await;
+    let containers = node.containers().await;
+    for app in containers.iter().filter(|container| container.label(labels::CONTAINER) == "a") {
         node.runtime.exit(&app.id, 1);
     }
-    node.delete("p").await;
-    node.until(&format!("deletion, {what}"), Value::is_null).await;
-    node.until_empty().await;
+    node.delete_pod("p").await;
+    node.wait_for_pod(&format!("deletion, {what}"), Value::is_null).await;
+    node.wait_for_no_containers().await;
     let (_, tasks) = node.agent.as_mut().unwrap();
     assert!(tasks.try_join_next().is_none(), "a part of the agent has ended, {what}");
 }
@@ -67,7 +67,7 @@ async fn extreme_numbers_do_not_stop_the_agent() {
     if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
         return;
     }
-    const SHORT: &[&str] = &[
+    const I32_FIELDS: &[&str] = &[
         "priority",
         "containers/0/startupProbe/initialDelaySeconds",
         "containers/0/startupProbe/periodSeconds",
@@ -85,21 +85,21 @@ async fn extreme_numbers_do_not_stop_the_agent() {
         "containers/0/restartPolicyRules/0/exitCodes/values/0",
         "volumes/1/projected/defaultMode",
     ];
-    const LONG: &[&str] = &[
+    const I64_FIELDS: &[&str] = &[
         "activeDeadlineSeconds",
         "terminationGracePeriodSeconds",
         "containers/0/livenessProbe/terminationGracePeriodSeconds",
         "containers/0/lifecycle/postStart/sleep/seconds",
         "volumes/1/projected/sources/0/serviceAccountToken/expirationSeconds",
     ];
-    const IDS: &[&str] = &[
+    const ID_FIELDS: &[&str] = &[
         "securityContext/runAsUser",
         "securityContext/runAsGroup",
         "securityContext/fsGroup",
         "securityContext/supplementalGroups/0",
         "containers/0/securityContext/runAsUser",
     ];
-    const AMOUNTS: &[&str] = &[
+    const QUANTITY_FIELDS: &[&str] = &[
         "containers/0/resources/requests/cpu",
         "containers/0/resources/requests/memory",
         "containers/0/resources/limits/cpu",
@@ -110,17 +110,21 @@ async fn extreme_numbers_do_not_stop_the_agent() {
         "overhead/cpu",
         "volumes/0/emptyDir/sizeLimit",
     ];
-    let mut node = hollow().await;
-    let cases = SHORT
+    let mut node = node_with_fake_runtime().await;
+    let cases = I32_FIELDS
         .iter()
         .map(|path| (path, vec![json!(i32::MIN), json!(0), json!(i32::MAX)]))
-        .chain(LONG.iter().map(|path| (path, vec![json!(i64::MIN), json!(0), json!(i64::MAX)])))
-        .chain(IDS.iter().map(|path| (path, vec![json!(0), json!(i32::MAX)])))
-        .chain(AMOUNTS.iter().map(|path| (path, vec![json!("0"), json!("1n"), json!("9E18")])));
+        .chain(
+            I64_FIELDS.iter().map(|path| (path, vec![json!(i64::MIN), json!(0), json!(i64::MAX)])),
+        )
+        .chain(ID_FIELDS.iter().map(|path| (path, vec![json!(0), json!(i32::MAX)])))
+        .chain(
+            QUANTITY_FIELDS.iter().map(|path| (path, vec![json!("0"), json!("1n"), json!("9E18")])),
+        );
     for (path, values) in cases {
         for value in values {
-            live(&mut node, path, &value).await;
+            run_life_cycle(&mut node, path, &value).await;
         }
     }
-    node.stop().await;
+    node.stop_agent().await;
 }

@@ -5,36 +5,36 @@ use skiff_test_needs::{self as needs, skipped};
 use super::*;
 use crate::runtime::docker::Docker;
 
-async fn options(node: &TestNode<FakeRuntime>, name: &str) -> Vec<String> {
-    node.runtime.spec(&node.app(name).await.id).unwrap().security_opt
+async fn security_options(node: &TestNode<FakeRuntime>, name: &str) -> Vec<String> {
+    node.runtime.spec(&node.latest_container(name).await.id).unwrap().security_opt
 }
 
 #[tokio::test]
 async fn only_the_sandbox_gets_the_short_filter() {
-    let mut node = hollow().await;
-    node.apply("p", one());
-    node.until_phase("Running").await;
-    assert_eq!(options(&node, labels::SANDBOX).await, [sandbox_image::SECCOMP]);
-    assert!(options(&node, "a").await.is_empty());
-    node.stop().await;
+    let mut node = node_with_fake_runtime().await;
+    node.apply_pod("p", one_container_spec());
+    node.wait_for_phase("Running").await;
+    assert_eq!(security_options(&node, labels::SANDBOX).await, [sandbox_image::SECCOMP_OPTION]);
+    assert!(security_options(&node, "a").await.is_empty());
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_sandbox_falls_back_to_dockers_filter_and_is_adopted_with_it() {
-    let mut node = hollow().await;
+    let mut node = node_with_fake_runtime().await;
     node.runtime.refuse_security_options();
-    node.apply("p", one());
-    node.until_phase("Running").await;
-    assert!(options(&node, labels::SANDBOX).await.is_empty());
-    assert!(!node.events().iter().any(|reason| reason == "FailedCreatePodSandBox"));
+    node.apply_pod("p", one_container_spec());
+    node.wait_for_phase("Running").await;
+    assert!(security_options(&node, labels::SANDBOX).await.is_empty());
+    assert!(!node.event_reasons().iter().any(|reason| reason == "FailedCreatePodSandBox"));
 
-    let before = node.app(labels::SANDBOX).await.id;
-    node.stop().await;
-    node.start();
-    node.until("the adoption", |_| node.network.attached.load(Ordering::Relaxed) > 1).await;
-    assert_eq!(node.app(labels::SANDBOX).await.id, before);
+    let before = node.latest_container(labels::SANDBOX).await.id;
+    node.stop_agent().await;
+    node.start_agent();
+    node.wait_for_pod("the adoption", |_| node.network.attached.load(Ordering::Relaxed) > 1).await;
+    assert_eq!(node.latest_container(labels::SANDBOX).await.id, before);
     assert_eq!(node.containers().await.len(), 2);
-    node.stop().await;
+    node.stop_agent().await;
 }
 
 /// The fallback would hide a filter that never works.
@@ -46,13 +46,13 @@ async fn a_real_sandbox_runs_under_the_short_filter() {
     let mut node = TestNode::new(Arc::new(Docker::new("/var/run/docker.sock"))).await;
     let container =
         json!({"name": "a", "image": sandbox_image::name(), "imagePullPolicy": "Never"});
-    node.apply("p", json!({"containers": [container], "terminationGracePeriodSeconds": 1}));
-    node.until_phase("Running").await;
-    let id = node.app(labels::SANDBOX).await.id;
+    node.apply_pod("p", json!({"containers": [container], "terminationGracePeriodSeconds": 1}));
+    node.wait_for_phase("Running").await;
+    let id = node.latest_container(labels::SANDBOX).await.id;
     let shown = tokio::process::Command::new("docker").args(["inspect", &id]).output().await;
-    node.delete("p").await;
-    node.until_empty().await;
-    node.stop().await;
+    node.delete_pod("p").await;
+    node.wait_for_no_containers().await;
+    node.stop_agent().await;
     let shown = String::from_utf8(shown.unwrap().stdout).unwrap();
     assert!(shown.contains("rt_sigtimedwait"), "{shown}");
 }

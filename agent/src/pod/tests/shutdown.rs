@@ -12,24 +12,25 @@ const LATE: &str = "/api/v1/namespaces/ns/pods/late";
 /// A node whose logind delays shutdowns by at most `delay` seconds. Pods have two
 /// seconds to end, one of them for critical ones.
 async fn node_with_logind(delay: u64) -> TestNode<FakeRuntime> {
-    let mut node = hollow().await;
-    node.stop().await;
+    let mut node = node_with_fake_runtime().await;
+    node.stop_agent().await;
     let dir = node.dir.path();
     let conf_dir = node.config().logind_conf_dir;
     node.logind = Some(FakeLogind::start(dir, &conf_dir, Duration::from_secs(delay)).await);
-    node.grace = GracePeriods::new(Duration::from_secs(2), Duration::from_secs(1)).unwrap();
-    node.start();
+    node.shutdown_grace =
+        GracePeriods::new(Duration::from_secs(2), Duration::from_secs(1)).unwrap();
+    node.start_agent();
     node
 }
 
 /// A pod that takes some time to end.
-fn slow() -> Value {
-    let mut spec = one();
+fn slowly_stopping_spec() -> Value {
+    let mut spec = one_container_spec();
     spec["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 1}}});
     spec
 }
 
-fn critical() -> Value {
+fn critical_spec() -> Value {
     json!({"containers": [{"name": "b", "image": "img:1"}], "priority": 2_000_000_000})
 }
 
@@ -38,13 +39,14 @@ fn logind(node: &TestNode<FakeRuntime>) -> &FakeLogind {
 }
 
 fn assert_terminated(pod: &Value) {
-    let said = "Pod was terminated in response to imminent node shutdown.";
+    let expected_message = "Pod was terminated in response to imminent node shutdown.";
     let status = &pod["status"];
     assert_eq!((&status["phase"], &status["reason"]), (&json!("Failed"), &json!("Terminated")));
-    assert_eq!(status["message"], said);
-    let all = status["conditions"].as_array().unwrap();
-    let target = all.iter().find(|one| one["type"] == "DisruptionTarget").unwrap();
-    assert_eq!((&target["status"], &target["message"]), (&json!("True"), &json!(said)));
+    assert_eq!(status["message"], expected_message);
+    let conditions = status["conditions"].as_array().unwrap();
+    let target =
+        conditions.iter().find(|condition| condition["type"] == "DisruptionTarget").unwrap();
+    assert_eq!((&target["status"], &target["message"]), (&json!("True"), &json!(expected_message)));
     assert_eq!(target["reason"], "TerminationByKubelet");
     assert!(status["containerStatuses"][0]["state"]["terminated"].is_object(), "{pod:#}");
 }
@@ -56,32 +58,33 @@ async fn pods_end_in_order_before_the_shutdown_continues() {
     }
     let mut node = node_with_logind(60).await;
     logind(&node).until_locks(1).await;
-    node.stop().await;
+    node.stop_agent().await;
     logind(&node).until_locks(0).await;
-    node.grace = GracePeriods::new(Duration::from_secs(50), Duration::from_secs(10)).unwrap();
-    node.start();
+    node.shutdown_grace =
+        GracePeriods::new(Duration::from_secs(50), Duration::from_secs(10)).unwrap();
+    node.start_agent();
     logind(&node).until_locks(1).await;
-    node.apply("p", slow());
-    node.apply("other", critical());
-    node.until("Ready", ready).await;
-    node.until_at(OTHER, "the other is Ready", ready).await;
+    node.apply_pod("p", slowly_stopping_spec());
+    node.apply_pod("other", critical_spec());
+    node.wait_for_pod("Ready", is_ready).await;
+    node.wait_for_object(OTHER, "the other is Ready", is_ready).await;
 
     logind(&node).prepare_for_shutdown(true).await;
-    node.until_event("NodeShutdown").await;
-    node.apply("late", one());
+    node.wait_for_event("NodeShutdown").await;
+    node.apply_pod("late", one_container_spec());
     let refused = |pod: &Value| pod["status"]["reason"] == "NodeShutdown";
-    let late = node.until_at(LATE, "a pod that comes is refused", refused).await;
-    let said = "Pod was rejected: Pod was rejected as the node is shutting down.";
+    let late = node.wait_for_object(LATE, "a pod that comes is refused", refused).await;
+    let expected_message = "Pod was rejected: Pod was rejected as the node is shutting down.";
     assert_eq!(
         (&late["status"]["phase"], &late["status"]["message"]),
-        (&json!("Failed"), &json!(said))
+        (&json!("Failed"), &json!(expected_message))
     );
 
     logind(&node).until_locks(0).await;
     assert_terminated(&node.api.get(POD).unwrap());
     assert_terminated(&node.api.get(OTHER).unwrap());
-    let plain = node.app("a").await.id;
-    let critical = node.app("b").await.id;
+    let plain = node.latest_container("a").await.id;
+    let critical = node.latest_container("b").await.id;
     let calls = node.runtime.calls();
     let stopped = |id: &str| calls.iter().position(|call| *call == format!("stop {id}")).unwrap();
     assert!(stopped(&plain) < stopped(&critical), "{calls:?}");
@@ -89,16 +92,16 @@ async fn pods_end_in_order_before_the_shutdown_continues() {
     // The shutdown is cancelled.
     logind(&node).prepare_for_shutdown(false).await;
     logind(&node).until_locks(1).await;
-    node.apply("again", one());
-    node.until_at("/api/v1/namespaces/ns/pods/again", "pods come again", ready).await;
+    node.apply_pod("again", one_container_spec());
+    node.wait_for_object("/api/v1/namespaces/ns/pods/again", "pods come again", is_ready).await;
 
     // After another start, as after a boot, they stay ended.
-    node.stop().await;
+    node.stop_agent().await;
     logind(&node).until_locks(0).await;
-    node.start();
+    node.start_agent();
     logind(&node).until_locks(1).await;
     assert_terminated(&node.api.get(POD).unwrap());
-    node.stop().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
@@ -107,15 +110,15 @@ async fn an_agent_started_during_a_shutdown_ends_its_pods() {
         return;
     }
     let mut node = node_with_logind(60).await;
-    node.apply("p", one());
-    node.until("Ready", ready).await;
-    node.stop().await;
+    node.apply_pod("p", one_container_spec());
+    node.wait_for_pod("Ready", is_ready).await;
+    node.stop_agent().await;
     assert_eq!(node.containers().await.len(), 2, "a plain stop leaves them running");
     logind(&node).prepare_for_shutdown(true).await;
-    node.start();
-    assert_terminated(&node.until_phase("Failed").await);
+    node.start_agent();
+    assert_terminated(&node.wait_for_phase("Failed").await);
     assert_eq!(logind(&node).locks(), 0);
-    node.stop().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
@@ -127,24 +130,24 @@ async fn the_shutdown_delay_equals_the_grace_periods() {
     let conf_dir = node.config().logind_conf_dir;
     logind(&node).until_locks(1).await;
     assert_eq!(logind(&node).delay(), Duration::from_secs(4));
-    node.stop().await;
+    node.stop_agent().await;
     logind(&node).until_locks(0).await;
     assert!(conf_dir.exists(), "it counts for the shutdown of a machine without an agent, too");
-    node.grace = GracePeriods::new(Duration::from_secs(1), Duration::ZERO).unwrap();
-    node.start();
+    node.shutdown_grace = GracePeriods::new(Duration::from_secs(1), Duration::ZERO).unwrap();
+    node.start_agent();
     logind(&node).until_locks(1).await;
     assert_eq!(logind(&node).delay(), Duration::from_secs(3));
-    node.stop().await;
+    node.stop_agent().await;
     logind(&node).until_locks(0).await;
-    node.grace = GracePeriods::default();
-    node.start();
-    node.apply("p", one());
-    node.until("Ready", ready).await;
+    node.shutdown_grace = GracePeriods::default();
+    node.start_agent();
+    node.apply_pod("p", one_container_spec());
+    node.wait_for_pod("Ready", is_ready).await;
     while conf_dir.exists() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(logind(&node).locks(), 0);
-    node.stop().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
@@ -153,14 +156,14 @@ async fn pods_run_without_logind() {
         return;
     }
     let mut node = node_with_logind(60).await;
-    node.stop().await;
+    node.stop_agent().await;
     // The bus ends with logind; its socket file remains.
     let address = logind(&node).address.clone();
     node.logind = None;
     assert!(crate::shutdown::logind::Logind::connect(Some(&address)).await.is_err());
-    node.bus = Some(address);
-    node.start();
-    node.apply("p", one());
-    node.until("Ready", ready).await;
-    node.stop().await;
+    node.bus_address = Some(address);
+    node.start_agent();
+    node.apply_pod("p", one_container_spec());
+    node.wait_for_pod("Ready", is_ready).await;
+    node.stop_agent().await;
 }

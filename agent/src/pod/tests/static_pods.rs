@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{TestNode, hollow, polls, ready};
+use super::{TestNode, is_ready, max_polls, node_with_fake_runtime};
 use crate::runtime::fake::FakeRuntime;
 
 const MANIFEST: &str = "
@@ -17,14 +17,14 @@ const MIRROR: &str = "/api/v1/namespaces/ns/pods/web-n1";
 
 #[tokio::test]
 async fn static_pods_run_independently_of_their_mirror() {
-    let mut node = hollow().await;
-    node.stop().await;
+    let mut node = node_with_fake_runtime().await;
+    node.stop_agent().await;
     std::fs::create_dir(node.static_dir()).unwrap();
     let file = node.static_dir().join("web.yaml");
     std::fs::write(&file, MANIFEST).unwrap();
-    node.start();
-    let mirror = node.until_at(MIRROR, "a ready mirror", ready).await;
-    let first = node.app("a").await;
+    node.start_agent();
+    let mirror = node.wait_for_object(MIRROR, "a ready mirror", is_ready).await;
+    let first = node.latest_container("a").await;
     let hash = mirror["metadata"]["annotations"]["kubernetes.io/config.mirror"].clone();
     assert_eq!(first.label(crate::runtime::labels::POD_UID), hash.as_str().unwrap());
 
@@ -32,65 +32,67 @@ async fn static_pods_run_independently_of_their_mirror() {
     let pods: skiff_client::Api<k8s_openapi::api::core::v1::Pod> =
         skiff_client::Api::namespaced(node.api.client(), "ns");
     pods.delete("web-n1", &Default::default()).await.unwrap();
-    let fresh = |known: &Value| {
-        known["metadata"]["resourceVersion"] != mirror["metadata"]["resourceVersion"]
-            && known["metadata"]["deletionTimestamp"].is_null()
-            && ready(known)
+    let is_recreated = |pod: &Value| {
+        pod["metadata"]["resourceVersion"] != mirror["metadata"]["resourceVersion"]
+            && pod["metadata"]["deletionTimestamp"].is_null()
+            && is_ready(pod)
     };
-    node.until_at(MIRROR, "another mirror", fresh).await;
-    assert_eq!(node.app("a").await.id, first.id);
+    node.wait_for_object(MIRROR, "another mirror", is_recreated).await;
+    assert_eq!(node.latest_container("a").await.id, first.id);
 
     // A restarted agent adopts the pod; a changed file is a new pod.
-    node.stop().await;
-    node.start();
+    node.stop_agent().await;
+    node.start_agent();
     std::fs::write(&file, MANIFEST.replace("name: a", "name: b")).unwrap();
-    let changed = |known: &Value| {
-        known["spec"]["containers"][0]["name"] == "b"
-            && known["metadata"]["annotations"]["kubernetes.io/config.mirror"] != hash
-            && ready(known)
+    let changed = |pod: &Value| {
+        pod["spec"]["containers"][0]["name"] == "b"
+            && pod["metadata"]["annotations"]["kubernetes.io/config.mirror"] != hash
+            && is_ready(pod)
     };
-    node.until_at(MIRROR, "the new pod's mirror", changed).await;
+    node.wait_for_object(MIRROR, "the new pod's mirror", changed).await;
 
     std::fs::remove_file(&file).unwrap();
-    node.until_at(MIRROR, "no mirror", Value::is_null).await;
-    node.until_empty().await;
-    node.stop().await;
+    node.wait_for_object(MIRROR, "no mirror", Value::is_null).await;
+    node.wait_for_no_containers().await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn mirrors_without_a_static_pod_are_removed() {
-    let mut node = hollow().await;
+    let mut node = node_with_fake_runtime().await;
     let mut pod = serde_json::json!({"kind": "Pod", "apiVersion": "v1",
         "metadata": {"name": "old-n1", "namespace": "ns", "uid": "m",
                      "annotations": {"kubernetes.io/config.mirror": "gone"}},
         "spec": {"nodeName": "n1", "containers": [{"name": "a", "image": "img:1"}]}});
     pod["status"] = serde_json::json!({"phase": "Running"});
     node.api.put("/api/v1/namespaces/ns/pods/old-n1", pod);
-    node.until_at("/api/v1/namespaces/ns/pods/old-n1", "no mirror", Value::is_null).await;
+    node.wait_for_object("/api/v1/namespaces/ns/pods/old-n1", "no mirror", Value::is_null).await;
     assert!(node.containers().await.is_empty(), "a mirror is not run");
-    node.stop().await;
+    node.stop_agent().await;
 }
 
 /// A node with a running static pod whose containers end slowly.
-async fn slowly_ending() -> TestNode<FakeRuntime> {
-    let mut node = hollow().await;
-    node.stop().await;
+async fn node_with_slow_static_pod() -> TestNode<FakeRuntime> {
+    let mut node = node_with_fake_runtime().await;
+    node.stop_agent().await;
     std::fs::create_dir(node.static_dir()).unwrap();
     std::fs::write(node.static_dir().join("web.yaml"), MANIFEST).unwrap();
-    node.start();
-    node.until_at(MIRROR, "a ready mirror", ready).await;
+    node.start_agent();
+    node.wait_for_object(MIRROR, "a ready mirror", is_ready).await;
     node.runtime.slow_stops(Duration::from_millis(300));
     node
 }
 
 /// Waits until another container than `old` is running.
-async fn until_replaced(node: &TestNode<FakeRuntime>, old: &str) {
-    for _ in 0..polls() {
-        let found = node.containers().await;
-        let apps = found.iter().filter(|one| ["a", "b"].contains(&one.label("skiff.container")));
-        let running: Vec<_> = apps.filter(|one| one.is_running()).collect();
+async fn wait_for_replacement(node: &TestNode<FakeRuntime>, old: &str) {
+    for _ in 0..max_polls() {
+        let containers = node.containers().await;
+        let apps = containers
+            .iter()
+            .filter(|container| ["a", "b"].contains(&container.label("skiff.container")));
+        let running: Vec<_> = apps.filter(|container| container.is_running()).collect();
         assert!(running.len() < 2, "two run at once: {running:?}");
-        if running.iter().any(|one| one.id != old) {
+        if running.iter().any(|container| container.id != old) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -100,46 +102,46 @@ async fn until_replaced(node: &TestNode<FakeRuntime>, old: &str) {
 
 #[tokio::test]
 async fn a_static_pod_restored_while_it_ends_restarts() {
-    let mut node = slowly_ending().await;
-    let first = node.app("a").await;
+    let mut node = node_with_slow_static_pod().await;
+    let first = node.latest_container("a").await;
     let file = node.static_dir().join("web.yaml");
     let aside = node.dir.path().join("web.yaml");
     std::fs::rename(&file, &aside).unwrap();
-    node.until_event("Killing").await;
+    node.wait_for_event("Killing").await;
     std::fs::rename(&aside, &file).unwrap();
-    until_replaced(&node, &first.id).await;
-    node.until_at(MIRROR, "its mirror", ready).await;
-    node.stop().await;
+    wait_for_replacement(&node, &first.id).await;
+    node.wait_for_object(MIRROR, "its mirror", is_ready).await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_changed_static_pod_waits_for_the_old_one() {
-    let mut node = slowly_ending().await;
-    let first = node.app("a").await;
+    let mut node = node_with_slow_static_pod().await;
+    let first = node.latest_container("a").await;
     let file = node.static_dir().join("web.yaml");
     std::fs::write(&file, MANIFEST.replace("name: a", "name: b")).unwrap();
-    until_replaced(&node, &first.id).await;
-    let shows = |known: &Value| known["spec"]["containers"][0]["name"] == "b" && ready(known);
-    node.until_at(MIRROR, "the new pod's mirror", shows).await;
+    wait_for_replacement(&node, &first.id).await;
+    let shows_new_pod = |pod: &Value| pod["spec"]["containers"][0]["name"] == "b" && is_ready(pod);
+    node.wait_for_object(MIRROR, "the new pod's mirror", shows_new_pod).await;
 
     // Also if it was changed while no agent was running.
-    let second = node.app("b").await;
-    node.stop().await;
+    let second = node.latest_container("b").await;
+    node.stop_agent().await;
     std::fs::write(&file, MANIFEST).unwrap();
-    node.start();
-    until_replaced(&node, &second.id).await;
-    node.stop().await;
+    node.start_agent();
+    wait_for_replacement(&node, &second.id).await;
+    node.stop_agent().await;
 }
 
 #[tokio::test]
 async fn a_pod_of_another_name_does_not_replace_a_mirror() {
-    let mut node = slowly_ending().await;
+    let mut node = node_with_slow_static_pod().await;
     let mut forged = node.api.get(MIRROR).unwrap();
     let path = "/api/v1/namespaces/ns/pods/forged";
     forged["metadata"]["name"] = "forged".into();
     forged["metadata"]["uid"] = "uid-forged".into();
     node.api.put(path, forged);
-    node.until_at(path, "no second mirror", Value::is_null).await;
-    assert!(ready(&node.api.get(MIRROR).unwrap()));
-    node.stop().await;
+    node.wait_for_object(path, "no second mirror", Value::is_null).await;
+    assert!(is_ready(&node.api.get(MIRROR).unwrap()));
+    node.stop_agent().await;
 }

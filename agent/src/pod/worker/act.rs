@@ -1,41 +1,31 @@
 //! Starts jobs of a worker: steps of its plan, volume refreshes, and probes.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
-
-use futures::{FutureExt as _, TryFutureExt as _};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
-use skiff_api::pod::{container_named, is_ready, spec, uid};
-use skiff_clock::{elapsed, later, signed};
+use skiff_api::pod::{spec, uid};
+use skiff_clock::{later, signed};
 use tracing::{debug, warn};
 
 use super::super::api;
 use super::super::apply::{self, Turn};
-use super::super::context::Context;
-use super::super::model::{Attempt, Work};
-use super::super::plan::{Action, Plan, outcome};
-use super::paced::Job;
+use super::super::model::Work;
+use super::super::plan::{Action, Plan};
+use super::paced::PacedJob;
 use super::{JobResult, Worker};
 use crate::error::StepError;
-use crate::events::{About, Severity};
-use crate::probe::{KillRequest, Target, initial_health};
+use crate::events::Severity;
+use crate::probe::KillRequest;
 use crate::runtime::{Limits, labels};
 use crate::volume;
-
-/// Key for a refresh of volumes in `busy`. A slash cannot occur in a name.
-pub(super) const VOLUMES: &str = "/volumes";
 
 impl Worker {
     /// Starts the steps of the plan. Returns whether to plan again.
     pub(super) async fn act(&mut self, plan: &Plan, now: Timestamp) -> bool {
         for action in &plan.actions {
             match action {
-                Action::SetUp { attempt } => self.set_up(*attempt),
+                Action::SetUp { attempt } => self.spawn_set_up(*attempt),
                 Action::Start { .. } if self.wishes.holds_starts => {}
                 Action::Start { container, attempt, crashes } => {
-                    self.start(container, *attempt, *crashes)
+                    self.spawn_start(container, *attempt, *crashes)
                 }
                 Action::Stop { container, id, grace, message, after } => {
                     self.ctx.probes.end(id).await;
@@ -45,58 +35,45 @@ impl Worker {
                         grace: *grace,
                         message: message.clone(),
                         ips: self.observed.ips.clone(),
-                        turn: Turn::new(after.clone(), self.running_tx.subscribe()),
+                        turn: Turn::new(after.clone(), self.jobs.running_tx.subscribe()),
                     };
-                    self.stop(stop, now);
+                    self.spawn_stop(stop, now);
                 }
                 Action::Resize { container, id, limits } => {
-                    self.resize(container, id, limits.clone());
+                    self.spawn_resize(container, id, limits.clone());
                 }
-                Action::Remove { ids } => self.remove(ids).await,
-                Action::Abandon => return self.abandon().await,
+                Action::Remove { ids } => self.remove_containers(ids).await,
+                Action::Abandon => {
+                    self.abort_start_jobs().await;
+                    return true;
+                }
                 // The end of the pod. After a failure, its steps wait for their retry.
                 Action::ReleaseSandbox | Action::CleanUp | Action::DeleteObject
-                    if self.end_retry.waits(now) => {}
-                Action::ReleaseSandbox => self.release_sandbox(),
-                Action::CleanUp => self.clean_up(now),
-                Action::DeleteObject => self.delete_object(),
+                    if self.end_retry.is_waiting(now) => {}
+                Action::ReleaseSandbox => self.spawn_sandbox_release(),
+                Action::CleanUp => self.spawn_clean_up(now),
+                Action::DeleteObject => self.spawn_object_deletion(),
             }
         }
         self.ensure_volumes(plan, now)
     }
 
-    /// Refreshes the volumes while the pod needs them. Returns whether to plan again.
-    fn ensure_volumes(&mut self, plan: &Plan, now: Timestamp) -> bool {
-        if self.needs_volumes(now) {
-            if self.volumes_due(now).is_some_and(|due| due <= now) {
-                self.refresh_volumes();
-            }
-            return false;
+    /// Releases the volumes that drivers have set up for a pod that no longer needs its volumes.
+    ///
+    /// The release of the sandbox normally does this. But if a pod has finished without a sandbox,
+    /// the plan contains no such step.
+    pub(super) fn release_leftover_volumes(&mut self, plan: &Plan, now: Timestamp) {
+        let has_other_work = !plan.actions.is_empty() || !self.observed.busy.is_empty();
+        if has_other_work || self.is_runtime_down || self.end_retry.is_waiting(now) {
+            return;
         }
-        // A driver that hangs must not delay the pod's end.
-        if let Some(refresh) = self.refreshing.take() {
-            refresh.abort();
-            self.observed.busy.remove(VOLUMES);
-            return true;
+        if volume::has_driver_records(&self.ctx.config.pod_dir(uid(&self.pod))) {
+            self.spawn_sandbox_release();
         }
-        // The plan releases nothing for a pod that has finished without a sandbox.
-        let is_idle = plan.actions.is_empty() && self.observed.busy.is_empty();
-        let may_act = is_idle && !self.runtime_lost && !self.end_retry.waits(now);
-        if may_act && volume::has_drivers(&self.ctx.config.pod_dir(uid(&self.pod))) {
-            self.release_sandbox();
-        }
-        false
-    }
-
-    /// Whether a container of the pod runs, or may still start.
-    fn needs_volumes(&self, now: Timestamp) -> bool {
-        let is_deleted = self.gone || self.pod.metadata.deletion_timestamp.is_some();
-        self.observed.running().next().is_some()
-            || (!is_deleted && outcome(&self.pod, &self.observed, now).is_none())
     }
 
     /// Removes unneeded containers, even if a user has started them again.
-    async fn remove(&mut self, ids: &[String]) {
+    async fn remove_containers(&mut self, ids: &[String]) {
         for id in ids {
             let Some((name, attempt)) = self.observed.find(id) else { continue };
             match apply::discard(&self.ctx, &self.pod, name, attempt).await {
@@ -106,98 +83,138 @@ impl Worker {
         }
     }
 
-    fn release_sandbox(&mut self) {
-        let (ctx, pod, sandbox) = self.begin_clearing();
-        let job = async move { apply::release_sandbox(&ctx, &pod, sandbox).await };
-        self.spawn_job(self.pace(Job::Release).run(job.err_into().map(JobResult::Released)));
+    /// Spawns the job that removes the sandbox and disconnects the pod from the network.
+    fn spawn_sandbox_release(&mut self) {
+        self.observed.busy.insert(labels::SANDBOX.into(), Work::Clearing);
+
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+        let sandbox = self.observed.sandbox.clone();
+
+        let gate = self.slow_motion_gate(PacedJob::ReleaseSandbox);
+        self.spawn_job(gate.run(async move {
+            let result = apply::release_sandbox(&ctx, &pod, sandbox).await;
+            JobResult::Released(result.map_err(StepError::from))
+        }));
     }
 
-    fn clean_up(&mut self, now: Timestamp) {
-        self.ctx.pods.stopped(&self.inbox);
-        if self.is_status_written(now) {
-            let (ctx, pod, sandbox) = self.begin_clearing();
-            let job = async move { apply::clean_up(&ctx, &pod, sandbox).await };
-            self.spawn_job(self.pace(Job::CleanUp).run(job.err_into().map(JobResult::Cleaned)));
+    /// Spawns the job that removes everything that belongs to the pod from this node.
+    fn spawn_clean_up(&mut self, now: Timestamp) {
+        // All containers have stopped, so other pods no longer have to wait for this pod.
+        self.ctx.pods.unblock_waiting_pods(&self.inbox);
+
+        // The final status is computed from the containers, so it must be written first.
+        if !self.ensure_final_status(now) {
+            return;
         }
+        self.observed.busy.insert(labels::SANDBOX.into(), Work::Clearing);
+
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+        let sandbox = self.observed.sandbox.clone();
+
+        let gate = self.slow_motion_gate(PacedJob::CleanUp);
+        self.spawn_job(gate.run(async move {
+            let result = apply::clean_up(&ctx, &pod, sandbox).await;
+            JobResult::Cleaned(result.map_err(StepError::from))
+        }));
     }
 
-    fn delete_object(&mut self) {
-        if !self.deleted && !self.reporting && !self.observed.busy.contains_key(labels::SANDBOX) {
-            let (ctx, pod, _) = self.begin_clearing();
-            let job = async move { api::delete_object(&ctx.client, &pod).await };
-            self.spawn_job(job.err_into().map(JobResult::Deleted));
-        }
-    }
-
-    /// Whether the API has the final status, which is necessary before the pod's
-    /// remains are removed. True for a pod that is missing in the API.
-    fn is_status_written(&mut self, now: Timestamp) -> bool {
+    /// Starts writing the pod's final status if necessary. Returns `true` if the API already has
+    /// that status, or if the pod no longer exists in the API.
+    fn ensure_final_status(&mut self, now: Timestamp) -> bool {
         if self.gone {
             return true;
         }
-        self.report(now);
-        !self.reporting && !self.report_retry.waits(now)
+        self.report_status(now);
+        !self.is_writing_status && !self.report_retry.is_waiting(now)
     }
 
-    /// Marks the pod as a whole as busy with its end. Returns the arguments of the job.
-    fn begin_clearing(&mut self) -> (Arc<Context>, Arc<Pod>, Option<Attempt>) {
+    /// Spawns the job that deletes the Pod object from the API, unless the object is already
+    /// deleted or another job must finish first.
+    fn spawn_object_deletion(&mut self) {
+        let is_busy = self.is_writing_status || self.observed.busy.contains_key(labels::SANDBOX);
+        if self.has_deleted_object || is_busy {
+            return;
+        }
         self.observed.busy.insert(labels::SANDBOX.into(), Work::Clearing);
-        (self.ctx.clone(), self.pod.clone(), self.observed.sandbox.clone())
+
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+
+        self.spawn_job(async move {
+            let result = api::delete_object(&ctx.client, &pod).await;
+            JobResult::Deleted(result.map_err(StepError::from))
+        });
     }
 
-    fn set_up(&mut self, attempt: u32) {
-        let changed = self.observed.sandbox.as_ref().is_some_and(|old| !old.is_running());
-        if changed && self.observed.setup_failure.is_none() {
+    /// Spawns the job that prepares the volumes, starts the sandbox and connects the sandbox to
+    /// the network.
+    fn spawn_set_up(&mut self, attempt: u32) {
+        // If a sandbox is replaced, record an Event, but not again for each retry.
+        let is_sandbox_lost = self.observed.sandbox.as_ref().is_some_and(|old| !old.is_running());
+        if is_sandbox_lost && self.observed.setup_failure.is_none() {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.ctx.recorder.pod(&self.pod, None, Severity::Normal, "SandboxChanged", message);
         }
         self.observed.busy.insert(labels::SANDBOX.into(), Work::Starting);
+
         let ctx = self.ctx.clone();
         let pod = self.desired.clone();
-        let old = self.observed.sandbox.clone();
-        let shared = self.shared.clone();
-        let known = self.volumes.clone().unwrap_or_default();
-        let pace = self.pace(Job::SetUp);
-        let handle = self.spawn_job(pace.run(async move {
-            JobResult::SetUp(apply::set_up(&ctx, &pod, attempt, old, &shared, &known).await)
+        let old_sandbox = self.observed.sandbox.clone();
+        let shared = self.jobs.shared.clone();
+        let volumes = self.volumes.prepared.clone().unwrap_or_default();
+
+        let gate = self.slow_motion_gate(PacedJob::SetUp);
+        let job = self.spawn_job(gate.run(async move {
+            let result = apply::set_up(&ctx, &pod, attempt, old_sandbox, &shared, &volumes).await;
+            JobResult::SetUp(result)
         }));
-        self.starting.insert(labels::SANDBOX.into(), handle);
+        self.jobs.starts.insert(labels::SANDBOX.into(), job);
     }
 
-    fn start(&mut self, name: &str, attempt: u32, crashes: u32) {
+    /// Spawns the job that creates and starts a new attempt of the container `name`.
+    fn spawn_start(&mut self, name: &str, attempt: u32, crashes: u32) {
         let Some(sandbox) = self.observed.live_sandbox().cloned() else { return };
-        // After a restart of the agent the volumes must be prepared once.
-        let Some(volumes) = self.volumes.clone() else {
-            self.volumes_stale = true;
-            return self.refresh_volumes();
+
+        // The volumes may not be prepared yet, for example after a restart of the agent. Prepare
+        // them first. A later plan will start the container.
+        let Some(volumes) = self.volumes.prepared.clone() else {
+            self.volumes.is_stale = true;
+            self.spawn_volume_refresh();
+            return;
         };
-        let start = apply::Start {
+
+        let parameters = apply::Start {
             name: name.to_owned(),
             attempt,
             crashes,
             sandbox,
             ips: self.observed.ips.clone(),
             volumes,
-            target: self.target_of(name),
-            shared: self.shared.clone(),
+            target: self.target_container_id(name),
+            shared: self.jobs.shared.clone(),
         };
         self.observed.busy.insert(name.to_owned(), Work::Starting);
+
         let ctx = self.ctx.clone();
         let pod = self.desired.clone();
-        let pace = self.pace(Job::Start(name));
-        let handle = self.spawn_job(pace.run(async move {
-            let result = apply::start(&ctx, &pod, &start).await;
-            JobResult::Start(start.name, result)
+
+        let gate = self.slow_motion_gate(PacedJob::Start { name });
+        let job = self.spawn_job(gate.run(async move {
+            let result = apply::start(&ctx, &pod, &parameters).await;
+            JobResult::Start { name: parameters.name, result }
         }));
-        self.starting.insert(name.to_owned(), handle);
+        self.jobs.starts.insert(name.to_owned(), job);
     }
 
     /// The container whose process namespace an ephemeral container shares.
-    fn target_of(&self, name: &str) -> Result<Option<String>, String> {
-        let ephemeral = spec(&self.pod).ephemeral_containers.iter().flatten();
-        let target = ephemeral.filter(|own| own.name == name).find_map(|own| {
-            own.target_container_name.as_deref().filter(|target| !target.is_empty())
-        });
+    fn target_container_id(&self, name: &str) -> Result<Option<String>, String> {
+        let ephemeral_containers = spec(&self.pod).ephemeral_containers.iter().flatten();
+        let target = ephemeral_containers
+            .filter(|container| container.name == name)
+            .filter_map(|container| container.target_container_name.as_deref())
+            .find(|target| !target.is_empty());
         let Some(target) = target else { return Ok(None) };
         match self.observed.current(target) {
             Some(attempt) if attempt.is_running() => Ok(Some(attempt.id().to_owned())),
@@ -206,145 +223,72 @@ impl Worker {
         }
     }
 
-    fn resize(&mut self, name: &str, id: &str, limits: Limits) {
+    /// Spawns the job that changes the resource limits of the running container `name`.
+    fn spawn_resize(&mut self, name: &str, id: &str, limits: Limits) {
         self.observed.busy.insert(name.to_owned(), Work::Resizing);
+
         let ctx = self.ctx.clone();
         let pod = self.desired.clone();
         let name = name.to_owned();
         let id = id.to_owned();
-        let pace = self.pace(Job::Resize(&name));
-        self.spawn_job(pace.run(async move {
+
+        let gate = self.slow_motion_gate(PacedJob::Resize { name: &name });
+        self.spawn_job(gate.run(async move {
             let result = apply::resize(&ctx, &pod, &id, &limits).await;
-            JobResult::Resize(name, id, result.map_err(StepError::from))
+            JobResult::Resize { name, id, result: result.map_err(StepError::from) }
         }));
     }
 
-    fn stop(&mut self, stop: apply::Stop, now: Timestamp) {
-        // Only stops for a restart have a message.
+    /// Spawns the job that stops a container. It replaces an older stop job of that container.
+    fn spawn_stop(&mut self, stop: apply::Stop, now: Timestamp) {
+        // Only a stop for a restart has a message. Record the message, so that the container is
+        // restarted even if it exits with the code 0.
         if !stop.message.is_empty() {
-            self.request_kill(&stop.id, &stop.message);
+            self.record_kill_request(&stop.id, &stop.message);
         }
-        let until = later(now, signed(stop.grace));
-        let key = stop.name.clone();
-        let id = stop.id.clone();
-        self.observed.busy.insert(key.clone(), Work::Stopping(until));
+        let deadline = later(now, signed(stop.grace));
+        self.observed.busy.insert(stop.name.clone(), Work::Stopping(deadline));
+
         let ctx = self.ctx.clone();
         let pod = self.pod.clone();
-        let name = key.clone();
-        let pace = self.pace(Job::Stop(&name, &stop.message));
-        let handle = self.spawn_job(pace.run(async move {
+        let name = stop.name.clone();
+        let id = stop.id.clone();
+        let job_key = stop.name.clone();
+
+        let gate = self.slow_motion_gate(PacedJob::Stop { name: &name, reason: &stop.message });
+        let job = self.spawn_job(gate.run(async move {
             let result = apply::stop(&ctx, &pod, stop).await;
-            JobResult::Stop(name, id, result)
+            JobResult::Stop { name, id, result }
         }));
-        if let Some(overtaken) = self.stopping.insert(key, handle) {
-            overtaken.abort();
+
+        // An older stop job has a longer grace period, which no longer applies.
+        let older_job = self.jobs.stops.insert(job_key, job);
+        if let Some(older_job) = older_job {
+            older_job.abort();
         }
     }
 
     /// Records the first reason for killing a container.
-    pub(super) fn request_kill(&mut self, id: &str, message: &str) {
+    pub(super) fn record_kill_request(&mut self, id: &str, message: &str) {
         let request = KillRequest { message: message.to_owned(), grace_seconds: None };
-        self.observed.health.entry(id.to_owned()).or_default().kill_request.get_or_insert(request);
+        let health = self.observed.health.entry(id.to_owned()).or_default();
+        health.kill_request.get_or_insert(request);
     }
 
     /// Aborts all starts and lists the containers that they created.
-    async fn abandon(&mut self) -> bool {
-        for (name, job) in std::mem::take(&mut self.starting) {
+    async fn abort_start_jobs(&mut self) {
+        for (name, job) in std::mem::take(&mut self.jobs.starts) {
             job.abort();
             self.observed.busy.remove(&name);
         }
-        self.shared.created().await;
+
+        // The runtime completes a call that creates a container, even if the job was aborted.
+        // Wait for these calls, so that the new list includes their containers.
+        self.jobs.shared.created().await;
         match apply::containers_of(&self.ctx, &self.pod).await {
-            Ok(found) => self.observe_list(found).await,
+            Ok(containers) => self.observe_container_list(containers).await,
             // The clean-up lists containers again.
             Err(error) => debug!(%error, "containers not listed"),
         }
-        true
-    }
-
-    /// Time of the next volume refresh.
-    pub(super) fn volumes_due(&self, now: Timestamp) -> Option<Timestamp> {
-        let is_over = self.observed.cleaned || self.gone || !self.needs_volumes(now);
-        if is_over || self.observed.live_sandbox().is_none() {
-            return None;
-        }
-        // A refresh beside the pod's clean-up would mount the volumes again.
-        if [VOLUMES, labels::SANDBOX].iter().any(|job| self.observed.busy.contains_key(*job)) {
-            return None;
-        }
-        let stale = self.volumes_stale.then_some(now);
-        let due = stale.or(self.volumes.as_ref().and_then(|volumes| volumes.renew_at));
-        due.map(|due| self.volumes_retry.waits_until(now).map_or(due, |retry| retry.max(due)))
-    }
-
-    fn refresh_volumes(&mut self) {
-        if self.observed.busy.contains_key(VOLUMES) || self.volumes_retry.waits(skiff_clock::now())
-        {
-            return;
-        }
-        self.volumes_stale = false;
-        self.observed.busy.insert(VOLUMES.into(), Work::Clearing);
-        let ctx = self.ctx.clone();
-        let pod = self.desired.clone();
-        let ips = self.observed.ips.clone();
-        let tokens = self.shared.tokens.clone();
-        let known = self.volumes.clone().unwrap_or_default();
-        self.refreshing = Some(self.spawn_job(async move {
-            JobResult::Volumes(apply::prepare_volumes(&ctx, &pod, &ips, &tokens, &known).await)
-        }));
-    }
-
-    /// Starts probing all running containers.
-    pub(super) async fn watch_probes(&mut self) {
-        // Find the containers whose probes can begin: those past their postStart hook.
-        let shown = self.api_pod();
-        let mut targets = Vec::new();
-        for (name, attempt) in self.observed.running() {
-            let Some(container) = container_named(&self.pod, name) else { continue };
-            let probes =
-                [&container.liveness_probe, &container.readiness_probe, &container.startup_probe];
-            let pending =
-                self.observed.health.get(attempt.id()).is_some_and(|health| health.hook_pending);
-            if self.probed.contains(attempt.id())
-                || pending
-                || probes.iter().all(|probe| probe.is_none())
-            {
-                continue;
-            }
-            let age =
-                attempt.started().map_or(Duration::ZERO, |at| elapsed(at, skiff_clock::now()));
-            let status = shown.as_ref().and_then(|shown| attempt.status_in(shown));
-            targets.push((container.into_owned(), attempt.id().to_owned(), age, status));
-        }
-
-        // Start each from the health that the API has, which an earlier agent may have written.
-        for (container, id, age, status) in targets {
-            let mut known = initial_health(&container, status);
-            // A pod that was marked as not ready while no agent ran must pass a probe first.
-            known.ready = known.ready.map(|was| was && shown.as_deref().is_some_and(is_ready));
-            if let Some(health) = self.observed.health.get(&id) {
-                known.kill_request.clone_from(&health.kill_request);
-            }
-            self.observed.health.insert(id.clone(), known.clone());
-            let host = if spec(&self.pod).host_network == Some(true) {
-                self.ctx.node_ips.first().copied()
-            } else {
-                let reported_ip = || status.and_then(|_| self.known_addresses().first().copied());
-                self.observed.ips.first().copied().or_else(reported_ip)
-            };
-            // An adopted pod may have no address until it is set up.
-            if host.is_none() {
-                continue;
-            }
-            self.probed.insert(id.clone());
-            let about = About::pod(&self.pod, Some(&container.name));
-            self.ctx.probes.watch(Target { about, container, id, host, known, age }).await;
-        }
-    }
-
-    /// The pod's addresses in the API, from before the agent was restarted.
-    pub(super) fn known_addresses(&self) -> Vec<IpAddr> {
-        let ips = self.api_pod().and_then(|shown| shown.status.as_ref()?.pod_ips.clone());
-        ips.iter().flatten().filter_map(|known| known.ip.parse().ok()).collect()
     }
 }

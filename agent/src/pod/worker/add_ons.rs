@@ -8,45 +8,51 @@ use super::super::context::Context;
 use super::super::inbox::Inbox;
 use super::super::plan::grace_left;
 use super::Worker;
-use crate::add_on::{Companion, Sandbox, Wake, Wishes};
+use crate::add_on::{Companion, CompanionRequests, Sandbox, WakeWorker};
 use crate::events::Severity;
 use crate::runtime::{State, labels};
 
-pub(super) fn companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn Companion>> {
+pub(super) fn create_companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn Companion>> {
     let inbox = inbox.clone();
-    let wake: Wake = Arc::new(move || inbox.wake.notify_one());
+    let wake: WakeWorker = Arc::new(move || inbox.wake.notify_one());
     let add_ons = ctx.pods.add_ons.get().into_iter().flatten();
     add_ons.filter_map(|add_on| add_on.clone().companion(wake.clone())).collect()
 }
 
 impl Worker {
-    pub(super) fn ask_add_ons(&mut self, now: Timestamp) {
+    pub(super) fn collect_add_on_requests(&mut self, now: Timestamp) {
+        // Describe the sandbox for the add-ons.
         let observed = &self.observed;
         let has_begun = observed.containers.keys().any(|name| observed.current(name).is_some());
-        let live = observed.live_sandbox().filter(|_| !observed.cleaned).map(|it| &it.container);
-        // An adopted pod may wait long for its volumes before it is set up again, so its status
-        // stands in.
+        let live_sandbox = match observed.live_sandbox() {
+            Some(attempt) if !observed.cleaned => Some(&attempt.container),
+            _ => None,
+        };
+        // An adopted pod has no observed addresses until it is set up again, and the set-up may
+        // wait a long time for volumes. Until then, use the addresses in the pod's status.
         let is_adopted = has_begun && observed.ips.is_empty();
         let sandbox = Sandbox {
-            pid: live.and_then(|it| match it.state {
+            pid: live_sandbox.and_then(|container| match container.state {
                 State::Running { pid, .. } => Some(pid),
                 State::Created | State::Exited { .. } => None,
             }),
-            addresses: if is_adopted { self.known_addresses() } else { observed.ips.clone() },
-            handler: live.map_or("", |it| it.label(labels::HANDLER)),
+            addresses: if is_adopted { self.addresses_in_api() } else { observed.ips.clone() },
+            handler: live_sandbox.map_or("", |container| container.label(labels::HANDLER)),
             has_begun,
             grace: grace_left(&self.pod, self.gone, observed, now),
         };
-        let mut all = Wishes::default();
+
+        // Call each add-on, and combine the requests of all add-ons.
+        let mut combined = CompanionRequests::default();
         for companion in &mut self.companions {
-            let one = companion.follow(&self.pod, &sandbox, now);
-            if let Some((reason, message)) = one.warning {
+            let requests = companion.observe_pod(&self.pod, &sandbox, now);
+            if let Some((reason, message)) = requests.warning {
                 self.ctx.recorder.pod(&self.pod, None, Severity::Warning, reason, message);
             }
-            all.holds_starts |= one.holds_starts;
-            all.restart_grace = all.restart_grace.or(one.restart_grace);
-            all.due = all.due.into_iter().chain(one.due).min();
+            combined.holds_starts |= requests.holds_starts;
+            combined.restart_grace = combined.restart_grace.or(requests.restart_grace);
+            combined.due = [combined.due, requests.due].into_iter().flatten().min();
         }
-        self.wishes = all;
+        self.wishes = combined;
     }
 }

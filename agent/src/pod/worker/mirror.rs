@@ -8,70 +8,99 @@ use skiff_api::pod::is_static;
 
 use super::super::api;
 use super::super::static_pods::mirror_of;
+use super::retry::Retry;
 use super::{JobResult, Worker};
 use crate::error::StepError;
 use crate::revision::revision_of;
 
-/// State of the pod's object in the API.
+/// Tracks whether a static pod has a mirror pod in the API.
+pub(super) struct MirrorTracker {
+    /// What the worker knows about the mirror pod.
+    state: MirrorState,
+    /// The back-off after a failure to create the mirror pod.
+    pub(super) retry: Retry,
+}
+
+/// The worker's knowledge of a pod's mirror pod.
 #[derive(Debug)]
-pub(super) enum Mirror {
-    /// Not a static pod: the object is the pod itself.
-    None,
-    /// Unknown until the API was listed.
+enum MirrorState {
+    /// The pod is not a static pod. It exists in the API itself, so it needs no mirror pod.
+    NotNeeded,
+    /// The agent has not listed the pods in the API yet, so a mirror pod may or may not exist.
     Unknown,
-    /// There is no mirror.
+    /// The API has no mirror pod for this static pod.
     Missing,
-    /// A mirror is being created.
+    /// A job is creating the mirror pod.
     Creating,
-    /// The mirror exists.
+    /// The mirror pod exists. The value has the static pod's spec, and the mirror pod's metadata
+    /// and status.
     Present(Arc<Pod>),
 }
 
-impl Mirror {
-    pub(super) fn of(pod: &Pod) -> Self {
-        if is_static(pod) { Self::Unknown } else { Self::None }
+impl MirrorTracker {
+    /// Creates the tracker for a new worker of `pod`.
+    pub(super) fn new(pod: &Pod) -> Self {
+        let state = if is_static(pod) { MirrorState::Unknown } else { MirrorState::NotNeeded };
+        Self { state, retry: Retry::default() }
+    }
+
+    /// Takes over what an old worker knew about the mirror pod, after that worker has panicked.
+    pub(super) fn inherit_state(&mut self, old: Self) {
+        self.state = match old.state {
+            // The job that was creating the mirror pod was aborted together with the old worker.
+            MirrorState::Creating => MirrorState::Missing,
+            state => state,
+        };
     }
 }
 
 impl Worker {
     /// The object in the API that shows the pod's status; `None` without one.
     pub(in crate::pod) fn api_pod(&self) -> Option<Arc<Pod>> {
-        match &self.mirror {
-            Mirror::None => Some(self.pod.clone()),
-            Mirror::Present(shown) => Some(shown.clone()),
-            Mirror::Unknown | Mirror::Missing | Mirror::Creating => None,
+        match &self.mirror.state {
+            MirrorState::NotNeeded => Some(self.pod.clone()),
+            MirrorState::Present(api_pod) => Some(api_pod.clone()),
+            MirrorState::Unknown | MirrorState::Missing | MirrorState::Creating => None,
         }
     }
 
     /// Updates the state of the mirror.
     pub(super) fn observe_mirror(&mut self, mirror: Option<Arc<Pod>>) {
         let Some(mirror) = mirror else {
-            self.mirror = Mirror::Missing;
+            self.mirror.state = MirrorState::Missing;
             return;
         };
-        let continues = |known: Arc<Pod>| {
+
+        // A new mirror pod, or an older version from a restore, lacks the status that the worker
+        // has written. Forget that write, so that the status is written again.
+        let continues_known_object = self.api_pod().is_some_and(|known| {
             known.metadata.uid == mirror.metadata.uid
                 && revision_of(&known.metadata) <= revision_of(&mirror.metadata)
-        };
-        if !self.api_pod().is_some_and(continues) {
-            // A new or restored object lacks the status that was reported.
+        });
+        if !continues_known_object {
             self.reported = None;
         }
-        let mut shown = (*self.pod).clone();
-        shown.metadata = mirror.metadata.clone();
-        shown.status.clone_from(&mirror.status);
-        self.mirror = Mirror::Present(Arc::new(shown));
+
+        // Combine the static pod's spec with the mirror pod's metadata and status.
+        let mut api_pod = (*self.pod).clone();
+        api_pod.metadata = mirror.metadata.clone();
+        api_pod.status.clone_from(&mirror.status);
+        self.mirror.state = MirrorState::Present(Arc::new(api_pod));
     }
 
     /// Creates a missing mirror.
     pub(super) fn ensure_mirror(&mut self, now: Timestamp) {
-        if !matches!(self.mirror, Mirror::Missing) || self.gone || self.mirror_retry.waits(now) {
+        let is_missing = matches!(self.mirror.state, MirrorState::Missing);
+        if !is_missing || self.gone || self.mirror.retry.is_waiting(now) {
             return;
         }
-        self.mirror = Mirror::Creating;
+        self.mirror.state = MirrorState::Creating;
+
         let ctx = self.ctx.clone();
         let mirror = mirror_of(&self.pod);
-        self.spawn_job(async move { JobResult::Mirrored(api::create_mirror(&ctx, &mirror).await) });
+        self.spawn_job(
+            async move { JobResult::Mirrored(api::create_mirror_pod(&ctx, &mirror).await) },
+        );
     }
 
     /// Handles the result of a creation.
@@ -80,29 +109,30 @@ impl Worker {
         result: Result<Option<Arc<Pod>>, StepError>,
         now: Timestamp,
     ) {
+        // The watch of the API may have changed the state while the job was running.
+        let is_still_creating = matches!(self.mirror.state, MirrorState::Creating);
         match result {
-            Ok(made) => {
-                self.mirror_retry.succeeded();
-                // An existing mirror arrives through the watch.
-                if let (Some(made), Mirror::Creating) = (made, &self.mirror) {
-                    self.observe_mirror(Some(made));
+            Ok(created) => {
+                self.mirror.retry.reset();
+                // If a mirror pod already existed, the watch will deliver it.
+                if created.is_some() && is_still_creating {
+                    self.observe_mirror(created);
                 }
             }
             Err(error) => {
                 tracing::debug!(error = error.to_string(), "mirror not made, will be tried again");
-                self.mirror_retry.failed(now);
-                if matches!(self.mirror, Mirror::Creating) {
-                    self.mirror = Mirror::Missing;
+                self.mirror.retry.record_failure(now);
+                if is_still_creating {
+                    self.mirror.state = MirrorState::Missing;
                 }
             }
         }
     }
 
     /// Deletes the mirror of a removed static pod.
-    pub(super) async fn remove_mirror(&self) {
-        if let Mirror::Present(shown) = &self.mirror
-            && let Err(error) = api::delete_object(&self.ctx.client, shown).await
-        {
+    pub(super) async fn delete_mirror_pod(&self) {
+        let MirrorState::Present(api_pod) = &self.mirror.state else { return };
+        if let Err(error) = api::delete_object(&self.ctx.client, api_pod).await {
             // The agent deletes it after its next start.
             tracing::warn!(error, "mirror not deleted");
         }

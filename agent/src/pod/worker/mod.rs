@@ -27,10 +27,15 @@ mod add_ons;
 mod mirror;
 mod observe;
 mod paced;
+mod probes;
 mod recover;
+mod resize;
 mod results;
+mod retry;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::{Arc, PoisonError};
 
@@ -44,271 +49,314 @@ use super::admit::Refusal;
 use super::apply::Shared;
 use super::context::Context;
 use super::inbox::Inbox;
-use super::model::{Disruption, Observed, back_off, waits_until};
+use super::model::{Disruption, Observed};
 use super::plan::{Plan, outcome, plan_pod_with};
-use super::report::Reported;
-use super::resize::{self, Pending};
+use super::report::ReportedStatus;
 use super::status::disruption_of;
-use crate::add_on::{Companion, Wishes};
+use crate::add_on::{Companion, CompanionRequests};
 use crate::events::Severity;
-use crate::publish::publish;
+use crate::publish::publish_if_changed;
 use crate::runtime::Container;
-use crate::volume::Volumes;
 
-use mirror::Mirror;
+use mirror::MirrorTracker;
 pub(super) use results::JobResult;
+use retry::Retry;
 use skiff_api::pod::{spec, uid};
 use skiff_clock::WallTimer;
-
-/// Back-off after a failed step.
-#[derive(Default)]
-pub(super) struct Retry {
-    failed_at: Option<Timestamp>,
-    count: u32,
-}
-
-impl Retry {
-    fn failed(&mut self, now: Timestamp) {
-        self.count += 1;
-        self.failed_at = Some(now);
-    }
-
-    fn succeeded(&mut self) {
-        *self = Self::default();
-    }
-
-    pub(super) fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
-        // Starts with short delays, because most failures are a restart of some
-        // component.
-        let wait = back_off(self.count).as_secs() / 10;
-        waits_until(self.failed_at?, SignedDuration::from_secs(wait.max(1)), now)
-    }
-
-    pub(super) fn waits(&self, now: Timestamp) -> bool {
-        self.waits_until(now).is_some()
-    }
-}
+use volumes::VolumeState;
 
 /// The worker of one pod.
 pub struct Worker {
+    // These fields connect the worker to the rest of the agent.
+    /// The services that all workers share, such as the API client and the container runtime.
     pub(super) ctx: Arc<Context>,
+    /// The messages that other parts of the agent send to this worker.
     inbox: Arc<Inbox>,
-    /// The pod in the API.
+
+    // These fields describe the desired state of the pod.
+    /// The newest version of the pod that the worker has received.
     pub(super) pod: Arc<Pod>,
-    /// The pod as it should run; while a resize waits, with its current resources.
+    /// The pod as it should run now. It is the same as `pod`, except that it keeps the old
+    /// resources while a resize has to wait.
     desired: Arc<Pod>,
-    /// Whether the API, or the manifest of a static pod, no longer has the pod.
+    /// Whether the pod no longer exists in the API or, for a static pod, in its manifest file.
     pub(super) gone: bool,
-    mirror: Mirror,
-    mirror_retry: Retry,
+
+    // These fields describe the observed state of the pod.
+    /// The pod's containers on this node, with their probe results and recent failures.
     pub(super) observed: Observed,
-    /// `None` until this worker has prepared them.
-    volumes: Option<Volumes>,
+    /// Whether the container runtime is down. The worker then plans nothing until it gets a new
+    /// list of the containers.
+    is_runtime_down: bool,
+
+    // These fields belong to the features in `mirror.rs`, `volumes.rs`, `probes.rs` and
+    // `add_ons.rs`.
+    /// The mirror pod that shows a static pod in the API.
+    mirror: MirrorTracker,
+    /// The pod's prepared volumes, and the state of their refresh.
+    volumes: VolumeState,
+    /// The ids of the containers whose probes are running.
+    probed_containers: BTreeSet<String>,
+    /// One companion for each add-on that follows this pod. The worker calls them before each plan.
     pub(super) companions: Vec<Box<dyn Companion>>,
-    /// The wishes of all companions together.
-    wishes: Wishes,
-    /// State shared by its jobs.
-    shared: Shared,
-    /// Ids of running containers, for stops that wait for others.
-    running_tx: watch::Sender<BTreeSet<String>>,
-    /// The last status that the API accepted.
-    pub(super) reported: Option<Reported>,
-    /// Whether a status write is in flight.
-    pub(super) reporting: bool,
-    /// Arrival of the pod, until its start is measured.
-    pub(super) arrived: Option<std::time::Instant>,
+    /// The combined requests of all add-ons for the next plan.
+    wishes: CompanionRequests,
+
+    // `pod/report.rs` uses these fields to write the pod's status.
+    /// The last status of the pod that the API server has accepted.
+    pub(super) reported: Option<ReportedStatus>,
+    /// Whether a job is writing the pod's status now.
+    pub(super) is_writing_status: bool,
+    /// The back-off after a failed write of the pod's status.
     pub(super) report_retry: Retry,
-    /// Time until which a status is held back for further changes.
+    /// The time until which a new status is delayed, so that one write can include more changes.
     pub(super) report_deferred_until: Option<Timestamp>,
-    /// Back-off of clean-up and deletion.
+    /// The time at which the worker was created. It becomes `None` when the duration of the pod's
+    /// start has been recorded in a metric.
+    pub(super) arrived_at: Option<std::time::Instant>,
+
+    // These fields track the removal of the pod.
+    /// The back-off after a failure to release the sandbox, to clean up, or to delete the object.
     end_retry: Retry,
-    /// Whether a source of the volumes may have changed since their last refresh.
-    volumes_stale: bool,
-    volumes_retry: Retry,
-    /// The running refresh of volumes.
-    refreshing: Option<AbortHandle>,
-    jobs: JoinSet<JobResult>,
-    /// Jobs by container that can be aborted.
-    starting: BTreeMap<String, AbortHandle>,
-    /// Running stops by container; a replaced job no longer counts.
-    stopping: BTreeMap<String, AbortHandle>,
-    /// Ids of the containers that are being probed.
-    probed: BTreeSet<String>,
-    /// Whether this worker has deleted the pod's object.
-    pub(super) deleted: bool,
-    /// The runtime is down. Nothing is planned until its containers are listed again.
-    runtime_lost: bool,
-    /// Started before the last plan.
+    /// Whether this worker has deleted the Pod object from the API.
+    pub(super) has_deleted_object: bool,
+
+    // Between two passes, the worker waits for its inbox and for these two fields.
+    /// The slow steps that are running in separate tasks.
+    jobs: Jobs,
+    /// The timer for the next pass. It also detects whether the clock has jumped since the
+    /// beginning of the last pass.
     timer: WallTimer,
 }
 
+/// The running jobs of one worker, and the state that these jobs share.
+#[derive(Default)]
+struct Jobs {
+    /// The pod's service account tokens, and the pending calls that create containers.
+    shared: Shared,
+    /// Announces the ids of the running containers. The stop job of a sidecar uses the ids to wait
+    /// until other containers have exited.
+    running_tx: watch::Sender<BTreeSet<String>>,
+    /// The tasks of all running jobs.
+    tasks: JoinSet<JobResult>,
+    /// The jobs that start a container or the sandbox, by container name. They are aborted if the
+    /// pod should no longer run.
+    starts: BTreeMap<String, AbortHandle>,
+    /// The newest stop job of each container, by container name. It is aborted if a more urgent
+    /// stop job replaces it.
+    stops: BTreeMap<String, AbortHandle>,
+}
+
 impl Worker {
-    /// Creates a worker for `pod`. `found` are its containers on this node; `refused`
+    /// Creates a worker for `pod`. `containers` are its containers on this node; `refused`
     /// is set if it was not admitted.
     pub fn new(
         ctx: Arc<Context>,
         inbox: Arc<Inbox>,
         pod: Arc<Pod>,
         gone: bool,
-        found: Vec<Container>,
+        containers: Vec<Container>,
         refused: Option<Refusal>,
     ) -> Self {
-        let mut observed = Observed::new(found);
-        // Other sandboxes are set up again to get their address.
-        let is_found = observed.live_sandbox().is_some() && spec(&pod).host_network == Some(true);
+        let mut observed = Observed::new(containers);
         observed.disruption = disruption_of(&pod);
         observed.refused = refused;
         if let Some(Refusal { reason, message }) = &observed.refused {
             ctx.recorder.pod(&pod, None, Severity::Warning, reason, message.clone());
         }
+
+        // The tokens and objects in the volumes may have changed while no agent was running.
+        // An adopted sandbox is normally set up again to get its address, which also updates the
+        // volumes. A sandbox in the host's network skips that step, so it needs a refresh.
+        let are_volumes_stale =
+            observed.live_sandbox().is_some() && spec(&pod).host_network == Some(true);
+
         Self {
-            companions: add_ons::companions(&ctx, &inbox),
+            companions: add_ons::create_companions(&ctx, &inbox),
+            wishes: CompanionRequests::default(),
             ctx,
             inbox,
             desired: pod.clone(),
-            mirror: Mirror::of(&pod),
-            mirror_retry: Retry::default(),
+            mirror: MirrorTracker::new(&pod),
             pod,
             gone,
             observed,
-            volumes: None,
-            wishes: Wishes::default(),
-            shared: Shared::default(),
-            running_tx: watch::Sender::default(),
+            is_runtime_down: false,
+            volumes: VolumeState::new(are_volumes_stale),
+            probed_containers: BTreeSet::new(),
             reported: None,
-            reporting: false,
-            arrived: Some(std::time::Instant::now()),
+            is_writing_status: false,
             report_retry: Retry::default(),
             report_deferred_until: None,
+            arrived_at: Some(std::time::Instant::now()),
             end_retry: Retry::default(),
-            // Tokens and objects may have changed while no agent was running.
-            volumes_stale: is_found,
-            volumes_retry: Retry::default(),
-            refreshing: None,
-            jobs: JoinSet::new(),
-            starting: BTreeMap::new(),
-            stopping: BTreeMap::new(),
-            probed: BTreeSet::new(),
-            deleted: false,
-            runtime_lost: false,
+            has_deleted_object: false,
+            jobs: Jobs::default(),
             timer: WallTimer::start(),
         }
     }
 
     /// The loop of the worker. Ends with the pod, or when cancelled.
     async fn reconcile(&mut self, cancel: &CancellationToken) {
-        self.read_details().await;
+        self.read_container_details().await;
         loop {
-            // Observe: complete the picture that messages and finished jobs have left.
             let now = self.read_clock();
-            self.note_deletion(now);
-            self.restore_addresses(now);
-            self.ask_add_ons(now);
-            self.admit_resize();
-            self.publish_running();
-            self.forget_probes().await;
-            // Registered first, so that a new container is not started before its
-            // startup probe.
-            self.watch_probes().await;
 
-            // Plan: compare the pod with its containers.
-            let plan = if self.runtime_lost { Plan::default() } else { self.plan(now) };
+            // Observe: complete the worker's knowledge of the pod and its containers.
+            self.observe(now).await;
 
-            // Apply: start each step as a job.
-            self.release_devices(now);
-            let again = self.act(&plan, now).await;
+            // Plan: compare the pod with its containers, and decide on the next steps.
+            let plan = self.plan(now);
 
-            // Report: write the status if it has changed.
+            // Apply: start the steps. Slow steps continue as jobs in the background.
+            self.release_unused_devices(now);
+            let must_plan_again = self.act(&plan, now).await;
+
+            // Report: write the pod's status to the API if the status has changed.
             self.ensure_mirror(now);
-            self.report(now);
-            self.inbox.set_over(self.has_shut_down());
+            self.report_status(now);
+            self.inbox.set_shut_down(self.has_shut_down());
 
-            if again {
+            // If a job was aborted, the observed state has already changed, so do not wait.
+            if must_plan_again {
                 continue;
             }
+
+            // The work is done when the pod exists neither in the API nor on this node.
             if self.gone && self.observed.cleaned {
-                return self.release_all().await;
+                self.release_remaining_resources().await;
+                return;
             }
-            if self.wait(self.due(&plan, now), cancel).await.is_break() {
+
+            // Sleep until a message, a finished job or a deadline requires another pass.
+            let deadline = self.next_pass_deadline(&plan, now);
+            if self.wait_for_change(deadline, cancel).await.is_break() {
                 return;
             }
         }
     }
 
+    /// Performs the observe step of a pass.
+    ///
+    /// This step does not list the pod's containers. `wait_for_change` has already updated them
+    /// from the messages and job results that woke the worker. This step adds the other facts that
+    /// the plan needs.
+    async fn observe(&mut self, now: Timestamp) {
+        // To stop a pod, the worker needs the start of the grace period and the pod's addresses.
+        self.record_start_of_deletion(now);
+        self.restore_addresses_of_ending_pod(now);
+
+        // Find out what restricts the plan: an add-on may delay the start of containers, and a
+        // resize may not fit on the node.
+        self.collect_add_on_requests(now);
+        self.admit_resize();
+
+        // Tell the stop jobs and the probes which containers are running now. The probes start
+        // before the plan is made. Otherwise a new container would count as started before it has
+        // passed its startup probe.
+        self.publish_running_containers();
+        self.stop_obsolete_probes().await;
+        self.start_missing_probes().await;
+    }
+
+    /// Decides on the next steps for the pod.
     fn plan(&self, now: Timestamp) -> Plan {
+        // While the container runtime is down, the states of the containers are unknown.
+        if self.is_runtime_down {
+            return Plan::default();
+        }
         plan_pod_with(&self.desired, self.gone, &self.observed, self.wishes.restart_grace, now)
     }
 
-    /// The time for a plan. If the clock was set back, the pod's tokens are not valid yet, and
-    /// so they are due.
+    /// Returns the time for this pass. Also handles a clock that was set back since the last pass.
     fn read_clock(&mut self) -> Timestamp {
-        let jump = std::mem::replace(&mut self.timer, WallTimer::start()).jump();
+        let previous_timer = std::mem::replace(&mut self.timer, WallTimer::start());
+        let jump = previous_timer.jump();
         if jump.is_negative() {
-            self.observed.shift_stops(jump);
-            let mut tokens = self.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
-            tokens.values_mut().for_each(|token| token.renew_at = Timestamp::MIN);
-            self.volumes_stale |= !tokens.is_empty();
+            self.on_clock_set_back(jump);
         }
         skiff_clock::now()
     }
 
+    /// Corrects the worker's timestamps after the clock was set back by `jump`.
+    fn on_clock_set_back(&mut self, jump: SignedDuration) {
+        self.observed.shift_stop_deadlines(jump);
+
+        // The pod's service account tokens now seem to come from the future, so they are not valid
+        // yet. Renew the tokens at once.
+        let mut tokens = self.jobs.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        for token in tokens.values_mut() {
+            token.renew_at = Timestamp::MIN;
+        }
+        self.volumes.is_stale |= !tokens.is_empty();
+    }
+
     /// The time of the next plan, if nothing happens before.
-    fn due(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
-        let due = [
+    fn next_pass_deadline(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
+        let deadlines = [
             plan.deadline,
-            self.volumes_due(now),
+            self.next_volume_refresh(now),
             self.end_retry.waits_until(now),
             self.report_retry.waits_until(now),
             self.report_deferred_until,
             self.wishes.due,
             self.observed.settled_at(now),
-            self.mirror_retry.waits_until(now),
+            self.mirror.retry.waits_until(now),
         ];
-        due.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
-    /// Waits for a message, a finished job or the time `due`, and takes in what has come. Breaks
+    /// Waits for a message, a finished job or the time `deadline`, and takes in what has come. Breaks
     /// when cancelled.
-    async fn wait(
+    async fn wait_for_change(
         &mut self,
-        due: Option<Timestamp>,
+        deadline: Option<Timestamp>,
         cancel: &CancellationToken,
     ) -> ControlFlow<()> {
-        let sleep = self.timer.wait_until(due.unwrap_or(Timestamp::MAX));
+        let sleep = self.timer.wait_until(deadline.unwrap_or(Timestamp::MAX));
         let inbox = self.inbox.clone();
         tokio::select! {
             () = cancel.cancelled() => return ControlFlow::Break(()),
             () = inbox.wake.notified() => self.read_inbox().await,
-            Some(done) = self.jobs.join_next(), if !self.jobs.is_empty() => self.on_job_joined(done).await,
+            Some(joined) = self.jobs.tasks.join_next(), if !self.jobs.tasks.is_empty() => {
+                self.on_job_joined(joined).await;
+            }
             () = sleep => {}
         }
-        // Handles all finished jobs at once.
-        while let Some(done) = self.jobs.try_join_next() {
-            self.on_job_joined(done).await;
+
+        // Handle all other finished jobs too, so that one pass covers all their results.
+        while let Some(joined) = self.jobs.tasks.try_join_next() {
+            self.on_job_joined(joined).await;
         }
         ControlFlow::Continue(())
     }
 
     /// Releases the pod's devices when no container can use them any more: before its
     /// end is reported or its object deleted, because the next pod may need them then.
-    fn release_devices(&self, now: Timestamp) {
-        let quiet = self.observed.busy.is_empty() && self.observed.running().next().is_none();
-        let over = quiet && outcome(&self.pod, &self.observed, now).is_some();
-        if over || self.observed.cleaned {
+    fn release_unused_devices(&self, now: Timestamp) {
+        let has_finished = self.is_idle() && outcome(&self.pod, &self.observed, now).is_some();
+        if has_finished || self.observed.cleaned {
             self.ctx.devices.release(uid(&self.pod));
         }
     }
 
+    /// Whether no container is running, and no job is working on the containers, the sandbox or
+    /// the volumes.
+    fn is_idle(&self) -> bool {
+        self.observed.busy.is_empty() && !self.observed.has_running_containers()
+    }
+
     /// Informs running stops about the remaining containers.
-    fn publish_running(&self) {
-        let running = self.observed.running().map(|(_, attempt)| attempt.id().to_owned());
-        publish(&self.running_tx, running.collect());
+    fn publish_running_containers(&self) {
+        let running_ids = self.observed.running().map(|(_, attempt)| attempt.id().to_owned());
+        publish_if_changed(&self.jobs.running_tx, running_ids.collect());
     }
 
     /// Records when the pod's deletion was noticed, and whether a Service selected it
     /// then.
-    fn note_deletion(&mut self, now: Timestamp) {
-        if self.pod.metadata.deletion_timestamp.is_some() && self.observed.ending_since.is_none() {
+    fn record_start_of_deletion(&mut self, now: Timestamp) {
+        let is_terminating = self.pod.metadata.deletion_timestamp.is_some();
+        if is_terminating && self.observed.ending_since.is_none() {
             self.observed.ending_since = Some(now);
             self.observed.served = self.ctx.objects.is_served(&self.pod);
         }
@@ -316,82 +364,36 @@ impl Worker {
 
     /// Takes the addresses of an adopted pod that ends from its status. It is not set up
     /// again, but its hooks and its last status need them.
-    fn restore_addresses(&mut self, now: Timestamp) {
-        let unknown = self.observed.live_sandbox().is_some() && self.observed.ips.is_empty();
-        let deleted = self.gone || self.observed.ending_since.is_some();
-        if unknown && (deleted || outcome(&self.pod, &self.observed, now).is_some()) {
-            self.observed.ips = self.known_addresses();
+    fn restore_addresses_of_ending_pod(&mut self, now: Timestamp) {
+        let lacks_addresses =
+            self.observed.live_sandbox().is_some() && self.observed.ips.is_empty();
+        if !lacks_addresses {
+            return;
+        }
+
+        let is_deleted = self.gone || self.observed.ending_since.is_some();
+        if is_deleted || outcome(&self.pod, &self.observed, now).is_some() {
+            self.observed.ips = self.addresses_in_api();
         }
     }
 
-    /// Decides which resources the pod gets: the requested ones or, if they do not fit,
-    /// its current ones.
-    fn admit_resize(&mut self) {
-        // Judge a request that differs from the status and is not under way yet.
-        let given = self.reported.as_ref().map(|own| &own.status).or(self.pod.status.as_ref());
-        let asked = given.filter(|given| resize::is_asked(&self.pod, given));
-        let refused = asked.filter(|_| !self.inbox.resizes(&self.pod)).and_then(|given| {
-            // Locked, so that concurrent resizes do not use the same room.
-            let _one = self.ctx.pods.resizing.lock();
-            let pods = self.ctx.pods.pods_and_resizes();
-            let others = pods.iter().map(|(pod, resizes)| (pod.as_ref(), *resizes));
-            let room = &self.ctx.allocatable;
-            let used = resize::used_by_others(&self.pod, others, room);
-            let refused = resize::judge(&self.pod, room, &used);
-            if refused.is_none() {
-                self.inbox.begin_resize(&self.pod);
-            }
-            Some((refused?, given))
-        });
-
-        // A refused pod is planned with the resources that it has.
-        let desired = match &refused {
-            Some((_, given)) => Arc::new(resize::as_given(&self.pod, given)),
-            None => self.pod.clone(),
-        };
-        // Volumes may contain requests and limits.
-        self.volumes_stale |= desired.spec != self.desired.spec;
-        self.desired = desired;
-        let pending = refused.map(|(pending, _)| pending);
-        self.inbox.wait_for_room(pending.as_ref().is_some_and(Pending::is_deferred));
-        self.observed.resize_pending = pending;
-    }
-
-    /// Ends the pod for this reason. Ignored if the pod is already ending, except that
-    /// a restarted agent learns the deadline.
-    fn disrupt(&mut self, why: Disruption) {
-        match (&self.observed.disruption, &why) {
-            (None, Disruption::Evicted { .. } | Disruption::Preempted) => {
-                self.warn(None, why.reason(), why.message().to_owned());
-            }
-            (None | Some(Disruption::Shutdown { .. }), Disruption::Shutdown { .. }) => {}
-            // The new reason is more urgent.
-            (
-                Some(Disruption::Evicted { message, grace }),
-                Disruption::Evicted { grace: now, .. },
-            ) if now < grace => {
-                let message = message.clone();
-                let grace = *now;
-                self.observed.disruption = Some(Disruption::Evicted { message, grace });
-                return;
-            }
-            (Some(_), _) => return,
-        }
-        self.observed.disruption = Some(why);
+    /// Returns the addresses that the pod's status in the API shows. An earlier run of the agent
+    /// may have written them.
+    fn addresses_in_api(&self) -> Vec<IpAddr> {
+        let pod_ips = self.api_pod().and_then(|pod| pod.status.as_ref()?.pod_ips.clone());
+        pod_ips.iter().flatten().filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect()
     }
 
     /// Whether the pod has ended because its machine shuts down, and its status was
     /// reported or the API is unavailable.
     fn has_shut_down(&self) -> bool {
-        matches!(self.observed.disruption, Some(Disruption::Shutdown { .. }))
-            && self.observed.busy.is_empty()
-            && self.observed.running().next().is_none()
-            && !self.reporting
+        let is_shutdown = matches!(self.observed.disruption, Some(Disruption::Shutdown { .. }));
+        is_shutdown && self.is_idle() && !self.is_writing_status
     }
 
     async fn on_job_joined(&mut self, joined: Result<JobResult, JoinError>) {
         match joined {
-            Ok(done) => self.on_job_result(done).await,
+            Ok(result) => self.on_job_result(result).await,
             // The job has left unknown state behind, so the worker starts anew.
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // Aborted, or replaced by a more urgent stop.
@@ -399,18 +401,12 @@ impl Worker {
         }
     }
 
-    async fn forget_all_probes(&mut self) {
-        for id in std::mem::take(&mut self.probed) {
-            self.ctx.probes.forget(&id).await;
-        }
-    }
-
     /// Gives back what the pod holds outside its containers.
-    async fn release_all(&mut self) {
-        self.ctx.pods.stopped(&self.inbox);
-        self.remove_mirror().await;
-        self.forget_all_probes().await;
-        crate::metrics::probes::forget(uid(&self.pod));
+    async fn release_remaining_resources(&mut self) {
+        self.ctx.pods.unblock_waiting_pods(&self.inbox);
+        self.delete_mirror_pod().await;
+        self.stop_all_probes().await;
+        crate::metrics::probes::forget_pod(uid(&self.pod));
         self.ctx.objects.release(uid(&self.pod));
         self.ctx.devices.release(uid(&self.pod));
     }

@@ -1,12 +1,14 @@
 //! Updates a worker's observed state from its inbox and from the runtime.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{container_named, spec};
 use tracing::debug;
 
 use super::super::apply;
-use super::super::model::{Attempt, Observed, Work};
+use super::super::model::{Attempt, Disruption, Observed, Work};
 use super::super::status::user_in;
 use super::{JobResult, Worker};
 use crate::cgroup::controllers;
@@ -17,152 +19,215 @@ use crate::runtime::{Container, RuntimeError, State, labels};
 impl Worker {
     /// Applies all messages since the last read.
     pub(super) async fn read_inbox(&mut self) {
-        let messages = self.inbox.take();
+        let messages = self.inbox.take_messages();
 
-        // The API: the pod, its deletion and its mirror; and the node's wish to end it.
+        // Handle the news about the pod itself.
         if let Some(pod) = messages.pod {
-            // Volumes may contain labels or annotations.
-            if pod.metadata.labels != self.pod.metadata.labels
-                || pod.metadata.annotations != self.pod.metadata.annotations
-            {
-                self.volumes_stale = true;
-                self.retry_configs();
-            }
-            // New ephemeral containers may mount further volumes.
-            if spec(&pod).ephemeral_containers != spec(&self.pod).ephemeral_containers {
-                self.volumes = None;
-                self.volumes_stale = true;
-            }
-            if pod.metadata.generation != self.pod.metadata.generation {
-                self.observed.resize_failures.clear();
-                // A corrected image does not wait for the back-off of the wrong one.
-                self.observed.failures.retain(|name, _| {
-                    container_named(&pod, name) == container_named(&self.pod, name)
-                });
-            }
-            if revision_of(&pod.metadata) < revision_of(&self.pod.metadata) {
-                // A restore has taken back the status that was reported.
-                self.reported = None;
-            }
-            self.pod = pod;
+            self.observe_changed_pod(pod);
         }
         self.gone |= messages.gone;
-        if let Some(why) = messages.disruption {
-            self.disrupt(why);
+        if let Some(disruption) = messages.disruption {
+            self.observe_disruption(disruption);
         }
         if let Some(mirror) = messages.mirror {
             self.observe_mirror(mirror);
         }
 
-        // The runtime: a whole list first, then the events that came after it.
-        if let Some(found) = messages.containers {
-            self.runtime_lost = false;
-            // Failures may have been caused by the runtime going down.
+        // Handle the news from the container runtime. A complete list of containers comes first,
+        // because the unread events about single containers are newer than the list.
+        if let Some(containers) = messages.containers {
+            self.is_runtime_down = false;
+            // An outage of the runtime may have caused the recent failures, so retry at once.
             self.observed.forget_failures();
-            self.observe_list(found).await;
+            self.observe_container_list(containers).await;
         }
-        self.runtime_lost |= messages.runtime_lost;
-        for id in messages.touched {
-            // The job that stops or removes the container inspects it.
-            if !self.is_ended_by_job(&id) {
-                self.inspect(&id).await;
-            }
+        self.is_runtime_down |= messages.runtime_lost;
+        for id in messages.exited_or_removed {
+            self.observe_exit_event(&id).await;
         }
         for id in messages.started {
-            // The job that starts a container inspects it. A user may start an earlier one.
-            let is_of_job = !self.starting.is_empty() && self.observed.find(&id).is_none();
-            if !is_of_job && !self.is_known_to_run(&id) {
-                self.inspect(&id).await;
-            }
+            self.observe_start_event(&id).await;
         }
 
-        // Probes. The first reason for a kill stays.
+        // Handle the new results of the probes.
         for (id, health) in messages.health {
-            // A probe that fails because the container has ended must not restart it.
-            if !self.is_known_to_run(&id) {
-                continue;
-            }
-            let known = self.observed.health.entry(id).or_default();
-            let hook_pending = known.hook_pending;
-            *known = Health {
-                hook_pending,
-                kill_request: known.kill_request.take().or(health.kill_request),
-                ..health
-            };
+            self.observe_probe_results(id, health);
         }
 
-        // Objects that volumes and variables refer to.
-        if messages.objects {
-            self.volumes_stale = true;
-            // The missing object or driver may exist now.
-            self.end_retry.succeeded();
-            self.observed.setup_failure = None;
-            self.retry_configs();
+        // Handle a change of an object that a volume or an environment variable refers to.
+        if messages.objects_changed {
+            self.on_referenced_object_changed();
         }
     }
 
+    /// Replaces the worker's pod by a new version, and resets the state that the change affects.
+    fn observe_changed_pod(&mut self, pod: Arc<Pod>) {
+        // Volumes and environment variables may contain the pod's labels or annotations.
+        if pod.metadata.labels != self.pod.metadata.labels
+            || pod.metadata.annotations != self.pod.metadata.annotations
+        {
+            self.volumes.is_stale = true;
+            self.forget_config_errors();
+        }
+
+        // A new ephemeral container may mount volumes that are not prepared yet.
+        if spec(&pod).ephemeral_containers != spec(&self.pod).ephemeral_containers {
+            self.volumes.prepared = None;
+            self.volumes.is_stale = true;
+        }
+
+        // A changed spec may remove the cause of a failure, such as a wrong image name. So resizes
+        // and changed containers do not wait for their back-off.
+        if pod.metadata.generation != self.pod.metadata.generation {
+            self.observed.resize_failures.clear();
+            self.observed
+                .failures
+                .retain(|name, _| container_named(&pod, name) == container_named(&self.pod, name));
+        }
+
+        // An older revision means that a restore has undone the last status write. Forget that
+        // write, so that the status is written again.
+        if revision_of(&pod.metadata) < revision_of(&self.pod.metadata) {
+            self.reported = None;
+        }
+
+        self.pod = pod;
+    }
+
+    /// Records that the node wants to stop the pod. If the pod already has a disruption, the first
+    /// disruption is kept, and only its time limit can change.
+    fn observe_disruption(&mut self, disruption: Disruption) {
+        let Some(first) = &mut self.observed.disruption else {
+            if matches!(disruption, Disruption::Evicted { .. } | Disruption::Preempted) {
+                let message = disruption.message().to_owned();
+                self.record_warning_event(None, disruption.reason(), message);
+            }
+            self.observed.disruption = Some(disruption);
+            return;
+        };
+
+        match (first, disruption) {
+            // An agent that has restarted during a shutdown learns the deadline again.
+            (Disruption::Shutdown { until }, Disruption::Shutdown { until: new_until }) => {
+                *until = new_until;
+            }
+            // A more urgent eviction shortens the grace period.
+            (Disruption::Evicted { grace, .. }, Disruption::Evicted { grace: new_grace, .. }) => {
+                *grace = new_grace.min(*grace);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles the runtime's event that the container `id` has exited or was removed.
+    async fn observe_exit_event(&mut self, id: &str) {
+        // If a job is stopping or removing the container, the job's result has the new state.
+        if !self.will_job_report_exit(id) {
+            self.inspect_container(id).await;
+        }
+    }
+
+    /// Handles the runtime's event that the container `id` was started.
+    async fn observe_start_event(&mut self, id: &str) {
+        // An unknown container comes from a running start job, whose result has the new state.
+        // But a known container that was not running may have been started again by a user.
+        let is_from_start_job = !self.jobs.starts.is_empty() && self.observed.find(id).is_none();
+        if !is_from_start_job && !self.is_known_to_run(id) {
+            self.inspect_container(id).await;
+        }
+    }
+
+    /// Stores the new probe results of the container `id`.
+    fn observe_probe_results(&mut self, id: String, results: Health) {
+        // A probe also fails if its container has exited. That failure must not cause a restart.
+        if !self.is_known_to_run(&id) {
+            return;
+        }
+
+        // The probes know nothing about the postStart hook, so its state is kept. The first
+        // request to kill the container is kept too.
+        let health = self.observed.health.entry(id).or_default();
+        let hook_pending = health.hook_pending;
+        let first_kill_request = health.kill_request.take();
+        let kill_request = first_kill_request.or(results.kill_request);
+        *health = Health { hook_pending, kill_request, ..results };
+    }
+
+    /// Refreshes the volumes and retries failed steps, after an object that the pod refers to has
+    /// changed.
+    fn on_referenced_object_changed(&mut self) {
+        self.volumes.is_stale = true;
+
+        // A missing object or volume driver may exist now, so do not wait for the back-offs.
+        self.end_retry.reset();
+        self.observed.setup_failure = None;
+        self.forget_config_errors();
+    }
+
     /// An object that a container refers to has changed: retries at once.
-    fn retry_configs(&mut self) {
+    fn forget_config_errors(&mut self) {
         let failures = &mut self.observed.failures;
         failures.retain(|_, failure| failure.reason != "CreateContainerConfigError");
     }
 
     /// Replaces the containers by a new list. Running jobs, failures and health stay.
-    pub(super) async fn observe_list(&mut self, found: Vec<Container>) {
-        let Observed { sandbox, containers, .. } = Observed::new(found);
-        let observed = &mut self.observed;
-        // The addresses belong to the sandbox.
-        if sandbox.as_ref().map(Attempt::id) != observed.sandbox.as_ref().map(Attempt::id) {
-            observed.ips.clear();
+    pub(super) async fn observe_container_list(&mut self, listed: Vec<Container>) {
+        let Observed { sandbox, containers, .. } = Observed::new(listed);
+
+        // The pod's addresses belong to the sandbox, so they are lost if the sandbox has changed.
+        let new_sandbox_id = sandbox.as_ref().map(Attempt::id);
+        let old_sandbox_id = self.observed.sandbox.as_ref().map(Attempt::id);
+        if new_sandbox_id != old_sandbox_id {
+            self.observed.ips.clear();
         }
-        (observed.sandbox, observed.containers) = (sandbox, containers);
-        // The next pass decides this again.
-        observed.resize_pending = None;
-        self.read_details().await;
+        self.observed.sandbox = sandbox;
+        self.observed.containers = containers;
+
+        // The next pass decides again whether a resize has to wait.
+        self.observed.resize_pending = None;
+        self.read_container_details().await;
     }
 
+    /// Whether the observed state shows the container or sandbox with this id as running.
     fn is_known_to_run(&self, id: &str) -> bool {
-        let mut running = self
-            .observed
-            .live_sandbox()
-            .into_iter()
-            .chain(self.observed.running().map(|(_, attempt)| attempt));
-        running.any(|attempt| attempt.id() == id)
+        let is_live_sandbox = self.observed.live_sandbox().is_some_and(|live| live.id() == id);
+        is_live_sandbox || self.observed.running().any(|(_, attempt)| attempt.id() == id)
     }
 
     /// Whether a running job will report how this container ended.
-    fn is_ended_by_job(&self, id: &str) -> bool {
+    fn will_job_report_exit(&self, id: &str) -> bool {
         let busy = &self.observed.busy;
         if busy.get(labels::SANDBOX) == Some(&Work::Clearing) {
             return true;
         }
-        let stops = |(name, _): (&str, &Attempt)| matches!(busy.get(name), Some(Work::Stopping(_)));
-        self.observed.find(id).is_some_and(stops)
+        let Some((name, _)) = self.observed.find(id) else { return false };
+        matches!(busy.get(name), Some(Work::Stopping(_)))
     }
 
     /// Reads details that the list of containers lacks.
-    pub(super) async fn read_details(&mut self) {
-        let missing = self.ctx.cgroups.missing();
+    pub(super) async fn read_container_details(&mut self) {
+        let missing_controllers = self.ctx.cgroups.missing();
         for attempt in self.observed.containers.values_mut().flatten() {
-            controllers::note(&mut attempt.container, &missing);
+            controllers::record_missing_in_labels(&mut attempt.container, &missing_controllers);
             self.ctx.cgroups.observe(&mut attempt.container);
         }
-        self.read_messages().await;
-        self.read_users().await;
+        self.read_termination_messages().await;
+        self.read_container_users().await;
     }
 
     /// Reads the users of containers. Each is read once, because a process may change
     /// its user later.
-    async fn read_users(&mut self) {
-        let reported = self.reported.as_ref().map(|own| &own.status);
-        let statuses = [reported, self.pod.status.as_ref()];
+    async fn read_container_users(&mut self) {
+        let reported_status = self.reported.as_ref().map(|last_write| &last_write.status);
+        let statuses = [reported_status, self.pod.status.as_ref()];
         for attempt in self.observed.containers.values_mut().flatten() {
             if attempt.user.is_some() || attempt.container.state == State::Created {
                 continue;
             }
-            let known =
-                statuses.into_iter().flatten().find_map(|known| user_in(known, attempt.id()));
-            attempt.user = match known {
+            // Prefer the user that an earlier status shows. Otherwise ask the container runtime.
+            let user_in_status =
+                statuses.into_iter().flatten().find_map(|status| user_in(status, attempt.id()));
+            attempt.user = match user_in_status {
                 Some(user) => Some(user),
                 None => self.ctx.runtime.user(&attempt.container).await,
             };
@@ -170,10 +235,11 @@ impl Worker {
     }
 
     /// Reads termination messages that are still unknown.
-    async fn read_messages(&mut self) {
+    async fn read_termination_messages(&mut self) {
         for (name, attempts) in &mut self.observed.containers {
-            for attempt in attempts.iter_mut().filter(|attempt| attempt.message.is_empty()) {
-                if attempt.exit_code().is_some() {
+            for attempt in attempts {
+                let has_exited = attempt.exit_code().is_some();
+                if has_exited && attempt.message.is_empty() {
                     attempt.message =
                         apply::termination_message(&self.ctx, &self.pod, name, attempt).await;
                 }
@@ -181,50 +247,48 @@ impl Worker {
         }
     }
 
-    pub(super) async fn inspect(&mut self, id: &str) {
+    pub(super) async fn inspect_container(&mut self, id: &str) {
         match self.ctx.runtime.inspect(id).await {
-            Ok(container) => self.observe(container).await,
+            Ok(container) => self.observe_container(container).await,
             Err(RuntimeError::NotFound(_)) => self.observed.remove(id),
             // The next list has the result.
-            Err(_) if self.runtime_lost => {}
+            Err(_) if self.is_runtime_down => {}
             // No second event will tell of the container's end.
             Err(error) => {
                 debug!(%error, id, "container not inspected, will be tried again");
-                let again = JobResult::Inspect(id.to_owned());
+                let retry = JobResult::Inspect(id.to_owned());
                 self.spawn_job(async move {
                     tokio::time::sleep(Duration::from_secs(1)).await;
-                    again
+                    retry
                 });
             }
         }
     }
 
     /// Applies the new state of one container.
-    pub(super) async fn observe(&mut self, container: Container) {
-        let known = self.observed.sandbox.as_ref().map(|known| &known.container);
-        let ran = known.filter(|known| known.id == container.id && known.state != State::Created);
-        let before = ran.map(|known| known.state.clone());
+    pub(super) async fn observe_container(&mut self, container: Container) {
+        let old_sandbox_state = self.state_of_started_sandbox(&container.id);
         self.observed.insert(container);
-        // After `docker restart` a sandbox has new, empty namespaces. It is replaced like a
-        // lost one.
-        if let (Some(before), Some(live)) = (before, self.observed.live_sandbox())
-            && live.container.state != before
+
+        // If the same sandbox is running again with another state, somebody has used
+        // `docker restart`. The sandbox then has new, empty namespaces. Kill the sandbox, so that
+        // the plan replaces it like any lost sandbox.
+        if let Some(old_state) = old_sandbox_state
+            && let Some(live) = self.observed.live_sandbox()
+            && live.container.state != old_state
             && let Err(error) = self.ctx.runtime.kill(live.id(), "SIGKILL").await
         {
             tracing::warn!(%error, id = live.id(), "restarted sandbox not killed");
         }
-        self.read_details().await;
+        self.read_container_details().await;
     }
 
-    /// Ends the probes of containers that have ended or vanished.
-    pub(super) async fn forget_probes(&mut self) {
-        let running = self.running_tx.borrow().clone();
-        // The reason for a kill decides on the restart.
-        self.observed.health.retain(|id, one| running.contains(id) || one.kill_request.is_some());
-        let ended: Vec<_> = self.probed.difference(&running).cloned().collect();
-        for id in ended {
-            self.probed.remove(&id);
-            self.ctx.probes.forget(&id).await;
+    /// Returns the observed state of the sandbox, if the sandbox has this id and was ever started.
+    fn state_of_started_sandbox(&self, id: &str) -> Option<State> {
+        let sandbox = &self.observed.sandbox.as_ref()?.container;
+        if sandbox.id != id || sandbox.state == State::Created {
+            return None;
         }
+        Some(sandbox.state.clone())
     }
 }

@@ -5,23 +5,37 @@ use serde_json::{Value, json};
 
 use super::{JobResult, Worker};
 use crate::pod::fields;
+use crate::runtime::State;
 use crate::slow_motion::{self, Outcome};
 
-/// A job that changes the node. The first field is the name of a container.
-pub(super) enum Job<'a> {
+/// A job that changes the node, and that slow motion can therefore delay.
+pub(super) enum PacedJob<'a> {
+    /// The job sets up the pod's volumes, sandbox and network.
     SetUp,
-    Start(&'a str),
-    /// With the reason for a restart, or an empty one.
-    Stop(&'a str, &'a str),
-    Resize(&'a str),
-    Release,
+    /// The job starts the container `name`.
+    Start { name: &'a str },
+    /// The job stops the container `name`. The `reason` is empty unless the stop is for a restart.
+    Stop { name: &'a str, reason: &'a str },
+    /// The job changes the resource limits of the container `name`.
+    Resize { name: &'a str },
+    /// The job removes the sandbox and disconnects the pod from the network.
+    ReleaseSandbox,
+    /// The job removes everything that belongs to the pod from the node.
     CleanUp,
 }
 
-/// Delays one job. It is empty unless agents are paused.
-pub(super) struct Pace(Option<(kube::Client, Value)>);
+/// Delays one job until slow motion lets it continue. It contains `None` if the job need not wait.
+pub(super) struct SlowMotionGate(Option<Announcement>);
 
-impl Pace {
+/// The request with which a job asks slow motion for permission to run.
+struct Announcement {
+    /// The client that sends the request to the API server.
+    client: kube::Client,
+    /// The description of the job that the student sees.
+    description: Value,
+}
+
+impl SlowMotionGate {
     /// Runs `job` when its turn has come.
     pub(super) fn run(
         self,
@@ -31,12 +45,12 @@ impl Pace {
     }
 
     fn run_boxed(self, job: BoxFuture<'static, JobResult>) -> BoxFuture<'static, JobResult> {
-        let Some((client, act)) = self.0 else { return job };
+        let Some(Announcement { client, description }) = self.0 else { return job };
         Box::pin(async move {
-            let mut report = slow_motion::turn(&client, &act).await;
+            let mut report = slow_motion::wait_for_permission(&client, &description).await;
             let result = job.await;
             if let Some(report) = &mut report {
-                report.outcome = changes(&result);
+                report.outcome = describe_job_result(&result);
             }
             result
         })
@@ -44,79 +58,97 @@ impl Pace {
 }
 
 impl Worker {
-    pub(super) fn pace(&self, job: Job<'_>) -> Pace {
+    pub(super) fn slow_motion_gate(&self, job: PacedJob<'_>) -> SlowMotionGate {
         // A restarted agent sets up running sandboxes again, which changes nothing.
-        let adopts = matches!(job, Job::SetUp) && self.observed.live_sandbox().is_some();
-        if !slow_motion::is_paused() || adopts {
-            return Pace(None);
+        let is_adoption = matches!(job, PacedJob::SetUp) && self.observed.live_sandbox().is_some();
+        if !slow_motion::is_paused() || is_adoption {
+            return SlowMotionGate(None);
         }
-        let mut saw = self.describe_observed();
+
+        // Describe what the worker has observed, and what the job is going to do.
+        let mut observations = self.describe_containers();
         let (work, action) = match job {
-            Job::SetUp => ("set-up", "sets up the sandbox".into()),
-            Job::Start(name) => ("start", format!("starts container {name}")),
-            Job::Stop(name, "") => ("stop", format!("stops container {name}")),
-            Job::Stop(name, reason) => {
-                saw.push(reason.into());
+            PacedJob::SetUp => ("set-up", "sets up the sandbox".into()),
+            PacedJob::Start { name } => ("start", format!("starts container {name}")),
+            PacedJob::Stop { name, reason: "" } => ("stop", format!("stops container {name}")),
+            PacedJob::Stop { name, reason } => {
+                observations.push(reason.into());
                 ("restart", format!("stops container {name}"))
             }
-            Job::Resize(name) => ("resize", format!("resizes container {name}")),
-            Job::Release => ("release", "releases the sandbox".into()),
-            Job::CleanUp => ("clean-up", "removes the remains".into()),
+            PacedJob::Resize { name } => ("resize", format!("resizes container {name}")),
+            PacedJob::ReleaseSandbox => ("release", "releases the sandbox".into()),
+            PacedJob::CleanUp => ("clean-up", "removes the remains".into()),
         };
         let namespace = fields::namespace(&self.pod);
         let pod = fields::name(&self.pod);
         let action = format!("{action} of Pod {namespace}/{pod}");
-        let act =
-            json!({"work": work, "namespace": namespace, "pod": pod, "action": action, "saw": saw});
-        Pace(Some((self.ctx.client.clone(), act)))
+        let description = json!({
+            "work": work,
+            "namespace": namespace,
+            "pod": pod,
+            "action": action,
+            "saw": observations
+        });
+        SlowMotionGate(Some(Announcement { client: self.ctx.client.clone(), description }))
     }
 
     /// The pod's sandbox and containers in Docker.
-    fn describe_observed(&self) -> Vec<String> {
+    fn describe_containers(&self) -> Vec<String> {
+        let has_sandbox = self.observed.live_sandbox().is_some();
+        let sandbox = if has_sandbox { "its sandbox runs" } else { "no sandbox runs" };
+        let mut lines = vec![sandbox.to_owned()];
+
         let spec = skiff_api::pod::spec(&self.pod);
-        let containers = spec.init_containers.iter().flatten().chain(&spec.containers).map(|one| {
-            let name = &one.name;
-            let latest = self.observed.latest(&one.name);
-            match latest.map(|attempt| (attempt.is_running(), attempt.exit_code())) {
-                Some((true, _)) => format!("container {name} runs"),
-                Some((_, Some(code))) => format!("container {name} has ended with code {code}"),
-                _ => format!("container {name} does not run"),
-            }
-        });
-        let sandbox =
-            self.observed.live_sandbox().map_or("no sandbox runs", |_| "its sandbox runs");
-        std::iter::once(sandbox.to_owned()).chain(containers).collect()
+        for container in spec.init_containers.iter().flatten().chain(&spec.containers) {
+            let name = &container.name;
+            let state = self.observed.latest(name).map(|attempt| &attempt.container.state);
+            lines.push(match state {
+                Some(State::Running { .. }) => format!("container {name} runs"),
+                Some(State::Exited { exit_code, .. }) => {
+                    format!("container {name} has ended with code {exit_code}")
+                }
+                Some(State::Created) | None => format!("container {name} does not run"),
+            });
+        }
+        lines
     }
 }
 
 /// The effect of a job on the node as a diff, or its error.
-fn changes(result: &JobResult) -> Outcome {
-    Outcome::Changed(match result {
-        JobResult::SetUp(Err(failed)) | JobResult::Start(_, Err(failed)) => {
-            return Outcome::Failed(format!("{}: {}", failed.reason, failed.message));
+fn describe_job_result(result: &JobResult) -> Outcome {
+    match result {
+        JobResult::SetUp(Err(failed)) | JobResult::Start { result: Err(failed), .. } => {
+            Outcome::Failed(format!("{}: {}", failed.reason, failed.message))
         }
-        JobResult::Stop(.., Err(error)) => return Outcome::Failed(error.to_string()),
-        JobResult::Resize(.., Err(error))
+        JobResult::Stop { result: Err(error), .. } => Outcome::Failed(error.to_string()),
+        JobResult::Resize { result: Err(error), .. }
         | JobResult::Released(Err(error))
-        | JobResult::Cleaned(Err(error)) => return Outcome::Failed(error.to_string()),
+        | JobResult::Cleaned(Err(error)) => Outcome::Failed(error.to_string()),
+        _ => Outcome::Changed(describe_node_changes(result)),
+    }
+}
+
+/// Describes how a successful job has changed the node, as the lines of a diff.
+fn describe_node_changes(result: &JobResult) -> Vec<String> {
+    match result {
         JobResult::SetUp(Ok(ready)) => {
-            let sandbox = format!("+ Docker container {:.12} (sandbox)", ready.sandbox.id);
-            [sandbox]
-                .into_iter()
-                .chain(ready.ips.iter().map(|ip| format!("+ address {ip}")))
-                .collect()
+            let mut lines = vec![format!("+ Docker container {:.12} (sandbox)", ready.sandbox.id)];
+            for ip in &ready.ips {
+                lines.push(format!("+ address {ip}"));
+            }
+            lines
         }
-        JobResult::Start(name, Ok(new)) => {
-            vec![format!("+ Docker container {:.12} ({name})", new.id)]
+        JobResult::Start { name, result: Ok(container) } => {
+            vec![format!("+ Docker container {:.12} ({name})", container.id)]
         }
-        JobResult::Stop(name, id, _) => {
+        JobResult::Stop { name, id, .. } => {
             vec![format!("- processes of Docker container {id:.12} ({name})")]
         }
-        JobResult::Resize(name, id, _) => {
+        JobResult::Resize { name, id, .. } => {
             vec![format!("+ limits of Docker container {id:.12} ({name})")]
         }
         JobResult::Released(_) => vec!["- sandbox and address".into()],
         JobResult::Cleaned(_) => vec!["- containers, sandbox, address and files".into()],
         _ => Vec::new(),
-    })
+    }
 }

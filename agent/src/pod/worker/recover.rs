@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::{JobResult, Mirror, Worker};
+use super::{JobResult, Worker};
 use crate::pod::fields;
 use crate::runtime::labels;
 
@@ -21,11 +21,14 @@ impl Worker {
     /// Runs until the pod is removed from the API and from this node, or until
     /// cancelled; then the pod's containers keep running.
     pub async fn run(mut self, cancel: CancellationToken) {
-        let name = self.describe("worker");
+        let name = self.task_name("worker");
         let mut backoff = Backoff::default();
         while let Err(bug) = guard(Work::Pod, || name.clone(), self.reconcile(&cancel)).await {
-            self.warn(None, "FailedSync", bug.to_string());
-            if cancel.run_until_cancelled(Box::pin(self.recover(&mut backoff))).await.is_none() {
+            // The worker has panicked. Tell the user, and continue with a new worker.
+            self.record_warning_event(None, "FailedSync", bug.to_string());
+            let recovery = Box::pin(self.recover_from_panic(&mut backoff));
+            let was_cancelled = cancel.run_until_cancelled(recovery).await.is_none();
+            if was_cancelled {
                 return;
             }
         }
@@ -36,55 +39,65 @@ impl Worker {
         &mut self,
         job: impl Future<Output = JobResult> + Send + 'static,
     ) -> AbortHandle {
-        self.spawn_boxed(Box::pin(job))
+        self.spawn_boxed_job(Box::pin(job))
     }
 
-    fn spawn_boxed(&mut self, job: BoxFuture<'static, JobResult>) -> AbortHandle {
-        let name = self.describe("job");
-        let began = std::time::Instant::now();
-        let job = futures::FutureExt::inspect(job, move |done| {
-            // Other jobs wait for grace periods or the API.
-            if matches!(done, JobResult::SetUp(..) | JobResult::Start(..)) {
+    fn spawn_boxed_job(&mut self, job: BoxFuture<'static, JobResult>) -> AbortHandle {
+        let name = self.task_name("job");
+        let started_at = std::time::Instant::now();
+        let job = futures::FutureExt::inspect(job, move |result| {
+            // Measure only set-ups and starts. The duration of other jobs says little, because
+            // they wait for grace periods or for the API server.
+            if matches!(result, JobResult::SetUp(..) | JobResult::Start { .. }) {
                 crate::metrics::operations::POD_WORKER
-                    .observe(&[("operation_type", "sync")], began);
+                    .observe(&[("operation_type", "sync")], started_at);
             }
         });
-        self.jobs.spawn(subtask(Work::Pod, move || name.clone(), job))
+        self.jobs.tasks.spawn(subtask(Work::Pod, move || name.clone(), job))
     }
 
-    fn describe(&self, part: &str) -> String {
-        format!("{part} of Pod {}/{}", fields::namespace(&self.pod), fields::name(&self.pod))
+    fn task_name(&self, task_kind: &str) -> String {
+        format!("{task_kind} of Pod {}/{}", fields::namespace(&self.pod), fields::name(&self.pod))
     }
 
     /// Replaces this worker by one that knows only the pod and its containers.
-    async fn recover(&mut self, backoff: &mut Backoff) {
-        self.jobs.shutdown().await;
-        self.shared.created().await;
-        self.forget_all_probes().await;
-        let mut own = self.ctx.config.container_labels();
-        own.insert(labels::POD_UID.into(), uid(&self.pod).into());
-        let found = loop {
+    async fn recover_from_panic(&mut self, backoff: &mut Backoff) {
+        // Stop everything that the old worker has started, except for the containers.
+        self.jobs.tasks.shutdown().await;
+        self.jobs.shared.created().await;
+        self.stop_all_probes().await;
+
+        // Wait for the back-off, and list the pod's containers. Retry until that succeeds.
+        let mut pod_labels = self.ctx.config.container_labels();
+        pod_labels.insert(labels::POD_UID.into(), uid(&self.pod).into());
+        let containers = loop {
             tokio::time::sleep(backoff.failed()).await;
-            self.inbox.forget_containers();
-            match self.ctx.runtime.list(&own).await {
-                Ok(found) => break found,
+            self.inbox.discard_container_list();
+            match self.ctx.runtime.list(&pod_labels).await {
+                Ok(containers) => break containers,
                 Err(error) => debug!(%error, "containers not listed"),
             }
         };
 
-        let mut pod = self.inbox.latest().unwrap_or_else(|| self.pod.clone());
+        let mut pod = self.inbox.latest_pod().unwrap_or_else(|| self.pod.clone());
         if self.gone {
-            // Its spec may cause the panic, and the remains can be removed without it.
+            // The pod's spec may have caused the panic. A pod that is gone from the API can be
+            // removed from the node without its spec.
             pod = Arc::new(Pod { metadata: pod.metadata.clone(), ..Pod::default() });
         }
+
+        // Replace the worker.
         let ctx = self.ctx.clone();
         let inbox = self.inbox.clone();
         let gone = self.inbox.is_gone();
-        let old = std::mem::replace(self, Self::new(ctx, inbox, pod, gone, found, None));
-        // The node tells these only once.
-        self.observed.refused = old.observed.refused;
-        self.observed.disruption = old.observed.disruption.or(self.observed.disruption.take());
-        self.mirror =
-            if matches!(old.mirror, Mirror::Creating) { Mirror::Missing } else { old.mirror };
+        let new_worker = Self::new(ctx, inbox, pod, gone, containers, None);
+        let old_worker = std::mem::replace(self, new_worker);
+
+        // Keep the facts that the rest of the agent tells a worker only once.
+        self.observed.refused = old_worker.observed.refused;
+        if let Some(disruption) = old_worker.observed.disruption {
+            self.observed.disruption = Some(disruption);
+        }
+        self.mirror.inherit_state(old_worker.mirror);
     }
 }

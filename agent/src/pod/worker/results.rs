@@ -11,22 +11,44 @@ use tracing::{debug, warn};
 
 use super::super::apply::{self, Failed, Ready};
 use super::super::model::{FAILED_HOOK, Failure};
-use super::super::report::Reported;
+use super::super::report::ReportedStatus;
 use super::Worker;
-use super::act::VOLUMES;
 use crate::error::StepError;
 use crate::events::Severity;
 use crate::revision::Revision;
 use crate::runtime::{Container, RuntimeError, labels};
 use crate::volume::Volumes;
 
+/// The result of a finished job. `name` is the name of a container in the pod's spec, and `id` is
+/// the id of that container in the container runtime.
 pub(in crate::pod) enum JobResult {
+    /// The result of setting up the pod's volumes, sandbox and network.
     SetUp(Result<Ready, Failed>),
+    /// The result of refreshing the pod's volumes.
     Volumes(Result<Volumes, Failed>),
-    Start(String, Result<Container, Failed>),
-    Stop(String, String, Result<Option<Container>, RuntimeError>),
-    Resize(String, String, Result<Container, StepError>),
-    Hook(String, String, Result<(), StepError>),
+    /// The result of creating and starting a container.
+    Start {
+        name: String,
+        result: Result<Container, Failed>,
+    },
+    /// The result of stopping a container. `Ok(None)` means that the container no longer exists.
+    Stop {
+        name: String,
+        id: String,
+        result: Result<Option<Container>, RuntimeError>,
+    },
+    /// The result of changing the resource limits of a container.
+    Resize {
+        name: String,
+        id: String,
+        result: Result<Container, StepError>,
+    },
+    /// The result of running the postStart hook of a container.
+    PostStartHook {
+        name: String,
+        id: String,
+        result: Result<(), StepError>,
+    },
     Inspect(String),
     Released(Result<(), StepError>),
     Cleaned(Result<(), StepError>),
@@ -36,152 +58,156 @@ pub(in crate::pod) enum JobResult {
 }
 
 impl Worker {
-    pub(super) async fn on_job_result(&mut self, done: JobResult) {
+    pub(super) async fn on_job_result(&mut self, job_result: JobResult) {
         let now = skiff_clock::now();
-        match done {
-            JobResult::SetUp(result) => self.on_set_up(result, now).await,
+        match job_result {
+            JobResult::SetUp(result) => self.on_set_up_finished(result, now).await,
             JobResult::Volumes(result) => self.on_volumes_refreshed(result, now),
-            JobResult::Start(name, result) => self.on_started(&name, result, now).await,
-            JobResult::Stop(name, id, result) => self.on_stopped(&name, &id, result).await,
-            JobResult::Resize(name, id, result) => self.on_resized(&name, &id, result, now).await,
-            JobResult::Hook(name, id, result) => self.on_post_start(&name, &id, result),
-            JobResult::Inspect(id) => self.inspect(&id).await,
+            JobResult::Start { name, result } => self.on_start_finished(&name, result, now).await,
+            JobResult::Stop { name, id, result } => self.on_stop_finished(&name, &id, result).await,
+            JobResult::Resize { name, id, result } => {
+                self.on_resize_finished(&name, &id, result, now).await;
+            }
+            JobResult::PostStartHook { name, id, result } => {
+                self.on_post_start_hook_finished(&name, &id, result);
+            }
+            JobResult::Inspect(id) => self.inspect_container(&id).await,
             JobResult::Released(result) => {
-                if self.on_cleared(result, "sandbox not released", now) {
+                if self.on_removal_step_finished(result, "sandbox not released", now) {
                     self.observed.sandbox = None;
                     self.observed.ips.clear();
                 }
             }
             JobResult::Cleaned(result) => {
-                self.observed.cleaned |= self.on_cleared(result, "pod not cleaned up", now);
+                self.observed.cleaned |=
+                    self.on_removal_step_finished(result, "pod not cleaned up", now);
             }
             JobResult::Deleted(result) => {
-                self.deleted |= self.on_cleared(result, "pod's object not deleted", now);
+                self.has_deleted_object |=
+                    self.on_removal_step_finished(result, "pod's object not deleted", now);
             }
             JobResult::Mirrored(result) => self.on_mirror_created(result, now),
-            JobResult::Reported(status, result) => self.on_status_written(*status, result, now),
+            JobResult::Reported(status, result) => {
+                self.on_status_write_finished(*status, result, now)
+            }
         }
     }
 
-    async fn on_set_up(&mut self, result: Result<Ready, Failed>, now: Timestamp) {
-        self.starting.remove(labels::SANDBOX);
+    async fn on_set_up_finished(&mut self, result: Result<Ready, Failed>, now: Timestamp) {
+        self.jobs.starts.remove(labels::SANDBOX);
         self.observed.busy.remove(labels::SANDBOX);
         match result {
             Ok(ready) => {
                 self.observed.setup_failure = None;
                 self.observed.ips = ready.ips;
-                self.keep_volumes(ready.volumes, now);
-                self.observe(ready.sandbox).await;
+                self.store_prepared_volumes(ready.volumes, now);
+                self.observe_container(ready.sandbox).await;
             }
-            Err(failed) => {
-                let count = self.observed.setup_failure.take().map_or(1, |old| old.count + 1);
-                let failure = failure(failed, count, now);
-                if !failure.is_of_image() {
-                    self.warn(None, failure.reason, failure.message.clone());
-                }
-                self.observed.setup_failure = Some(failure);
-                // A sandbox may be running without a network.
-                if let Ok(found) = apply::containers_of(&self.ctx, &self.pod).await {
-                    self.observe_list(found).await;
-                }
-            }
+            Err(failed) => self.on_set_up_failed(failed, now).await,
         }
     }
 
-    fn on_volumes_refreshed(&mut self, result: Result<Volumes, Failed>, now: Timestamp) {
-        self.refreshing = None;
-        self.observed.busy.remove(VOLUMES);
-        match result {
-            Ok(volumes) => self.keep_volumes(volumes, now),
-            Err(failed) => {
-                self.volumes_retry.failed(now);
-                self.volumes_stale = true;
-                self.warn(None, failed.reason, failed.message);
-            }
+    /// Records a failed set-up of the pod, so that the plan retries the set-up after a back-off.
+    async fn on_set_up_failed(&mut self, failed: Failed, now: Timestamp) {
+        let previous = self.observed.setup_failure.as_ref();
+        let failure = next_failure(previous, failed.reason, failed.message, now);
+
+        // A failed image pull has already recorded its own Event.
+        if !failure.is_of_image() {
+            self.record_warning_event(None, failure.reason, failure.message.clone());
+        }
+        self.observed.setup_failure = Some(failure);
+
+        // The job may have started a sandbox before it failed, so list the containers again.
+        if let Ok(containers) = apply::containers_of(&self.ctx, &self.pod).await {
+            self.observe_container_list(containers).await;
         }
     }
 
-    /// Stores the prepared volumes. Retries if one could not be updated.
-    fn keep_volumes(&mut self, mut volumes: Volumes, now: Timestamp) {
-        match volumes.failed.take() {
-            None => self.volumes_retry.succeeded(),
-            Some(error) => {
-                self.volumes_retry.failed(now);
-                self.volumes_stale = true;
-                self.warn(None, error.reason(), error.to_string());
-            }
-        }
-        self.volumes = Some(volumes);
-    }
-
-    async fn on_started(&mut self, name: &str, result: Result<Container, Failed>, now: Timestamp) {
-        self.starting.remove(name);
+    async fn on_start_finished(
+        &mut self,
+        name: &str,
+        result: Result<Container, Failed>,
+        now: Timestamp,
+    ) {
+        self.jobs.starts.remove(name);
         self.observed.busy.remove(name);
         match result {
             Ok(container) => {
                 self.observed.failures.remove(name);
                 let id = container.id.clone();
-                self.observe(container).await;
-                self.run_post_start(name, id);
+                self.observe_container(container).await;
+                self.spawn_post_start_hook(name, id);
             }
-            Err(failed) => match failed.container.clone() {
-                // Counts as an attempt and backs off like a crash.
-                Some(container) => {
-                    self.observed.failures.remove(name);
-                    self.observe(container).await;
-                }
-                None => {
-                    let count = self.observed.failures.get(name).map_or(1, |old| old.count + 1);
-                    self.observed.failures.insert(name.to_owned(), failure(failed, count, now));
-                }
-            },
+            // The container was created, but could not be started. This counts as an attempt, and
+            // gets the same back-off as a crash.
+            Err(Failed { container: Some(container), .. }) => {
+                self.observed.failures.remove(name);
+                self.observe_container(container).await;
+            }
+            // No container was created, for example because the image pull has failed.
+            Err(failed) => {
+                let previous = self.observed.failures.get(name);
+                let failure = next_failure(previous, failed.reason, failed.message, now);
+                self.observed.failures.insert(name.to_owned(), failure);
+            }
         }
     }
 
-    fn run_post_start(&mut self, name: &str, id: String) {
+    fn spawn_post_start_hook(&mut self, name: &str, id: String) {
         let hook = container_named(&self.pod, name)
             .and_then(|container| container.lifecycle.as_ref()?.post_start.clone());
         let Some(hook) = hook else { return };
-        self.observed.health.entry(id.clone()).or_default().hook_pending = true;
+
+        // The container does not count as started until the hook has succeeded.
+        let health = self.observed.health.entry(id.clone()).or_default();
+        health.hook_pending = true;
+
         let ctx = self.ctx.clone();
         let pod = self.pod.clone();
         let ips = self.observed.ips.clone();
         let name = name.to_owned();
+
         self.spawn_job(async move {
             let result = apply::run_hook(&ctx, &pod, &name, &id, &hook, &ips).await;
-            JobResult::Hook(name, id, result.map_err(StepError::from))
+            JobResult::PostStartHook { name, id, result: result.map_err(StepError::from) }
         });
     }
 
-    fn on_post_start(&mut self, name: &str, id: &str, result: Result<(), StepError>) {
-        // After a failure the container never counts as started.
-        self.observed.health.entry(id.to_owned()).or_default().hook_pending = result.is_err();
+    fn on_post_start_hook_finished(&mut self, name: &str, id: &str, result: Result<(), StepError>) {
+        // A failed hook stays pending, so that the container never counts as started.
+        let health = self.observed.health.entry(id.to_owned()).or_default();
+        health.hook_pending = result.is_err();
         if let Err(error) = result {
-            self.request_kill(id, FAILED_HOOK);
-            self.warn(Some(name), FAILED_HOOK, format!("PostStartHook failed: {error}"));
+            self.record_kill_request(id, FAILED_HOOK);
+            self.record_warning_event(
+                Some(name),
+                FAILED_HOOK,
+                format!("PostStartHook failed: {error}"),
+            );
         }
     }
 
-    async fn on_stopped(
+    async fn on_stop_finished(
         &mut self,
         name: &str,
         id: &str,
         result: Result<Option<Container>, RuntimeError>,
     ) {
-        self.stopping.remove(name);
+        self.jobs.stops.remove(name);
         self.observed.busy.remove(name);
         match result {
-            Ok(Some(container)) => self.observe(container).await,
+            Ok(Some(container)) => self.observe_container(container).await,
             Ok(None) => self.observed.remove(id),
             Err(error) => {
-                self.warn(Some(name), reasons::FAILED_KILL_POD, error.to_string());
+                self.record_warning_event(Some(name), reasons::FAILED_KILL_POD, error.to_string());
                 // The next plan would retry at once.
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
 
-    async fn on_resized(
+    async fn on_resize_finished(
         &mut self,
         name: &str,
         id: &str,
@@ -192,55 +218,76 @@ impl Worker {
         match result {
             Ok(container) => {
                 self.observed.resize_failures.remove(name);
-                self.observe(container).await;
+                self.observe_container(container).await;
             }
             Err(error) => {
-                let failures = &mut self.observed.resize_failures;
-                let count = failures.get(name).map_or(1, |old| old.count + 1);
-                let failed = Failure { reason: "Error", message: error.into(), at: now, count };
-                failures.insert(name.to_owned(), failed);
-                self.inspect(id).await;
+                let previous = self.observed.resize_failures.get(name);
+                let failure = next_failure(previous, "Error", error.into(), now);
+                self.observed.resize_failures.insert(name.to_owned(), failure);
+                // The job has not returned the container, so ask the runtime for its state.
+                self.inspect_container(id).await;
             }
         }
     }
 
-    fn on_status_written(
+    fn on_status_write_finished(
         &mut self,
         status: PodStatus,
         result: Result<Option<Revision>, StepError>,
         now: Timestamp,
     ) {
-        self.reporting = false;
+        self.is_writing_status = false;
         match result {
             Ok(revision) => {
-                self.report_retry.succeeded();
-                self.reported = Some(Reported { status, revision });
+                self.report_retry.reset();
+                self.reported = Some(ReportedStatus { status, revision });
             }
             Err(error) => {
                 debug!(error = error.to_string(), "status not written, will be tried again");
-                self.report_retry.failed(now);
+                self.report_retry.record_failure(now);
             }
         }
     }
 
     /// Handles the result of a step of the pod's end. Returns whether it has succeeded.
-    fn on_cleared(&mut self, result: Result<(), StepError>, what: &str, now: Timestamp) -> bool {
+    fn on_removal_step_finished(
+        &mut self,
+        result: Result<(), StepError>,
+        failure_message: &str,
+        now: Timestamp,
+    ) -> bool {
         self.observed.busy.remove(labels::SANDBOX);
         let Err(error) = result.map_err(String::from) else {
-            self.end_retry.succeeded();
+            self.end_retry.reset();
             return true;
         };
-        warn!(error, pod = self.pod.metadata.name, "{what}, will be tried again");
-        self.end_retry.failed(now);
+        warn!(error, pod = self.pod.metadata.name, "{failure_message}, will be tried again");
+        self.end_retry.record_failure(now);
         false
     }
 
     /// Records a warning event.
-    pub(super) fn warn(&self, container: Option<&str>, reason: &str, message: String) {
+    pub(super) fn record_warning_event(
+        &self,
+        container: Option<&str>,
+        reason: &str,
+        message: String,
+    ) {
         self.ctx.recorder.pod(&self.pod, container, Severity::Warning, reason, message);
     }
 }
 
-fn failure(failed: Failed, count: u32, at: Timestamp) -> Failure {
-    Failure { reason: failed.reason, message: failed.message, at, count }
+/// Creates the record of a step that has failed `now`. `previous` is the step's last failure, from
+/// which the count of consecutive failures continues.
+fn next_failure(
+    previous: Option<&Failure>,
+    reason: &'static str,
+    message: String,
+    now: Timestamp,
+) -> Failure {
+    let count = match previous {
+        Some(previous) => previous.count + 1,
+        None => 1,
+    };
+    Failure { reason, message, at: now, count }
 }

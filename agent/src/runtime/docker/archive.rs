@@ -6,7 +6,7 @@ use tar::{Archive, EntryType};
 
 /// An entry of an archive.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum ArchiveEntry {
     /// A file with its content.
     File(Vec<u8>),
     /// A link with its target.
@@ -16,26 +16,28 @@ pub(super) enum Entry {
 }
 
 /// The entry for `path` in its archive.
-pub(super) fn only_entry(tar: &[u8], path: &str) -> Entry {
+pub(super) fn read_first_entry(tar: &[u8], path: &str) -> ArchiveEntry {
     let mut archive = Archive::new(tar);
-    let Some(Ok(mut entry)) = archive.entries().ok().and_then(|mut all| all.next()) else {
-        return Entry::Other;
+    let Some(Ok(mut entry)) = archive.entries().ok().and_then(|mut entries| entries.next()) else {
+        return ArchiveEntry::Other;
     };
     match entry.header().entry_type() {
         EntryType::Regular => {
             let mut bytes = Vec::new();
-            entry.read_to_end(&mut bytes).map_or(Entry::Other, |_| Entry::File(bytes))
+            entry.read_to_end(&mut bytes).map_or(ArchiveEntry::Other, |_| ArchiveEntry::File(bytes))
         }
         EntryType::Symlink => match entry.link_name() {
-            Ok(Some(target)) => Entry::Link(beside(path, &target.to_string_lossy())),
-            _ => Entry::Other,
+            Ok(Some(target)) => {
+                ArchiveEntry::Link(absolute_link_target(path, &target.to_string_lossy()))
+            }
+            _ => ArchiveEntry::Other,
         },
-        _ => Entry::Other,
+        _ => ArchiveEntry::Other,
     }
 }
 
 /// The target of a link at `path`. Docker resolves `..` and stays within the container.
-fn beside(path: &str, target: &str) -> String {
+fn absolute_link_target(path: &str, target: &str) -> String {
     let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
     if target.starts_with('/') { target.to_owned() } else { format!("{parent}/{target}") }
 }
@@ -44,7 +46,7 @@ fn beside(path: &str, target: &str) -> String {
 mod tests {
     use super::*;
 
-    fn tar(kind: EntryType, content: &str) -> Vec<u8> {
+    fn archive_with_entry(kind: EntryType, content: &str) -> Vec<u8> {
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(kind);
         let mut builder = tar::Builder::new(Vec::new());
@@ -60,17 +62,29 @@ mod tests {
 
     #[test]
     fn files_and_links_are_distinguished() {
-        let link = |target: &str| Entry::Link(target.into());
+        let link = |target: &str| ArchiveEntry::Link(target.into());
         let cases = [
-            ("a file", tar(EntryType::Regular, "root:x:0:0"), Entry::File(b"root:x:0:0".to_vec())),
-            ("a link", tar(EntryType::Symlink, "../run/passwd"), link("/etc/../run/passwd")),
-            ("a link from the root", tar(EntryType::Symlink, "/run/passwd"), link("/run/passwd")),
-            ("a directory", tar(EntryType::Directory, ""), Entry::Other),
-            ("nothing", Vec::new(), Entry::Other),
-            ("no archive", vec![7; 512], Entry::Other),
+            (
+                "a file",
+                archive_with_entry(EntryType::Regular, "root:x:0:0"),
+                ArchiveEntry::File(b"root:x:0:0".to_vec()),
+            ),
+            (
+                "a link",
+                archive_with_entry(EntryType::Symlink, "../run/passwd"),
+                link("/etc/../run/passwd"),
+            ),
+            (
+                "a link from the root",
+                archive_with_entry(EntryType::Symlink, "/run/passwd"),
+                link("/run/passwd"),
+            ),
+            ("a directory", archive_with_entry(EntryType::Directory, ""), ArchiveEntry::Other),
+            ("nothing", Vec::new(), ArchiveEntry::Other),
+            ("no archive", vec![7; 512], ArchiveEntry::Other),
         ];
         for (name, tar, expected) in cases {
-            assert_eq!(only_entry(&tar, "/etc/passwd"), expected, "{name}");
+            assert_eq!(read_first_entry(&tar, "/etc/passwd"), expected, "{name}");
         }
     }
 }

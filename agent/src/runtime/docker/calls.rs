@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use super::errors::{from_docker, gone_is_fine, is_empty_image};
+use super::errors::{ignore_not_found, is_empty_image_error, to_runtime_error};
 use super::{
     CALL_TIMEOUT, Docker, TRANSFER_TIMEOUT, convert, files, list, open_files, pull, streams,
 };
@@ -20,17 +20,20 @@ use crate::metrics::operations;
 use crate::runtime::{
     AttachOptions, Container, ContainerSpec, Credentials, DiskUse, Event, ExecOptions, Image,
     Limits, LogOptions, Output, Progress, Result, Runtime, RuntimeError, Session, State, Stats,
-    Tar, Terminal, TerminalSize, User, Version, inspected::Inspected, processes, stats,
+    Tar, Terminal, TerminalSize, User, Version, inspected::ContainerCache, processes, stats,
 };
 
 /// Longest wait for Docker to report the end of a container before the next one is
 /// removed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The number of containers that `list` inspects at the same time.
+const CONCURRENT_INSPECTIONS: usize = 8;
+
 #[async_trait]
 impl Runtime for Docker {
     async fn version(&self) -> Result<Version> {
-        let info = self.client().await?.info().await.map_err(from_docker)?;
+        let info = self.client().await?.info().await.map_err(to_runtime_error)?;
         Ok(Version {
             cgroup_driver: convert::cgroup_driver(&info),
             root_dir: convert::image_dir(&info),
@@ -38,14 +41,15 @@ impl Runtime for Docker {
             version: info.server_version.unwrap_or_default(),
             kernel: info.kernel_version.unwrap_or_default(),
             os_image: info.operating_system.unwrap_or_default(),
-            devices: convert::device_names(info.discovered_devices),
+            devices: convert::cdi_device_names(info.discovered_devices),
         })
     }
 
     async fn runc_version(&self) -> Result<String> {
-        let version = self.client().await?.version().await.map_err(from_docker)?;
-        let mut parts = version.components.into_iter().flatten();
-        Ok(parts.find(|part| part.name == "runc").map(|part| part.version).unwrap_or_default())
+        let version = self.client().await?.version().await.map_err(to_runtime_error)?;
+        let mut components = version.components.into_iter().flatten();
+        let runc = components.find(|component| component.name == "runc");
+        Ok(runc.map(|runc| runc.version).unwrap_or_default())
     }
 
     fn seccomp_default(&self) -> bool {
@@ -53,78 +57,98 @@ impl Runtime for Docker {
     }
 
     async fn has_stock_seccomp(&self) -> Result<bool> {
-        let known = self.stock_seccomp.lock().clone();
+        // Only the first call sends a request. Later calls get the result from the cell.
+        let cell = self.stock_seccomp.lock().clone();
         let client = self.client().await?;
-        let ask = || async { client.info().await.map(|info| convert::has_stock_seccomp(&info)) };
-        known.get_or_try_init(ask).await.copied().map_err(from_docker)
+        let query_docker = || async {
+            client.info().await.map(|info| convert::uses_runc_and_builtin_seccomp(&info))
+        };
+        cell.get_or_try_init(query_docker).await.copied().map_err(to_runtime_error)
     }
 
     async fn uses_selinux(&self) -> Result<bool> {
-        let info = self.client().await?.info().await.map_err(from_docker)?;
+        let info = self.client().await?.info().await.map_err(to_runtime_error)?;
         Ok(info.security_options.iter().flatten().any(|option| option.contains("name=selinux")))
     }
 
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>> {
-        let found = self.summaries(labels).await?;
-        Ok(found.into_iter().filter_map(|summary| summary.id).collect())
+        let summaries = self.list_summaries(labels).await?;
+        Ok(summaries.into_iter().filter_map(|summary| summary.id).collect())
     }
 
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
-        let began = Instant::now();
-        // Docker's list lacks exit codes and times; only inspect has them.
-        let inspected = futures::stream::iter(self.summaries(labels).await?)
-            .map(|summary| self.inspect_listed(summary))
-            .buffer_unordered(8)
+        let started_at = Instant::now();
+
+        // Docker's list contains no exit codes and times, so each container must be inspected too.
+        let summaries = self.list_summaries(labels).await?;
+        let inspections = futures::stream::iter(summaries)
+            .map(|summary| self.inspect_listed_container(summary))
+            .buffer_unordered(CONCURRENT_INSPECTIONS)
             .collect::<Vec<_>>()
             .await;
-        let found: Result<Vec<_>> = inspected.into_iter().flatten().collect();
-        let found = operations::runtime("list_containers", began, found)?;
-        if let Some(inspected) = self.inspected_with(labels) {
-            operations::RELIST.observe(&[], began);
-            inspected.listed().await;
+
+        // Leave out the skipped containers, which are `None`. Any error fails the whole list.
+        let result: Result<Vec<_>> = inspections.into_iter().flatten().collect();
+        let containers = operations::record_runtime_call("list_containers", started_at, result)?;
+
+        // If this was a list of all of the node's containers, the cache is now complete.
+        if let Some(cache) = self.cache_for_labels(labels) {
+            operations::RELIST.observe(&[], started_at);
+            cache.finish_listing().await;
         }
-        Ok(found)
+        Ok(containers)
     }
 
     async fn running(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
-        match self.inspected_with(labels).and_then(Inspected::running) {
-            Some(known) => Ok(known),
-            None => {
-                Ok(self.list(labels).await?.into_iter().filter(Container::is_running).collect())
-            }
+        if let Some(cached) =
+            self.cache_for_labels(labels).and_then(ContainerCache::running_containers)
+        {
+            return Ok(cached);
         }
+        let containers = self.list(labels).await?;
+        Ok(containers.into_iter().filter(Container::is_running).collect())
     }
 
     fn logs_dir(&self) -> Option<PathBuf> {
-        self.inspected.as_ref()?.logs_dir()
+        self.container_cache.as_ref()?.logs_dir()
     }
 
     async fn images_in_use(&self) -> Result<BTreeSet<String>> {
-        let all = query::ListContainersOptionsBuilder::new().all(true).build();
-        let found = self.client().await?.list_containers(Some(all)).await.map_err(from_docker)?;
-        Ok(found.into_iter().filter_map(|summary| summary.image_id).collect())
+        let options = query::ListContainersOptionsBuilder::new().all(true).build();
+        let client = self.client().await?;
+        let summaries = client.list_containers(Some(options)).await.map_err(to_runtime_error)?;
+        Ok(summaries.into_iter().filter_map(|summary| summary.image_id).collect())
     }
 
     async fn inspect(&self, id: &str) -> Result<Container> {
-        let found = self.client().await?.inspect_container(id, None).await;
-        let log = found.as_ref().ok().and_then(|found| found.log_path.clone()).unwrap_or_default();
-        let found = found.map(convert::container).map_err(from_docker);
-        match (&self.inspected, &found) {
-            (Some(inspected), Ok(found)) => inspected.note(found, log.into()).await,
-            (Some(inspected), Err(RuntimeError::NotFound(_))) => inspected.forget(id).await,
-            _ => {}
+        let response = self.client().await?.inspect_container(id, None).await;
+        let log_path = match &response {
+            Ok(details) => details.log_path.clone().unwrap_or_default(),
+            Err(_) => String::new(),
+        };
+        let result = response.map(convert::container_from_inspect).map_err(to_runtime_error);
+
+        // Keep the cache up to date with what Docker has just reported.
+        if let Some(cache) = &self.container_cache {
+            match &result {
+                Ok(container) => cache.record_container(container, log_path.into()).await,
+                Err(RuntimeError::NotFound(_)) => cache.remove_container(id).await,
+                Err(_) => {}
+            }
         }
-        found
+        result
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
         let options = query::CreateContainerOptionsBuilder::new().name(&spec.name).build();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let client = self.client().await?;
-        let body = convert::create_body(spec, open_files::limit(&client, &self.socket, spec).await);
-        let created = client.create_container(Some(options), body).await;
-        let created =
-            operations::runtime("create_container", began, created).map_err(from_docker)?;
+        let open_files_limit = open_files::open_files_ulimit(&client, &self.socket, spec).await;
+        let body = convert::create_container_body(spec, open_files_limit);
+
+        let result = client.create_container(Some(options), body).await;
+        let created = operations::record_runtime_call("create_container", started_at, result)
+            .map_err(to_runtime_error)?;
         for warning in &created.warnings {
             warn!(container = spec.name, "Docker warns: {warning}");
         }
@@ -132,62 +156,77 @@ impl Runtime for Docker {
     }
 
     async fn start(&self, id: &str) -> Result<()> {
-        let began = Instant::now();
-        let started = self.client().await?.start_container(id, None).await;
-        operations::runtime("start_container", began, started).map_err(from_docker)
+        let started_at = Instant::now();
+        let result = self.client().await?.start_container(id, None).await;
+        operations::record_runtime_call("start_container", started_at, result)
+            .map_err(to_runtime_error)
     }
 
     async fn stop(&self, id: &str, grace: Duration) -> Result<()> {
+        // Docker responds only when the container has stopped, so extend the request's time-out.
         let client = self.client().await?.with_timeout(grace.saturating_add(CALL_TIMEOUT));
-        // Docker counts whole seconds; round up, so that no container is killed early.
-        let seconds = grace.as_secs_f64().ceil().min(f64::from(i32::MAX)) as i32;
-        let options = query::StopContainerOptionsBuilder::new().t(seconds).build();
-        let began = Instant::now();
-        let stopped = gone_is_fine(client.stop_container(id, Some(options)).await);
-        operations::runtime("stop_container", began, stopped)
+
+        // Docker takes the grace period in whole seconds. Round up, so that no container is killed
+        // too early.
+        let grace_seconds = grace.as_secs_f64().ceil().min(f64::from(i32::MAX)) as i32;
+        let options = query::StopContainerOptionsBuilder::new().t(grace_seconds).build();
+
+        let started_at = Instant::now();
+        let result = ignore_not_found(client.stop_container(id, Some(options)).await);
+        operations::record_runtime_call("stop_container", started_at, result)
     }
 
     async fn kill(&self, id: &str, signal: &str) -> Result<()> {
         let options = query::KillContainerOptionsBuilder::new().signal(signal).build();
-        let killed = self.client().await?.kill_container(id, Some(options)).await;
-        // 409 means that it is not running.
-        match gone_is_fine(killed) {
+        let response = self.client().await?.kill_container(id, Some(options)).await;
+        match ignore_not_found(response) {
+            // Docker reports a conflict (status 409) if the container is not running.
             Err(RuntimeError::Conflict(_)) => Ok(()),
-            other => other,
+            result => result,
         }
     }
 
     async fn kill_now(&self, container: &Container) {
         let State::Running { pid, .. } = container.state else { return };
+
+        // Kill the process directly, without a request to Docker.
         let id = container.id.clone();
-        let killed = blocking::spawn(move || processes::kill_first(pid, &id)).await;
-        if let Err(error) = killed.unwrap_or_else(|error| Err(error.into())) {
+        let joined =
+            blocking::spawn(move || processes::kill_first_process_and_wait(pid, &id)).await;
+        let result = joined.unwrap_or_else(|error| Err(error.into()));
+        if let Err(error) = result {
             debug!(%error, pid, "cannot kill the process, leaving it to Docker");
             return;
         }
-        // Docker would kill a container whose end it has not noticed.
+
+        // Wait until Docker notices the exit. Otherwise, `remove` would make Docker kill the
+        // container again.
         let Ok(client) = self.client().await else { return };
-        let mut ends = pin!(client.wait_container(&container.id, None));
-        if timeout(EXIT_TIMEOUT, ends.next()).await.is_err() {
+        let mut exits = pin!(client.wait_container(&container.id, None));
+        if timeout(EXIT_TIMEOUT, exits.next()).await.is_err() {
             debug!(pid, "Docker has not noticed the container's end");
         }
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
+        // `force` kills a running container, and `v` also removes its anonymous volumes.
         let options = query::RemoveContainerOptionsBuilder::new().force(true).v(true).build();
-        let began = Instant::now();
-        let removed =
-            match gone_is_fine(self.client().await?.remove_container(id, Some(options)).await) {
-                // Another removal is in progress; the result is the same.
-                Err(RuntimeError::Conflict(message)) if message.contains("already in progress") => {
-                    Ok(())
-                }
-                other => other,
-            };
-        if let (Some(inspected), Ok(())) = (&self.inspected, &removed) {
-            inspected.forget(id).await;
+        let started_at = Instant::now();
+        let response = self.client().await?.remove_container(id, Some(options)).await;
+        let result = match ignore_not_found(response) {
+            // Another request is already removing the container, which has the same effect.
+            Err(RuntimeError::Conflict(message)) if message.contains("already in progress") => {
+                Ok(())
+            }
+            result => result,
+        };
+
+        if result.is_ok()
+            && let Some(cache) = &self.container_cache
+        {
+            cache.remove_container(id).await;
         }
-        operations::runtime("remove_container", began, removed)
+        operations::record_runtime_call("remove_container", started_at, result)
     }
 
     async fn update(&self, id: &str, limits: &Limits) -> Result<()> {
@@ -200,20 +239,20 @@ impl Runtime for Docker {
             pids_limit: limits.pids,
             ..Default::default()
         };
-        self.client().await?.update_container(id, body).await.map_err(from_docker)
+        self.client().await?.update_container(id, body).await.map_err(to_runtime_error)
     }
 
     async fn lift_cpu_limit(&self, id: &str) -> Result<()> {
         // Docker ignores 0; -1 removes the limit.
         let body = ContainerUpdateBody { cpu_quota: Some(-1), ..Default::default() };
-        self.client().await?.update_container(id, body).await.map_err(from_docker)
+        self.client().await?.update_container(id, body).await.map_err(to_runtime_error)
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
         match self.client().await?.inspect_image(name).await {
-            Ok(found) => Ok(convert::image(found)),
-            Err(error) if is_empty_image(&error) => Ok(None),
-            Err(error) => match from_docker(error) {
+            Ok(details) => Ok(convert::image_from_inspect(details)),
+            Err(error) if is_empty_image_error(&error) => Ok(None),
+            Err(error) => match to_runtime_error(error) {
                 RuntimeError::NotFound(_) => Ok(None),
                 other => Err(other),
             },
@@ -221,18 +260,15 @@ impl Runtime for Docker {
     }
 
     async fn declared_volumes(&self, image: &str) -> Result<Vec<String>> {
-        let found = self.client().await?.inspect_image(image).await.map_err(from_docker)?;
-        Ok(found.config.and_then(|config| config.volumes).unwrap_or_default())
+        let details = self.client().await?.inspect_image(image).await.map_err(to_runtime_error)?;
+        Ok(details.config.and_then(|config| config.volumes).unwrap_or_default())
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
-        let found = self
-            .client()
-            .await?
-            .list_images(None::<query::ListImagesOptions>)
-            .await
-            .map_err(from_docker)?;
-        Ok(found.into_iter().map(convert::image_summary).collect())
+        let client = self.client().await?;
+        let options = None::<query::ListImagesOptions>;
+        let summaries = client.list_images(options).await.map_err(to_runtime_error)?;
+        Ok(summaries.into_iter().map(convert::image_from_summary).collect())
     }
 
     async fn pull(
@@ -241,28 +277,30 @@ impl Runtime for Docker {
         credentials: Option<&Credentials>,
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Image> {
-        let (client, api) = self.negotiated().await?;
-        let began = Instant::now();
-        let pulled = pull::pull(client, api, name, credentials, on_progress).await;
-        operations::runtime("pull_image", began, pulled)?;
+        let (client, api_version) = self.client_and_api_version().await?;
+        let started_at = Instant::now();
+        let result = pull::pull_image(client, api_version, name, credentials, on_progress).await;
+        operations::record_runtime_call("pull_image", started_at, result)?;
+
+        // The pull does not return the image's details, so look the image up.
         self.image(name).await?.ok_or_else(|| {
             RuntimeError::NotFound(format!("{name} was pulled but is not among the images"))
         })
     }
 
     async fn load_stream(&self, tar: Tar) -> Result<Vec<String>> {
-        self.load_complete(tar).await
+        self.load_and_verify_images(tar).await
     }
 
     async fn save(&self, name: &str) -> Result<Tar> {
         let client = self.client().await?.with_timeout(TRANSFER_TIMEOUT);
-        Ok(Box::pin(client.export_images(&[name]).map_err(from_docker)))
+        Ok(Box::pin(client.export_images(&[name]).map_err(to_runtime_error)))
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        let removed =
+        let result =
             self.client().await?.remove_image(name, None::<query::RemoveImageOptions>, None).await;
-        gone_is_fine(removed.map(drop))
+        ignore_not_found(result.map(drop))
     }
 
     async fn logs(
@@ -270,50 +308,54 @@ impl Runtime for Docker {
         id: &str,
         options: &LogOptions,
     ) -> Result<BoxStream<'static, Result<Output>>> {
-        streams::logs(self, id, options).await
+        streams::open_log_stream(self, id, options).await
     }
 
     async fn exec(&self, id: &str, options: &ExecOptions) -> Result<Session> {
-        streams::exec(self, id, options).await
+        streams::start_exec_session(self, id, options).await
     }
 
     async fn exec_exit_code(&self, session: &str) -> Result<Option<i64>> {
-        let found = self.client().await?.inspect_exec(session).await.map_err(from_docker)?;
-        Ok(if found.running.unwrap_or(false) { None } else { found.exit_code })
+        let exec = self.client().await?.inspect_exec(session).await.map_err(to_runtime_error)?;
+        if exec.running == Some(true) {
+            return Ok(None);
+        }
+        Ok(exec.exit_code)
     }
 
-    async fn process_ended(&self, of: &Terminal) {
-        let pid = async {
-            let client = self.client().await.ok()?;
-            match of {
-                Terminal::Exec(session) => client.inspect_exec(session).await.ok()?.pid,
-                Terminal::Container(id) => {
-                    client.inspect_container(id, None).await.ok()?.state?.pid
-                }
-            }
-        };
-        if let Some(pid) = pid.await
-            && let Err(error) = processes::ended(i32::try_from(pid).unwrap_or_default()).await
-        {
+    async fn process_ended(&self, terminal: &Terminal) {
+        let Some(pid) = self.pid_of_terminal(terminal).await else { return };
+        if let Err(error) = processes::wait_for_exit(i32::try_from(pid).unwrap_or_default()).await {
             debug!(%error, pid, "cannot wait for the end of a process");
         }
     }
 
     async fn exec_outlasts(&self, session: &str, limit: Duration) -> Result<bool> {
-        let Some(pid) = streams::exec_pid(&self.client().await?, session).await? else {
+        // Wait until the process has started. There is no process id if it has already exited.
+        let Some(pid) = streams::wait_for_exec_pid(&self.client().await?, session).await? else {
             return Ok(false);
         };
         tokio::time::sleep(limit).await;
-        // The kernel is asked first. Docker handles a container's exits in turn, and waits up to
-        // two seconds for the output of each.
-        Ok(processes::exists(pid) && self.exec_exit_code(session).await?.is_none())
+
+        // Check with the kernel first, because Docker can notice an exit late. Docker handles the
+        // exits in a container one after another, and waits up to two seconds for each output.
+        if !processes::process_exists(pid) {
+            return Ok(false);
+        }
+        let exit_code = self.exec_exit_code(session).await?;
+        Ok(exit_code.is_none())
     }
 
     async fn end_exec(&self, session: &str) -> Result<()> {
-        let found = self.client().await?.inspect_exec(session).await.map_err(from_docker)?;
-        let pid = found.pid.and_then(|pid| i32::try_from(pid).ok());
-        if let (Some(true), Some(pid), Some(container)) = (found.running, pid, found.container_id) {
-            processes::kill(pid, &container).map_err(|error| {
+        let exec = self.client().await?.inspect_exec(session).await.map_err(to_runtime_error)?;
+        let pid = exec.pid.and_then(|pid| i32::try_from(pid).ok());
+
+        // Docker's API cannot kill an exec session, so kill its process directly.
+        if exec.running == Some(true)
+            && let Some(pid) = pid
+            && let Some(container) = exec.container_id
+        {
+            processes::kill_process_and_group(pid, &container).map_err(|error| {
                 RuntimeError::Refused(format!("cannot end process {pid} of {container}: {error}"))
             })?;
         }
@@ -321,7 +363,7 @@ impl Runtime for Docker {
     }
 
     async fn attach(&self, id: &str, options: &AttachOptions) -> Result<Session> {
-        streams::attach(self, id, options).await
+        streams::attach_until_exit(self, id, options).await
     }
 
     async fn resize(&self, terminal: &Terminal, size: TerminalSize) -> Result<()> {
@@ -331,12 +373,12 @@ impl Runtime for Docker {
         match terminal {
             Terminal::Exec(session) => {
                 let options = query::ResizeExecOptionsBuilder::new().w(width).h(height).build();
-                client.resize_exec(session, options).await.map_err(from_docker)
+                client.resize_exec(session, options).await.map_err(to_runtime_error)
             }
             Terminal::Container(id) => {
                 let options =
                     query::ResizeContainerTTYOptionsBuilder::new().w(width).h(height).build();
-                client.resize_container_tty(id, options).await.map_err(from_docker)
+                client.resize_container_tty(id, options).await.map_err(to_runtime_error)
             }
         }
     }
@@ -345,28 +387,35 @@ impl Runtime for Docker {
         &self,
         labels: &BTreeMap<String, String>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
-        *self.negotiated.lock() = None;
+        // The agent subscribes again after Docker has restarted. Docker may now have another
+        // version or configuration, so forget what is known about both.
+        *self.connection.lock() = None;
         *self.stock_seccomp.lock() = Arc::default();
         let client = self.client().await?;
+
+        // Subscribe only to the start, exit and removal of containers with these labels.
         let mut filters = list::label_filter(labels);
         filters.insert("type".into(), vec!["container".into()]);
         filters.insert("event".into(), vec!["start".into(), "die".into(), "destroy".into()]);
-        // The request is sent when the stream is first polled; Docker then includes
-        // events since now.
+
+        // The request is not sent until the stream is first polled. With `since`, Docker also
+        // delivers the events that happen between now and then.
         let now = Timestamp::now();
         let since = format!("{}.{:09}", now.as_second(), now.subsec_nanosecond());
         let options =
             query::EventsOptions { since: Some(since), until: None, filters: Some(filters) };
-        Ok(Box::pin(client.events(Some(options)).filter_map(|message| async {
+
+        let changes = client.events(Some(options)).filter_map(|message| async {
             match message {
-                Ok(message) => convert::event(message).map(Ok),
-                Err(error) => Some(Err(from_docker(error))),
+                Ok(message) => convert::to_container_event(message).map(Ok),
+                Err(error) => Some(Err(to_runtime_error(error))),
             }
-        })))
+        });
+        Ok(Box::pin(changes))
     }
 
     async fn stats(&self, id: &str) -> Result<Stats> {
-        self.read_cgroup(id, stats::read).await
+        self.read_cgroup(id, stats::read_usage).await
     }
 
     async fn details(&self, id: &str) -> Result<stats::Details> {
@@ -374,22 +423,48 @@ impl Runtime for Docker {
     }
 
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>> {
-        files::read(self.client().await?, id, path).await
+        files::read_container_file(self.client().await?, id, path).await
     }
 
     async fn user(&self, container: &Container) -> Option<User> {
-        let State::Running { pid, .. } = container.state else { return container.user.clone() };
-        container.user.clone().or_else(|| processes::user(pid, &container.id))
+        if let Some(user) = &container.user {
+            return Some(user.clone());
+        }
+        // The image has decided the user, so look at the running process.
+        let State::Running { pid, .. } = container.state else { return None };
+        processes::user_of_process(pid, &container.id)
     }
 
     async fn anonymous_volumes(&self, id: &str) -> Result<Vec<(String, PathBuf)>> {
-        let found = self.client().await?.inspect_container(id, None).await.map_err(from_docker)?;
-        // Skiff's own mounts are binds, which have no name.
-        let volumes = found.mounts.into_iter().flatten().filter(|mount| mount.name.is_some());
-        Ok(volumes.filter_map(|mount| Some((mount.destination?, mount.source?.into()))).collect())
+        let client = self.client().await?;
+        let details = client.inspect_container(id, None).await.map_err(to_runtime_error)?;
+
+        let mut volumes = Vec::new();
+        for mount in details.mounts.unwrap_or_default() {
+            // Only Docker's volumes have a name. The mounts that Skiff adds are bind mounts.
+            if mount.name.is_some()
+                && let Some(path_in_container) = mount.destination
+                && let Some(host_dir) = mount.source
+            {
+                volumes.push((path_in_container, PathBuf::from(host_dir)));
+            }
+        }
+        Ok(volumes)
     }
 
     async fn disk_use(&self, id: &str) -> Result<DiskUse> {
-        files::disk_use(self.client().await?, id).await
+        files::measure_disk_use(self.client().await?, id).await
+    }
+}
+
+impl Docker {
+    /// Returns the id on the host of the process that runs in `terminal`, or `None` if Docker does
+    /// not report that id.
+    async fn pid_of_terminal(&self, terminal: &Terminal) -> Option<i64> {
+        let client = self.client().await.ok()?;
+        match terminal {
+            Terminal::Exec(session) => client.inspect_exec(session).await.ok()?.pid,
+            Terminal::Container(id) => client.inspect_container(id, None).await.ok()?.state?.pid,
+        }
     }
 }

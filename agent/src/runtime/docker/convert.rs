@@ -14,10 +14,10 @@ use bollard::models::{
 };
 use jiff::Timestamp;
 
-use crate::runtime::labels::{self, ANNOTATION, CREATED_FROM, POD_UID, STOP_TIMEOUT};
+use crate::runtime::labels::{self, ANNOTATION_PREFIX, CREATED_FROM, POD_UID, STOP_TIMEOUT};
 use crate::runtime::{
     CgroupDriver, Container, ContainerSpec, DeviceRequest, Event, EventKind, Image, Limits, Mount,
-    Propagation, SIGKILLED, State, User,
+    Propagation, SIGKILL_EXIT_CODE, State, User,
 };
 
 /// The period of CPU quotas.
@@ -32,7 +32,7 @@ const LOG_MAX_FILES: &str = "5";
 /// agent's stops pass the whole grace period.
 const MAX_STOP_SECONDS: i64 = 80;
 
-pub(super) fn create_body(
+pub(super) fn create_container_body(
     spec: &ContainerSpec,
     open_files: Option<ResourcesUlimits>,
 ) -> ContainerCreateBody {
@@ -55,8 +55,8 @@ pub(super) fn create_body(
         open_stdin: Some(spec.stdin),
         stdin_once: Some(spec.stdin_once),
         env: Some(spec.env.clone()),
-        cmd: not_empty(&spec.args),
-        entrypoint: not_empty(&spec.entrypoint),
+        cmd: none_if_empty(&spec.args),
+        entrypoint: none_if_empty(&spec.entrypoint),
         image: Some(spec.image.clone()),
         working_dir: spec.working_dir.clone(),
         labels: Some(labels),
@@ -69,7 +69,7 @@ pub(super) fn create_body(
             test: Some(vec!["NONE".into()]),
             ..Default::default()
         }),
-        host_config: Some(host_config(spec, open_files)),
+        host_config: Some(to_host_config(spec, open_files)),
         // - `Volumes`: no request can remove the image's. Each becomes an anonymous volume, unless
         //   a mount has the same path; `volume::declared` adds those mounts below claims.
         // - `ExposedPorts`, `NetworkingConfig`: they concern only Docker's own networks.
@@ -79,14 +79,16 @@ pub(super) fn create_body(
     }
 }
 
-fn host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> HostConfig {
+fn to_host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> HostConfig {
     let limits = &spec.limits;
     let log_options = [("max-size", LOG_MAX_SIZE), ("max-file", LOG_MAX_FILES)];
-    let nodes: Vec<_> = spec.devices.iter().filter_map(device_node).collect();
-    let requests = spec.devices.iter().filter(|request| request.as_node().is_none());
-    let requests: Vec<_> = requests.map(device_request).collect();
+    let device_files: Vec<_> = spec.devices.iter().filter_map(to_device_mapping).collect();
+    let requests = spec.devices.iter().filter(|request| request.as_device_file().is_none());
+    let requests: Vec<_> = requests.map(to_docker_device_request).collect();
     let annotations: HashMap<_, _> = (spec.labels.iter())
-        .filter_map(|(key, value)| Some((key.strip_prefix(ANNOTATION)?.to_owned(), value.clone())))
+        .filter_map(|(key, value)| {
+            Some((key.strip_prefix(ANNOTATION_PREFIX)?.to_owned(), value.clone()))
+        })
         .collect();
     HostConfig {
         annotations: (!annotations.is_empty()).then_some(annotations),
@@ -100,8 +102,8 @@ fn host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> Ho
         } else {
             HostConfigCgroupnsModeEnum::EMPTY
         }),
-        mounts: Some(spec.mounts.iter().map(mount).collect()),
-        devices: (!nodes.is_empty()).then_some(nodes),
+        mounts: Some(spec.mounts.iter().map(to_docker_mount).collect()),
+        devices: (!device_files.is_empty()).then_some(device_files),
         device_requests: (!requests.is_empty()).then_some(requests),
         // Without a pod cgroup, the administrator's `cgroup-parent` applies.
         cgroup_parent: spec.cgroup_parent.clone(),
@@ -119,10 +121,10 @@ fn host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> Ho
         // The container's own program is process 1, whatever Docker's default is.
         init: Some(false),
         // Kubernetes defines both lists relative to the runtime's default set.
-        cap_add: not_empty(&spec.cap_add),
-        cap_drop: not_empty(&spec.cap_drop),
+        cap_add: none_if_empty(&spec.cap_add),
+        cap_drop: none_if_empty(&spec.cap_drop),
         // An administrator's `no-new-privileges` and `seccomp-profile` harden pods too.
-        security_opt: not_empty(&spec.security_opt),
+        security_opt: none_if_empty(&spec.security_opt),
         // Unless the pod sets them, Docker allows ping and ports below 1024 to all users of a
         // sandbox's network. Images for Docker rely on that.
         sysctls: Some(spec.sysctls.clone().into_iter().collect()),
@@ -161,14 +163,14 @@ fn host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> Ho
     }
 }
 
-fn device_node(request: &DeviceRequest) -> Option<bollard::models::DeviceMapping> {
+fn to_device_mapping(request: &DeviceRequest) -> Option<bollard::models::DeviceMapping> {
     let [path_on_host, path_in_container, cgroup_permissions] =
-        request.as_node()?.clone().map(Some);
+        request.as_device_file()?.clone().map(Some);
     Some(bollard::models::DeviceMapping { path_on_host, path_in_container, cgroup_permissions })
 }
 
 /// Selects a driver by name and requests its only capability.
-fn device_request(request: &DeviceRequest) -> bollard::models::DeviceRequest {
+fn to_docker_device_request(request: &DeviceRequest) -> bollard::models::DeviceRequest {
     bollard::models::DeviceRequest {
         driver: Some(request.driver.clone()),
         count: Some(0),
@@ -179,14 +181,14 @@ fn device_request(request: &DeviceRequest) -> bollard::models::DeviceRequest {
 }
 
 /// Names of the devices that the engine discovered.
-pub(super) fn device_names(found: Option<Vec<DeviceInfo>>) -> Vec<String> {
-    let found = found.into_iter().flatten();
-    let by_cdi = found.filter(|device| device.source.as_deref() == Some("cdi"));
+pub(super) fn cdi_device_names(devices: Option<Vec<DeviceInfo>>) -> Vec<String> {
+    let devices = devices.into_iter().flatten();
+    let by_cdi = devices.filter(|device| device.source.as_deref() == Some("cdi"));
     by_cdi.filter_map(|device| device.id).collect()
 }
 
 /// Whether the engine uses runc and its built-in filter, which Docker 20 calls `default`.
-pub(super) fn has_stock_seccomp(info: &SystemInfo) -> bool {
+pub(super) fn uses_runc_and_builtin_seccomp(info: &SystemInfo) -> bool {
     let mut options = info.security_options.iter().flatten();
     let profile = options.find_map(|option| option.strip_prefix("name=seccomp,profile="));
     matches!(profile, Some("builtin" | "default"))
@@ -207,7 +209,7 @@ pub(super) fn cgroup_driver(info: &SystemInfo) -> Option<CgroupDriver> {
     }
 }
 
-fn mount(mount: &Mount) -> bollard::models::Mount {
+fn to_docker_mount(mount: &Mount) -> bollard::models::Mount {
     bollard::models::Mount {
         typ: Some(MountType::BIND),
         source: Some(mount.source.clone()),
@@ -231,45 +233,46 @@ fn mount(mount: &Mount) -> bollard::models::Mount {
 }
 
 /// A container from an inspect call.
-pub(super) fn container(found: ContainerInspectResponse) -> Container {
-    let config = found.config.unwrap_or_default();
-    let created =
-        found.created.and_then(|at| Timestamp::from_nanosecond(at.unix_timestamp_nanos()).ok());
+pub(super) fn container_from_inspect(response: ContainerInspectResponse) -> Container {
+    let config = response.config.unwrap_or_default();
+    let created = response
+        .created
+        .and_then(|time| Timestamp::from_nanosecond(time.unix_timestamp_nanos()).ok());
     let created = created.unwrap_or_default();
-    let host = found.host_config.unwrap_or_default();
+    let host = response.host_config.unwrap_or_default();
     Container {
-        id: found.id.unwrap_or_default(),
-        name: found.name.unwrap_or_default().trim_start_matches('/').to_owned(),
+        id: response.id.unwrap_or_default(),
+        name: response.name.unwrap_or_default().trim_start_matches('/').to_owned(),
         labels: config.labels.unwrap_or_default().into_iter().collect(),
         image: config.image.unwrap_or_default(),
-        image_id: found.image.unwrap_or_default(),
+        image_id: response.image.unwrap_or_default(),
         created,
-        state: state(found.state.unwrap_or_default(), created),
-        limits: limits(&host),
-        user: user(config.user.as_deref().unwrap_or_default(), &host),
+        state: convert_container_state(response.state.unwrap_or_default(), created),
+        limits: limits_from_config(&host),
+        user: configured_user(config.user.as_deref().unwrap_or_default(), &host),
     }
 }
 
 /// The user, if both user and group are set explicitly.
-fn user(user: &str, config: &HostConfig) -> Option<User> {
+fn configured_user(user: &str, config: &HostConfig) -> Option<User> {
     let groups = config.group_add.iter().flatten().map(|group| group.parse().ok());
     User::told(user, &groups.collect::<Option<Vec<i64>>>()?)
 }
 
 /// Docker uses 0 or -1 for "none".
-fn limits(config: &HostConfig) -> Limits {
-    let some = |value: Option<i64>| value.filter(|value| *value > 0);
+fn limits_from_config(config: &HostConfig) -> Limits {
+    let if_positive = |value: Option<i64>| value.filter(|value| *value > 0);
     Limits {
-        cpu_shares: some(config.cpu_shares),
-        cpu_quota_us: some(config.cpu_quota),
-        memory_bytes: some(config.memory),
-        pids: some(config.pids_limit),
+        cpu_shares: if_positive(config.cpu_shares),
+        cpu_quota_us: if_positive(config.cpu_quota),
+        memory_bytes: if_positive(config.memory),
+        pids: if_positive(config.pids_limit),
         ..Limits::default()
     }
 }
 
-fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
-    let started = state.started_at.as_deref().and_then(time);
+fn convert_container_state(state: bollard::models::ContainerState, created: Timestamp) -> State {
+    let started = state.started_at.as_deref().and_then(parse_docker_time);
     // A paused container counts as running; Kubernetes has no such state.
     if state.running.unwrap_or(false) {
         let pid = state.pid.and_then(|pid| i32::try_from(pid).ok()).unwrap_or_default();
@@ -290,11 +293,16 @@ fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
         // that, but a success, another signal (129 to 192) or a power cut (255) has another
         // cause. Python passes a child's SIGKILL on as 247.
         oom_killed: state.oom_killed == Some(true)
-            && matches!(exit_code, 1..=128 | SIGKILLED | 193..=254),
+            && matches!(exit_code, 1..=128 | SIGKILL_EXIT_CODE | 193..=254),
         error,
         started,
         // A failed start has no times, so its back-off counts from the creation.
-        finished: state.finished_at.as_deref().and_then(time).or(started).unwrap_or(created),
+        finished: state
+            .finished_at
+            .as_deref()
+            .and_then(parse_docker_time)
+            .or(started)
+            .unwrap_or(created),
     }
 }
 
@@ -308,30 +316,31 @@ pub(super) fn image_dir(info: &SystemInfo) -> String {
     if !is_containerd {
         return root;
     }
-    let own = Path::new(&root).join("containerd/daemon");
-    let all = [own.as_path(), Path::new("/var/lib/containerd")];
-    let found = all.into_iter().find(|dir| dir.join("io.containerd.content.v1.content").is_dir());
+    let embedded_containerd_dir = Path::new(&root).join("containerd/daemon");
+    let candidates = [embedded_containerd_dir.as_path(), Path::new("/var/lib/containerd")];
+    let found =
+        candidates.into_iter().find(|dir| dir.join("io.containerd.content.v1.content").is_dir());
     found.map_or(root.clone(), |dir| dir.to_string_lossy().into_owned())
 }
 
 /// Docker uses year 1 for "never".
-fn time(text: &str) -> Option<Timestamp> {
-    text.parse::<Timestamp>().ok().filter(|at| at.as_second() > 0)
+fn parse_docker_time(text: &str) -> Option<Timestamp> {
+    text.parse::<Timestamp>().ok().filter(|time| time.as_second() > 0)
 }
 
 /// An image from an inspect call; `None` for a name without content, which the containerd
 /// image store keeps after it loaded an incomplete tar.
-pub(super) fn image(found: ImageInspect) -> Option<Image> {
-    let config = found.config.unwrap_or_default();
+pub(super) fn image_from_inspect(response: ImageInspect) -> Option<Image> {
+    let config = response.config.unwrap_or_default();
     let entrypoint = config.entrypoint.unwrap_or_default();
     let command = config.cmd.unwrap_or_default();
     let has_command = !entrypoint.is_empty() || !command.is_empty();
-    let layers = found.root_fs.and_then(|root| root.layers).unwrap_or_default();
+    let layers = response.root_fs.and_then(|root| root.layers).unwrap_or_default();
     (has_command || !layers.is_empty()).then(|| Image {
-        id: found.id.unwrap_or_default(),
-        tags: tags(found.repo_tags.unwrap_or_default()),
-        digests: found.repo_digests.unwrap_or_default(),
-        size: found.size.unwrap_or_default(),
+        id: response.id.unwrap_or_default(),
+        tags: without_digest_names(response.repo_tags.unwrap_or_default()),
+        digests: response.repo_digests.unwrap_or_default(),
+        size: response.size.unwrap_or_default(),
         user: config.user.unwrap_or_default(),
         has_command,
         entrypoint,
@@ -340,40 +349,40 @@ pub(super) fn image(found: ImageInspect) -> Option<Image> {
 }
 
 /// The containerd image store lists names with a digest among the tags.
-fn tags(names: Vec<String>) -> Vec<String> {
+fn without_digest_names(names: Vec<String>) -> Vec<String> {
     names.into_iter().filter(|name| !name.contains('@')).collect()
 }
 
 /// An image from a list, which lacks its configuration.
-pub(super) fn image_summary(found: ImageSummary) -> Image {
-    let named =
+pub(super) fn image_from_summary(summary: ImageSummary) -> Image {
+    let without_placeholders =
         |names: Vec<String>| names.into_iter().filter(|name| !name.starts_with("<none>")).collect();
     Image {
-        id: found.id,
-        tags: named(tags(found.repo_tags)),
-        digests: named(found.repo_digests),
+        id: summary.id,
+        tags: without_placeholders(without_digest_names(summary.repo_tags)),
+        digests: without_placeholders(summary.repo_digests),
         // Includes the layers that other images share, so a removal may free less.
-        size: found.size,
+        size: summary.size,
         ..Default::default()
     }
 }
 
 /// The image name in Docker's message after a load.
-pub(super) fn loaded_image(output: &str) -> Option<String> {
+pub(super) fn parse_loaded_image_name(output: &str) -> Option<String> {
     let name = output.trim().strip_prefix("Loaded image: ")?;
     Some(name.to_owned())
 }
 
 /// Whether a container of a list is a user's copy.
-pub(super) fn is_copy(found: &ContainerSummary) -> bool {
-    let Some(all) = &found.labels else { return false };
-    let image = found.image.as_deref().unwrap_or_default();
-    let mut names = found.names.iter().flatten().map(String::as_str).chain([""]);
-    names.all(|name| labels::is_copy(name, image, all))
+pub(super) fn is_user_copy(summary: &ContainerSummary) -> bool {
+    let Some(container_labels) = &summary.labels else { return false };
+    let image = summary.image.as_deref().unwrap_or_default();
+    let mut names = summary.names.iter().flatten().map(String::as_str).chain([""]);
+    names.all(|name| labels::has_only_inherited_labels(name, image, container_labels))
 }
 
 /// Converts a subscribed event; `None` for others, and for those of a user's copy.
-pub(super) fn event(message: EventMessage) -> Option<Event> {
+pub(super) fn to_container_event(message: EventMessage) -> Option<Event> {
     let kind = match message.action.as_deref()? {
         "start" => EventKind::Started,
         "die" => EventKind::Died,
@@ -381,15 +390,15 @@ pub(super) fn event(message: EventMessage) -> Option<Event> {
         _ => return None,
     };
     let actor = message.actor?;
-    let all = actor.attributes.unwrap_or_default();
-    let [name, image] = ["name", "image"].map(|key| all.get(key).map_or("", String::as_str));
-    if labels::is_copy(name, image, &all) {
+    let attributes = actor.attributes.unwrap_or_default();
+    let [name, image] = ["name", "image"].map(|key| attributes.get(key).map_or("", String::as_str));
+    if labels::has_only_inherited_labels(name, image, &attributes) {
         return None;
     }
-    Some(Event { id: actor.id?, labels: all.into_iter().collect(), kind })
+    Some(Event { id: actor.id?, labels: attributes.into_iter().collect(), kind })
 }
 
-fn not_empty(list: &[String]) -> Option<Vec<String>> {
+fn none_if_empty(list: &[String]) -> Option<Vec<String>> {
     (!list.is_empty()).then(|| list.to_vec())
 }
 
@@ -400,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_administrators_filter_or_runtime_is_not_stock() {
+    fn a_custom_seccomp_profile_or_runtime_is_detected() {
         for (option, runtime, expected) in [
             ("name=seccomp,profile=builtin", "runc", true),
             ("name=seccomp,profile=default", "runc", true),
@@ -413,7 +422,7 @@ mod tests {
                 default_runtime: Some(runtime.into()),
                 ..SystemInfo::default()
             };
-            assert_eq!(has_stock_seccomp(&info), expected, "{option} {runtime}");
+            assert_eq!(uses_runc_and_builtin_seccomp(&info), expected, "{option} {runtime}");
         }
     }
 
@@ -427,7 +436,7 @@ mod tests {
                 oom_killed: Some(true),
                 ..Default::default()
             };
-            let found = state(docker, Timestamp::UNIX_EPOCH);
+            let found = convert_container_state(docker, Timestamp::UNIX_EPOCH);
             assert_eq!(matches!(found, State::Exited { oom_killed: true, .. }), expected, "{code}");
         }
     }
@@ -443,7 +452,7 @@ mod tests {
         for (propagation, expected) in cases {
             let source = "/".to_owned();
             let target = "/host".to_owned();
-            let made = mount(&Mount { source, target, read_only: false, propagation });
+            let made = to_docker_mount(&Mount { source, target, read_only: false, propagation });
             assert_eq!(made.bind_options.unwrap().propagation, expected, "{propagation:?}");
         }
     }
@@ -534,7 +543,7 @@ mod tests {
             ),
         ];
         for (name, docker, expected) in cases {
-            assert_eq!(state(docker, created), expected, "{name}");
+            assert_eq!(convert_container_state(docker, created), expected, "{name}");
         }
     }
 
@@ -543,7 +552,7 @@ mod tests {
         let tags = |layers: &[&str]| {
             let root = serde_json::json!({"Type": "layers", "Layers": layers});
             let found = serde_json::json!({"RepoTags": ["a:1", "a@sha256:d"], "RootFS": root});
-            image(serde_json::from_value(found).unwrap()).map(|image| image.tags)
+            image_from_inspect(serde_json::from_value(found).unwrap()).map(|image| image.tags)
         };
         assert_eq!(tags(&["sha256:l"]).unwrap(), ["a:1"]);
         assert_eq!(tags(&[]), None);
@@ -552,7 +561,7 @@ mod tests {
     #[test]
     fn only_privileged_containers_get_the_hosts_cgroup_namespace() {
         for privileged in [true, false] {
-            let mode = host_config(&ContainerSpec { privileged, ..Default::default() }, None)
+            let mode = to_host_config(&ContainerSpec { privileged, ..Default::default() }, None)
                 .cgroupns_mode;
             assert_eq!(mode == Some(HostConfigCgroupnsModeEnum::HOST), privileged);
         }
@@ -562,7 +571,7 @@ mod tests {
     fn dockers_own_stop_ends_before_systemd_kills_it() {
         for (grace, expected) in [("30", 30), ("3600", 80)] {
             let labels = [(STOP_TIMEOUT.to_owned(), grace.to_owned())].into();
-            let body = create_body(&ContainerSpec { labels, ..Default::default() }, None);
+            let body = create_container_body(&ContainerSpec { labels, ..Default::default() }, None);
             assert_eq!(body.stop_timeout, Some(expected));
         }
     }

@@ -5,12 +5,12 @@ use bollard::errors::Error;
 use crate::runtime::{Result, RuntimeError};
 
 /// Classifies Docker's errors by how callers handle them.
-pub(super) fn from_docker(error: Error) -> RuntimeError {
+pub(super) fn to_runtime_error(error: Error) -> RuntimeError {
     match error {
         // `stop` and `start` return 304 when there is nothing to do; bollard treats it
         // as success.
         Error::DockerResponseServerError { status_code, message } => {
-            from_status(status_code, message)
+            error_from_http_status(status_code, message)
         }
         Error::DockerStreamError { error } => RuntimeError::Refused(error),
         Error::DockerContainerWaitError { error, .. } => RuntimeError::Refused(error),
@@ -23,7 +23,7 @@ pub(super) fn from_docker(error: Error) -> RuntimeError {
 }
 
 /// Classifies an answer of Docker by its HTTP status.
-pub(super) fn from_status(status: u16, message: String) -> RuntimeError {
+pub(super) fn error_from_http_status(status: u16, message: String) -> RuntimeError {
     match status {
         404 => RuntimeError::NotFound(message),
         409 => RuntimeError::Conflict(message),
@@ -32,8 +32,8 @@ pub(super) fn from_status(status: u16, message: String) -> RuntimeError {
 }
 
 /// Treats a missing container as already stopped, killed or removed.
-pub(super) fn gone_is_fine(result: std::result::Result<(), Error>) -> Result<()> {
-    match result.map_err(from_docker) {
+pub(super) fn ignore_not_found(result: std::result::Result<(), Error>) -> Result<()> {
+    match result.map_err(to_runtime_error) {
         Err(RuntimeError::NotFound(_)) => Ok(()),
         other => other,
     }
@@ -41,7 +41,7 @@ pub(super) fn gone_is_fine(result: std::result::Result<(), Error>) -> Result<()>
 
 /// Whether an inspect call met an image name without content. The containerd image store
 /// sends an empty `RootFS` for it, which the client library cannot read.
-pub(super) fn is_empty_image(error: &Error) -> bool {
+pub(super) fn is_empty_image_error(error: &Error) -> bool {
     matches!(error, Error::JsonDataError { message, .. } if message.contains("missing field `Type`"))
 }
 
@@ -60,10 +60,11 @@ mod tests {
 
     #[test]
     fn an_image_without_content_differs_from_a_broken_answer() {
-        for (answer, expected) in [(r#"{"RootFS": {}}"#, true), (r#"{"RootFS": 1}"#, false)] {
-            let error = serde_json::from_str::<bollard::models::ImageInspect>(answer).unwrap_err();
+        for (response, expected) in [(r#"{"RootFS": {}}"#, true), (r#"{"RootFS": 1}"#, false)] {
+            let error =
+                serde_json::from_str::<bollard::models::ImageInspect>(response).unwrap_err();
             let error = Error::JsonDataError { message: error.to_string(), column: 0 };
-            assert_eq!(is_empty_image(&error), expected, "{answer}");
+            assert_eq!(is_empty_image_error(&error), expected, "{response}");
         }
     }
 }

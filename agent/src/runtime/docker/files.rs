@@ -5,65 +5,71 @@ use std::path::Path;
 use bollard::query_parameters as query;
 use futures::StreamExt;
 
-use super::archive::{self, Entry};
-use super::errors::from_docker;
+use super::archive::{self, ArchiveEntry};
+use super::errors::to_runtime_error;
 use crate::blocking;
 use crate::runtime::{DiskUse, Result, RuntimeError};
-use crate::tree_size::Tree;
+use crate::tree_size::TreeSize;
 
 /// Bytes of a file that are read, since images may contain anything.
-const FILE_BYTES: usize = 1 << 20;
+const MAX_FILE_BYTES: usize = 1 << 20;
 /// Maximum number of links that are followed.
-const LINKS: usize = 8;
+const MAX_SYMLINKS: usize = 8;
 
-pub(super) async fn read(client: bollard::Docker, id: &str, path: &str) -> Result<Option<Vec<u8>>> {
+pub(super) async fn read_container_file(
+    client: bollard::Docker,
+    id: &str,
+    path: &str,
+) -> Result<Option<Vec<u8>>> {
     let mut path = path.to_owned();
-    for _ in 0..LINKS {
+    for _ in 0..MAX_SYMLINKS {
         let options = query::DownloadFromContainerOptionsBuilder::new().path(&path).build();
         let mut pieces = Box::pin(client.download_from_container(id, Some(options)));
         let mut tar = Vec::new();
         while let Some(piece) = pieces.next().await {
-            match piece.map_err(from_docker) {
+            match piece.map_err(to_runtime_error) {
                 Ok(piece) => tar.extend_from_slice(&piece),
                 Err(RuntimeError::NotFound(_)) => return Ok(None),
                 Err(error) => return Err(error),
             }
-            if tar.len() > FILE_BYTES {
+            if tar.len() > MAX_FILE_BYTES {
                 return Err(RuntimeError::Refused(format!("{path} in the image is too large")));
             }
         }
-        match archive::only_entry(&tar, &path) {
-            Entry::File(bytes) => return Ok(Some(bytes)),
-            Entry::Link(target) => path = target,
-            Entry::Other => return Ok(None),
+        match archive::read_first_entry(&tar, &path) {
+            ArchiveEntry::File(bytes) => return Ok(Some(bytes)),
+            ArchiveEntry::Link(target) => path = target,
+            ArchiveEntry::Other => return Ok(None),
         }
     }
     Ok(None)
 }
 
-pub(super) async fn disk_use(client: bollard::Docker, id: &str) -> Result<DiskUse> {
+pub(super) async fn measure_disk_use(client: bollard::Docker, id: &str) -> Result<DiskUse> {
     let options = query::InspectContainerOptionsBuilder::new().size(true).build();
-    let found = client.inspect_container(id, Some(options)).await;
-    let found = found.map_err(from_docker)?;
-    let log = found.log_path.unwrap_or_default();
+    let response = client.inspect_container(id, Some(options)).await;
+    let response = response.map_err(to_runtime_error)?;
+    let log = response.log_path.unwrap_or_default();
     // A missing or unreadable log counts as empty.
-    let log_bytes = blocking::spawn(move || log_bytes(Path::new(&log)));
+    let log_bytes = blocking::spawn(move || log_size_with_rotated_files(Path::new(&log)));
     // `SizeRw` leaves out volumes, and is -1 after an error. The containerd image store counts
     // blocks, but `overlay2` adds up the lengths of files, with the holes of sparse ones.
-    let upper = found.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
-    let blocks = blocking::spawn(move || Some(Tree::of(Path::new(&upper?)).ok()?.bytes));
+    let upper_dir = response.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
+    let blocks =
+        blocking::spawn(move || Some(TreeSize::measure(Path::new(&upper_dir?)).ok()?.bytes));
     let blocks = blocks.await.ok().flatten();
-    let lengths = found.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
+    let size_from_docker = response.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
     Ok(DiskUse {
         // The lower figure, so that no pod is evicted for the way of counting.
-        layer_bytes: blocks.into_iter().chain(lengths).min().unwrap_or_default(),
+        layer_bytes: blocks.into_iter().chain(size_from_docker).min().unwrap_or_default(),
         log_bytes: log_bytes.await.ok().and_then(std::io::Result::ok).unwrap_or_default(),
     })
 }
 
 /// Size of a log file and of its rotated predecessors, which have its name and a suffix.
-fn log_bytes(log: &Path) -> std::io::Result<u64> {
-    let (Some(dir), Some(name)) = (log.parent(), log.file_name()) else { return Ok(0) };
+fn log_size_with_rotated_files(log: &Path) -> std::io::Result<u64> {
+    let Some(dir) = log.parent() else { return Ok(0) };
+    let Some(name) = log.file_name() else { return Ok(0) };
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -5,29 +5,37 @@
 
 use bytes::Bytes;
 
-use super::repeated_lines::{TIME, time};
+use super::repeated_lines::{TIMESTAMP_PREFIX_LEN, parse_leading_timestamp};
 use crate::runtime::Output;
 
 /// Removes the timestamps of continued lines.
 #[derive(Debug, Default)]
-pub(super) struct LineTimes {
-    stdout_open: bool,
-    stderr_open: bool,
+pub(super) struct SplitLineTimestampFilter {
+    stdout_mid_line: bool,
+    stderr_mid_line: bool,
 }
 
-impl LineTimes {
+impl SplitLineTimestampFilter {
     /// Processes the next part of a log, which begins with its timestamp.
-    pub(super) fn take(&mut self, piece: Output) -> Output {
+    pub(super) fn strip_extra_timestamp(&mut self, piece: Output) -> Output {
         match piece {
-            Output::Stdout(bytes) => Output::Stdout(joined(&mut self.stdout_open, bytes)),
-            Output::Stderr(bytes) => Output::Stderr(joined(&mut self.stderr_open, bytes)),
+            Output::Stdout(bytes) => {
+                Output::Stdout(strip_timestamp_if_mid_line(&mut self.stdout_mid_line, bytes))
+            }
+            Output::Stderr(bytes) => {
+                Output::Stderr(strip_timestamp_if_mid_line(&mut self.stderr_mid_line, bytes))
+            }
         }
     }
 }
 
-fn joined(open: &mut bool, bytes: Bytes) -> Bytes {
-    let continues = std::mem::replace(open, !bytes.ends_with(b"\n"));
-    if continues && time(&bytes).is_some() { bytes.slice(TIME..) } else { bytes }
+fn strip_timestamp_if_mid_line(mid_line: &mut bool, bytes: Bytes) -> Bytes {
+    let continues = std::mem::replace(mid_line, !bytes.ends_with(b"\n"));
+    if continues && parse_leading_timestamp(&bytes).is_some() {
+        bytes.slice(TIMESTAMP_PREFIX_LEN..)
+    } else {
+        bytes
+    }
 }
 
 #[cfg(test)]
@@ -36,21 +44,22 @@ mod tests {
 
     #[test]
     fn split_lines_have_one_timestamp() {
-        let at = |second: u8, text: &str| format!("2026-01-01T00:00:{second:02}.000000000Z {text}");
+        let stamped =
+            |second: u8, text: &str| format!("2026-01-01T00:00:{second:02}.000000000Z {text}");
         let pieces = [
-            Output::Stdout(at(1, "aaa").into()),
-            Output::Stderr(at(1, "error\n").into()),
-            Output::Stdout(at(1, "bbb").into()),
-            Output::Stdout(at(1, "ccc\n").into()),
-            Output::Stdout(at(2, "next\n").into()),
+            Output::Stdout(stamped(1, "aaa").into()),
+            Output::Stderr(stamped(1, "error\n").into()),
+            Output::Stdout(stamped(1, "bbb").into()),
+            Output::Stdout(stamped(1, "ccc\n").into()),
+            Output::Stdout(stamped(2, "next\n").into()),
         ];
-        let mut times = LineTimes::default();
+        let mut times = SplitLineTimestampFilter::default();
         let mut log = String::new();
         for piece in pieces {
-            if let Output::Stdout(bytes) = times.take(piece) {
+            if let Output::Stdout(bytes) = times.strip_extra_timestamp(piece) {
                 log.push_str(std::str::from_utf8(&bytes).unwrap());
             }
         }
-        assert_eq!(log, format!("{}{}", at(1, "aaabbbccc\n"), at(2, "next\n")));
+        assert_eq!(log, format!("{}{}", stamped(1, "aaabbbccc\n"), stamped(2, "next\n")));
     }
 }

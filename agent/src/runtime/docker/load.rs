@@ -4,28 +4,29 @@ use bollard::query_parameters as query;
 use futures::TryStreamExt;
 use tracing::warn;
 
-use super::{Docker, TRANSFER_TIMEOUT, convert, errors::from_docker};
+use super::{Docker, TRANSFER_TIMEOUT, convert, errors::to_runtime_error};
 use crate::runtime::{Result, Runtime, RuntimeError, Tar};
 
 impl Docker {
     /// Returns the names of the loaded images.
-    pub(super) async fn load_complete(&self, tar: Tar) -> Result<Vec<String>> {
+    pub(super) async fn load_and_verify_images(&self, tar: Tar) -> Result<Vec<String>> {
         let client = self.client().await?.with_timeout(TRANSFER_TIMEOUT);
         let options = query::ImportImageOptionsBuilder::new().quiet(true).build();
         let mut progress = Box::pin(client.import_image_stream(options, tar, None));
         let mut names = Vec::new();
-        while let Some(message) = progress.try_next().await.map_err(from_docker)? {
+        while let Some(message) = progress.try_next().await.map_err(to_runtime_error)? {
             let line = message.stream.unwrap_or_default();
-            names.extend(convert::loaded_image(&line));
+            names.extend(convert::parse_loaded_image_name(&line));
             // The containerd image store reports this as text, and keeps the broken image.
             if let Some(rest) = line.strip_prefix("Error unpacking image ") {
-                self.discard(rest.split_once(": ").map_or(rest, |(name, _)| name)).await;
+                self.remove_incomplete_image(rest.split_once(": ").map_or(rest, |(name, _)| name))
+                    .await;
                 return Err(RuntimeError::Refused(line.trim().to_owned()));
             }
         }
         for name in &names {
             if self.image(name).await?.is_none() {
-                self.discard(name).await;
+                self.remove_incomplete_image(name).await;
                 return Err(RuntimeError::NotFound(format!("the tar lacks the layers of {name}")));
             }
         }
@@ -33,7 +34,7 @@ impl Docker {
     }
 
     /// Removes the name that a failed load has left.
-    async fn discard(&self, name: &str) {
+    async fn remove_incomplete_image(&self, name: &str) {
         if let Err(error) = self.remove_image(name).await {
             warn!(image = name, %error, "an incomplete image stays; `docker rmi` removes it");
         }

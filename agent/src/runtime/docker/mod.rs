@@ -28,11 +28,11 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use super::{ApiVersion, Result, Runtime, RuntimeError, State, inspected::Inspected, stats};
+use super::{ApiVersion, Result, Runtime, RuntimeError, State, inspected::ContainerCache, stats};
 use crate::blocking;
 use crate::layout::Layout;
-use errors::{from_docker, gone_is_fine};
-pub(crate) use list::PodFiles;
+use errors::{ignore_not_found, to_runtime_error};
+pub(crate) use list::ContainerWithPodFiles;
 
 /// Time-out of calls, except those that wait for a container.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -45,10 +45,10 @@ pub struct Docker {
     socket: PathBuf,
     seccomp_default: bool,
     /// Client with the negotiated API version.
-    negotiated: Mutex<Option<(bollard::Docker, ApiVersion)>>,
+    connection: Mutex<Option<(bollard::Docker, ApiVersion)>>,
     /// Asked once for each run of Docker, because `info` starts three programs.
     stock_seccomp: Mutex<Arc<tokio::sync::OnceCell<bool>>>,
-    inspected: Option<Inspected>,
+    container_cache: Option<ContainerCache>,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
@@ -61,32 +61,42 @@ impl Docker {
         Self {
             socket: socket.into(),
             seccomp_default: true,
-            negotiated: Mutex::default(),
+            connection: Mutex::default(),
             stock_seccomp: Mutex::default(),
-            inspected: None,
+            container_cache: None,
         }
     }
 
+    /// Returns the client for Docker's API, and connects first if necessary.
     async fn client(&self) -> Result<bollard::Docker> {
-        Ok(self.negotiated().await?.0)
+        let (client, _api_version) = self.client_and_api_version().await?;
+        Ok(client)
     }
 
-    async fn negotiated(&self) -> Result<(bollard::Docker, ApiVersion)> {
-        let known = self.negotiated.lock().clone();
-        if let Some(known) = known {
-            return Ok(known);
+    /// Returns the client for Docker's API, and the API version that it uses. Connects and
+    /// negotiates the version first if necessary.
+    async fn client_and_api_version(&self) -> Result<(bollard::Docker, ApiVersion)> {
+        let existing = self.connection.lock().clone();
+        if let Some(connection) = existing {
+            return Ok(connection);
         }
+
+        // The library bollard requires an API version here, but does not send it to Docker.
         let socket = self.socket.to_string_lossy();
-        let seconds = CALL_TIMEOUT.as_secs();
-        let unsent = bollard::API_DEFAULT_VERSION;
-        let client =
-            bollard::Docker::connect_with_unix(&socket, seconds, unsent).map_err(from_docker)?;
-        let engine = client.version().await.map_err(from_docker)?;
-        let api =
-            ApiVersion::within(engine.min_api_version.as_deref(), engine.api_version.as_deref());
-        let known = (client.with_request_modifier(move |request| api.pin(request)), api);
-        *self.negotiated.lock() = Some(known.clone());
-        Ok(known)
+        let timeout_seconds = CALL_TIMEOUT.as_secs();
+        let unused_version = bollard::API_DEFAULT_VERSION;
+        let client = bollard::Docker::connect_with_unix(&socket, timeout_seconds, unused_version)
+            .map_err(to_runtime_error)?;
+
+        // Choose an API version from the range that this Docker daemon supports.
+        let daemon = client.version().await.map_err(to_runtime_error)?;
+        let api_version =
+            ApiVersion::within(daemon.min_api_version.as_deref(), daemon.api_version.as_deref());
+
+        // Put that version into every later request, and keep the client for the next calls.
+        let client = client.with_request_modifier(move |request| api_version.pin(request));
+        *self.connection.lock() = Some((client.clone(), api_version));
+        Ok((client, api_version))
     }
 
     /// Sets [`Runtime::seccomp_default`].
@@ -94,42 +104,64 @@ impl Docker {
         Self { seccomp_default, ..self }
     }
 
-    /// Makes it remember the containers with the labels `node`, and link their logs.
-    pub(crate) fn of_node(self, node: BTreeMap<String, String>, layout: Layout) -> Self {
-        Self { inspected: Some(Inspected::new(node, layout)), ..self }
+    /// Makes it remember the containers with the labels `node_labels`, and link their logs.
+    pub(crate) fn with_container_cache(
+        self,
+        node_labels: BTreeMap<String, String>,
+        layout: Layout,
+    ) -> Self {
+        Self { container_cache: Some(ContainerCache::new(node_labels, layout)), ..self }
     }
 
-    fn inspected_with(&self, labels: &BTreeMap<String, String>) -> Option<&Inspected> {
-        self.inspected.as_ref().filter(|inspected| inspected.node == *labels)
+    fn cache_for_labels(&self, labels: &BTreeMap<String, String>) -> Option<&ContainerCache> {
+        self.container_cache.as_ref().filter(|cache| cache.node_labels == *labels)
     }
 
-    async fn read_cgroup<T: Send + 'static>(&self, id: &str, read: stats::Reader<T>) -> Result<T> {
-        let none = || RuntimeError::NotFound(format!("{id} has no cgroup with statistics"));
-        let found = match self.inspected.as_ref().and_then(|inspected| inspected.get(id)) {
-            Some(known) => known,
+    async fn read_cgroup<T: Send + 'static>(
+        &self,
+        id: &str,
+        read: stats::CounterReader<T>,
+    ) -> Result<T> {
+        let no_statistics =
+            || RuntimeError::NotFound(format!("{id} has no cgroup with statistics"));
+
+        // Find the container's process. Prefer the cache, which also works while Docker hangs.
+        let cached = self.container_cache.as_ref().and_then(|cache| cache.running_container(id));
+        let container = match cached {
+            Some(container) => container,
             None => self.inspect(id).await?,
         };
-        let State::Running { pid, .. } = found.state else { return Err(none()) };
+        let State::Running { pid, .. } = container.state else { return Err(no_statistics()) };
+
+        // Reading the cgroup's files blocks, so do it on a separate thread.
         let socket = self.socket.clone();
-        let read =
-            blocking::spawn(move || stats::of_container(&socket, pid, &found.id, read)).await;
-        read.ok().flatten().ok_or_else(none)
+        let read_files = move || stats::read_container_counters(&socket, pid, &container.id, read);
+        match blocking::spawn(read_files).await {
+            Ok(Some(statistics)) => Ok(statistics),
+            Ok(None) | Err(_) => Err(no_statistics()),
+        }
     }
 
     /// Freezes or thaws the processes of a container. One that has ended is fine.
     pub async fn set_paused(&self, id: &str, paused: bool) -> Result<()> {
         let client = self.client().await?;
-        let changed = match paused {
-            true => client.pause_container(id).await,
-            false => client.unpause_container(id).await,
+        let result = if paused {
+            client.pause_container(id).await
+        } else {
+            client.unpause_container(id).await
         };
-        let Err(error) = changed else { return Ok(()) };
-        // Docker's status codes do not tell whether there was nothing to do.
-        let found = client.inspect_container(id, None).await;
-        match found.map(|found| found.state.unwrap_or_default()) {
-            Ok(state) if state.running != Some(true) || state.paused == Some(paused) => Ok(()),
-            Ok(_) => Err(from_docker(error)),
-            Err(error) => gone_is_fine(Err(error)),
+        let Err(change_error) = result else { return Ok(()) };
+
+        // Docker also reports an error if there was nothing to do, and its status code does not
+        // show that. So look at the container's state.
+        let state = match client.inspect_container(id, None).await {
+            Ok(response) => response.state.unwrap_or_default(),
+            Err(inspect_error) => return ignore_not_found(Err(inspect_error)),
+        };
+        let is_running = state.running == Some(true);
+        if !is_running || state.paused == Some(paused) {
+            return Ok(());
         }
+        Err(to_runtime_error(change_error))
     }
 }

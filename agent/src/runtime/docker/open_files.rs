@@ -15,12 +15,12 @@ use bollard::models::{ContainerInspectResponse, ResourcesUlimits};
 use crate::blocking;
 use crate::runtime::{ContainerSpec, daemon};
 
-const NAME: &str = "nofile";
+const ULIMIT_NAME: &str = "nofile";
 /// The kernel's default for `fs.nr_open`.
-const WANTED: i64 = 1 << 20;
+const PREFERRED_OPEN_FILES: i64 = 1 << 20;
 
 /// The limit to ask for; `None` leaves it to Docker.
-pub(super) async fn limit(
+pub(super) async fn open_files_ulimit(
     client: &bollard::Docker,
     socket: &Path,
     spec: &ContainerSpec,
@@ -30,17 +30,22 @@ pub(super) async fn limit(
     let socket = socket.to_owned();
     let read = |file: &str| read_to_string(format!("/proc/{file}")).unwrap_or_default();
     let files =
-        blocking::spawn(move || choose(sandbox, daemon::process(&socket), read)).await.ok()??;
-    Some(ResourcesUlimits { name: Some(NAME.into()), soft: Some(files), hard: Some(files) })
+        blocking::spawn(move || choose_open_files_limit(sandbox, daemon::process(&socket), read))
+            .await
+            .ok()??;
+    Some(ResourcesUlimits { name: Some(ULIMIT_NAME.into()), soft: Some(files), hard: Some(files) })
 }
 
 /// `read` returns a file below `/proc`.
-fn choose(
+fn choose_open_files_limit(
     sandbox: ContainerInspectResponse,
     engine: Option<i32>,
     read: impl Fn(&str) -> String,
 ) -> Option<i64> {
-    if sandbox.host_config?.ulimits.iter().flatten().any(|one| one.name.as_deref() == Some(NAME)) {
+    let sandbox_ulimits = sandbox.host_config?.ulimits;
+    let has_user_default =
+        sandbox_ulimits.iter().flatten().any(|ulimit| ulimit.name.as_deref() == Some(ULIMIT_NAME));
+    if has_user_default {
         return None;
     }
     let hard_limit = |pid: i64| {
@@ -49,11 +54,11 @@ fn choose(
     };
     let inherited = hard_limit(sandbox.state?.pid?)?;
     // These two may have fallen since the sandbox started.
-    let of_kernel = read("sys/fs/nr_open").trim().parse().ok();
-    let bound_engine =
-        engine.filter(|pid| !daemon::has_sys_resource(&read(&format!("{pid}/status"))));
-    let of_engine = bound_engine.and_then(|pid| hard_limit(pid.into()));
-    [WANTED, inherited].into_iter().chain(of_kernel).chain(of_engine).min()
+    let kernel_limit = read("sys/fs/nr_open").trim().parse().ok();
+    let restricted_engine =
+        engine.filter(|pid| !daemon::has_cap_sys_resource(&read(&format!("{pid}/status"))));
+    let engine_limit = restricted_engine.and_then(|pid| hard_limit(pid.into()));
+    [PREFERRED_OPEN_FILES, inherited].into_iter().chain(kernel_limit).chain(engine_limit).min()
 }
 
 #[cfg(test)]
@@ -65,10 +70,10 @@ mod tests {
         const HUGE: i64 = 1_073_741_816;
         for (name, default, [inherited, engine, kernel], expected) in [
             ("a low soft limit", "core", [524_288, HUGE, HUGE], Some(524_288)),
-            ("a billion", "core", [HUGE; 3], Some(WANTED)),
+            ("a billion", "core", [HUGE; 3], Some(PREFERRED_OPEN_FILES)),
             ("a restarted engine", "core", [HUGE, 4096, HUGE], Some(4096)),
             ("a lowered sysctl", "core", [HUGE, HUGE, 9000], Some(9000)),
-            ("the user's default", NAME, [HUGE; 3], None),
+            ("the user's default", ULIMIT_NAME, [HUGE; 3], None),
         ] {
             let sandbox = serde_json::json!({
                 "State": {"Pid": 7}, "HostConfig": {"Ulimits": [{"Name": default}]},
@@ -79,7 +84,7 @@ mod tests {
                 _ => format!("{kernel}\n"),
             };
             assert_eq!(
-                choose(serde_json::from_value(sandbox).unwrap(), Some(2), read),
+                choose_open_files_limit(serde_json::from_value(sandbox).unwrap(), Some(2), read),
                 expected,
                 "{name}"
             );

@@ -13,14 +13,14 @@ use http::HeaderValue;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use super::errors::from_docker;
+use super::errors::to_runtime_error;
 use crate::runtime::{ApiVersion, Credentials, Progress, Result, RuntimeError, image_name};
 
 /// Time-out of a pull without progress. Docker reports each part that it downloads or
 /// unpacks.
-const SILENCE: Duration = Duration::from_secs(300);
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(super) async fn pull(
+pub(super) async fn pull_image(
     mut client: bollard::Docker,
     api: ApiVersion,
     name: &str,
@@ -28,7 +28,7 @@ pub(super) async fn pull(
     on_progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<()> {
     if let Some(credentials) = credentials {
-        let header = HeaderValue::try_from(registry_auth(name, credentials))
+        let header = HeaderValue::try_from(registry_auth_header(name, credentials))
             .map_err(|error| RuntimeError::Refused(error.to_string()))?;
         client = client.with_request_modifier(move |mut request| {
             request.headers_mut().insert("x-registry-auth", header.clone());
@@ -37,12 +37,19 @@ pub(super) async fn pull(
         });
     }
     let options = CreateImageOptionsBuilder::new().from_image(name).build();
-    follow(name, client.create_image(Some(options), None, None).map_err(from_docker), on_progress)
-        .await
+    follow_pull_progress(
+        name,
+        client.create_image(Some(options), None, None).map_err(to_runtime_error),
+        on_progress,
+    )
+    .await
 }
 
 /// Encodes credentials. Docker ignores them in the library's standard base64.
-fn registry_auth(name: &str, Credentials { username, password, .. }: &Credentials) -> String {
+fn registry_auth_header(
+    name: &str,
+    Credentials { username, password, .. }: &Credentials,
+) -> String {
     // The containerd image store uses credentials only for the exact host, so a
     // pattern such as `*.example.com` would not match.
     let host = image_name::registry(name);
@@ -51,51 +58,55 @@ fn registry_auth(name: &str, Credentials { username, password, .. }: &Credential
 }
 
 /// Reads the messages of a pull until it ends or stalls.
-async fn follow(
+async fn follow_pull_progress(
     name: &str,
     messages: impl Stream<Item = Result<CreateImageInfo>>,
     on_progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<()> {
     let mut messages = pin!(messages);
-    let mut layers = Layers::default();
-    let mut last = HashMap::new();
-    let mut moved = Instant::now();
+    let mut layers = LayerProgress::default();
+    let mut last_messages = HashMap::new();
+    let mut last_progress_at = Instant::now();
     while let Ok(update) =
-        timeout(SILENCE.saturating_sub(moved.elapsed()), messages.try_next()).await
+        timeout(STALL_TIMEOUT.saturating_sub(last_progress_at.elapsed()), messages.try_next()).await
     {
         let Some(update) = update? else { return Ok(()) };
         // The containerd image store repeats its messages while nothing arrives.
         let step = (update.id.clone(), update.status.clone());
-        if last.insert(step, update.clone()).as_ref() != Some(&update) {
-            moved = Instant::now();
+        if last_messages.insert(step, update.clone()).as_ref() != Some(&update) {
+            last_progress_at = Instant::now();
         }
-        if let Some(now) = layers.take(update) {
-            on_progress(now);
+        if let Some(progress) = layers.apply_update(update) {
+            on_progress(progress);
         }
     }
-    let minutes = SILENCE.as_secs() / 60;
+    let minutes = STALL_TIMEOUT.as_secs() / 60;
     Err(RuntimeError::Refused(format!("no progress for {minutes} minutes while pulling {name}")))
 }
 
 /// Progress of a pull by layer id.
 #[derive(Debug, Default)]
-struct Layers(HashMap<String, (u64, u64)>);
+struct LayerProgress(HashMap<String, (u64, u64)>);
 
-impl Layers {
+impl LayerProgress {
     /// Applies a progress message. Returns the total over all layers if it changed.
-    fn take(&mut self, update: CreateImageInfo) -> Option<Progress> {
+    fn apply_update(&mut self, update: CreateImageInfo) -> Option<Progress> {
         let id = update.id?;
         let detail = update.progress_detail.unwrap_or_default();
         let number = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
-        let known = self.0.get(&id).copied();
-        let now = match update.status.as_deref()? {
+        let previous = self.0.get(&id).copied();
+        let current = match update.status.as_deref()? {
             "Downloading" => (number(detail.current)?, number(detail.total)?),
-            "Download complete" => known.map(|(_, all)| (all, all))?,
+            "Download complete" => previous.map(|(_, total)| (total, total))?,
             _ => return None,
         };
-        self.0.insert(id, now);
-        let sum = |part: fn(&(u64, u64)) -> u64| self.0.values().map(part).sum();
-        (known != Some(now)).then(|| Progress { came: sum(|one| one.0), all: sum(|one| one.1) })
+        self.0.insert(id, current);
+        if previous == Some(current) {
+            return None;
+        }
+        let downloaded = self.0.values().map(|(downloaded, _)| downloaded).sum();
+        let total = self.0.values().map(|(_, total)| total).sum();
+        Some(Progress { came: downloaded, all: total })
     }
 }
 
@@ -110,7 +121,8 @@ mod tests {
         let username = "u".into();
         let password = "???~~~".into();
         let registry = "*.example".into();
-        let auth = registry_auth("r.example/a:1", &Credentials { username, password, registry });
+        let auth =
+            registry_auth_header("r.example/a:1", &Credentials { username, password, registry });
         let read: serde_json::Value =
             serde_json::from_slice(&URL_SAFE.decode(auth).unwrap()).unwrap();
         assert_eq!(
@@ -121,36 +133,40 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn repeated_messages_are_no_progress() {
-        for (step, ends) in [(1, true), (0, false)] {
+        for (step, finishes) in [(1, true), (0, false)] {
             let messages = futures::stream::iter(0..20).then(|index| async move {
-                tokio::time::sleep(SILENCE / 7).await;
+                tokio::time::sleep(STALL_TIMEOUT / 7).await;
                 let detail = json!({"current": index * step});
-                let said = json!({"id": "a", "status": "Downloading", "progressDetail": detail});
-                Ok(serde_json::from_value(said).unwrap())
+                let message = json!({"id": "a", "status": "Downloading", "progressDetail": detail});
+                Ok(serde_json::from_value(message).unwrap())
             });
-            assert_eq!(follow("a:1", messages, &|_| {}).await.is_ok(), ends, "{step}");
+            assert_eq!(
+                follow_pull_progress("a:1", messages, &|_| {}).await.is_ok(),
+                finishes,
+                "{step}"
+            );
         }
     }
 
     #[test]
     fn layers_of_a_pull_add_up() {
         use bollard::models::ProgressDetail;
-        let mut layers = Layers::default();
-        let mut say = |id: &str, status: &str, current: i64, total: i64| {
+        let mut layers = LayerProgress::default();
+        let mut report = |id: &str, status: &str, current: i64, total: i64| {
             let detail = ProgressDetail { current: Some(current), total: Some(total) };
-            let said = CreateImageInfo {
+            let message = CreateImageInfo {
                 id: Some(id.into()),
                 status: Some(status.into()),
                 progress_detail: Some(detail),
                 ..CreateImageInfo::default()
             };
-            layers.take(said).map(|now| (now.came, now.all))
+            layers.apply_update(message).map(|progress| (progress.came, progress.all))
         };
-        assert_eq!(say("latest", "Pulling from library/redis", 0, 0), None);
-        assert_eq!(say("a", "Downloading", 10, 100), Some((10, 100)));
-        assert_eq!(say("b", "Downloading", 5, 50), Some((15, 150)));
-        assert_eq!(say("b", "Downloading", 5, 50), None, "nothing new");
-        assert_eq!(say("a", "Download complete", 0, 0), Some((105, 150)));
-        assert_eq!(say("a", "Extracting", 3, 300), None);
+        assert_eq!(report("latest", "Pulling from library/redis", 0, 0), None);
+        assert_eq!(report("a", "Downloading", 10, 100), Some((10, 100)));
+        assert_eq!(report("b", "Downloading", 5, 50), Some((15, 150)));
+        assert_eq!(report("b", "Downloading", 5, 50), None, "nothing new");
+        assert_eq!(report("a", "Download complete", 0, 0), Some((105, 150)));
+        assert_eq!(report("a", "Extracting", 3, 300), None);
     }
 }

@@ -16,40 +16,44 @@ use crate::runtime::Output;
 
 /// Number of timestamps kept per stream: about one file, which takes 512 KiB. Older
 /// lines count as new, so that none is ever lost.
-const REMEMBERED: usize = 1 << 16;
+const MAX_REMEMBERED_TIMESTAMPS: usize = 1 << 16;
 
 /// Length of Docker's timestamps, `2026-01-01T00:00:00.000000000Z`, and a space.
-pub(super) const TIME: usize = 31;
+pub(super) const TIMESTAMP_PREFIX_LEN: usize = 31;
 
 /// Lines that a client has received while following a log.
 #[derive(Debug)]
-pub(super) struct RepeatedLines {
-    timestamps: bool,
-    stdout: Seen,
-    stderr: Seen,
+pub(super) struct RepeatedLineFilter {
+    keep_timestamps: bool,
+    stdout: SeenTimestamps,
+    stderr: SeenTimestamps,
 }
 
-impl RepeatedLines {
-    /// State before the first line. `timestamps` keeps the timestamps in the output.
-    pub(super) fn new(timestamps: bool) -> Self {
-        Self { timestamps, stdout: Seen::default(), stderr: Seen::default() }
+impl RepeatedLineFilter {
+    /// State before the first line. `keep_timestamps` keeps the timestamps in the output.
+    pub(super) fn new(keep_timestamps: bool) -> Self {
+        Self {
+            keep_timestamps,
+            stdout: SeenTimestamps::default(),
+            stderr: SeenTimestamps::default(),
+        }
     }
 
     /// Returns a part of the log, which begins with its timestamp, unless it is
     /// repeated.
-    pub(super) fn pass(&mut self, piece: Output) -> Option<Output> {
+    pub(super) fn drop_if_repeated(&mut self, piece: Output) -> Option<Output> {
         let (seen, bytes) = match &piece {
             Output::Stdout(bytes) => (&mut self.stdout, bytes),
             Output::Stderr(bytes) => (&mut self.stderr, bytes),
         };
-        let Some(time) = time(bytes) else { return Some(piece) };
-        if !seen.is_new(time, bytes.ends_with(b"\n")) {
+        let Some(time) = parse_leading_timestamp(bytes) else { return Some(piece) };
+        if !seen.record_if_new(time, bytes.ends_with(b"\n")) {
             return None;
         }
         Some(match piece {
-            piece if self.timestamps => piece,
-            Output::Stdout(bytes) => Output::Stdout(bytes.slice(TIME..)),
-            Output::Stderr(bytes) => Output::Stderr(bytes.slice(TIME..)),
+            piece if self.keep_timestamps => piece,
+            Output::Stdout(bytes) => Output::Stdout(bytes.slice(TIMESTAMP_PREFIX_LEN..)),
+            Output::Stderr(bytes) => Output::Stderr(bytes.slice(TIMESTAMP_PREFIX_LEN..)),
         })
     }
 }
@@ -58,8 +62,8 @@ impl RepeatedLines {
 type Nanoseconds = i64;
 
 /// Parses the timestamp at the start.
-pub(super) fn time(bytes: &Bytes) -> Option<Nanoseconds> {
-    let (time, blank) = bytes.get(..TIME)?.split_at(TIME - 1);
+pub(super) fn parse_leading_timestamp(bytes: &Bytes) -> Option<Nanoseconds> {
+    let (time, blank) = bytes.get(..TIMESTAMP_PREFIX_LEN)?.split_at(TIMESTAMP_PREFIX_LEN - 1);
     if blank != b" " {
         return None;
     }
@@ -69,21 +73,21 @@ pub(super) fn time(bytes: &Bytes) -> Option<Nanoseconds> {
 
 /// State of one stream.
 #[derive(Debug, Default)]
-struct Seen {
+struct SeenTimestamps {
     /// Timestamps of the last parts, in ascending order.
     times: VecDeque<Nanoseconds>,
     /// Whether the last part ended within a line.
-    open: bool,
+    mid_line: bool,
     /// Position in `times` while lines are repeated.
-    again: Option<usize>,
+    next_repeat_index: Option<usize>,
 }
 
-impl Seen {
-    fn is_new(&mut self, time: Nanoseconds, ends_line: bool) -> bool {
-        if let Some(next) = self.again.take()
+impl SeenTimestamps {
+    fn record_if_new(&mut self, time: Nanoseconds, ends_line: bool) -> bool {
+        if let Some(next) = self.next_repeat_index.take()
             && self.times.get(next) == Some(&time)
         {
-            self.again = Some(next + 1);
+            self.next_repeat_index = Some(next + 1);
             return false;
         }
         if self.times.back().is_some_and(|last| time <= *last) {
@@ -91,16 +95,16 @@ impl Seen {
             if self.times.get(first) != Some(&time) {
                 // The clock was set back.
                 self.times.clear();
-            } else if !self.open || self.times.back() != Some(&time) {
-                self.again = Some(first + 1);
+            } else if !self.mid_line || self.times.back() != Some(&time) {
+                self.next_repeat_index = Some(first + 1);
                 return false;
             }
         }
-        if self.times.len() == REMEMBERED {
+        if self.times.len() == MAX_REMEMBERED_TIMESTAMPS {
             self.times.pop_front();
         }
         self.times.push_back(time);
-        self.open = !ends_line;
+        self.mid_line = !ends_line;
         true
     }
 }
@@ -111,14 +115,14 @@ mod tests {
 
     /// The parts that pass, given as `SECOND TEXT`; `+` at the end means that the line
     /// continues.
-    fn passed(pieces: &[&str]) -> Vec<String> {
-        let mut repeats = RepeatedLines::new(false);
+    fn filter_parts(pieces: &[&str]) -> Vec<String> {
+        let mut repeats = RepeatedLineFilter::new(false);
         let pieces = pieces.iter().filter_map(|piece| {
-            let (at, text) = piece.split_once(' ').unwrap();
+            let (second, text) = piece.split_once(' ').unwrap();
             let ending = if text.ends_with('+') { "" } else { "\n" };
-            let time = format!("{:.9}", Timestamp::from_second(at.parse().unwrap()).unwrap());
+            let time = format!("{:.9}", Timestamp::from_second(second.parse().unwrap()).unwrap());
             let bytes = Bytes::from(format!("{time} {text}{ending}"));
-            repeats.pass(if text.starts_with('e') {
+            repeats.drop_if_repeated(if text.starts_with('e') {
                 Output::Stderr(bytes)
             } else {
                 Output::Stdout(bytes)
@@ -153,35 +157,41 @@ mod tests {
             ),
         ];
         for (name, pieces, expected) in cases {
-            assert_eq!(passed(pieces), expected, "{name}");
+            assert_eq!(filter_parts(pieces), expected, "{name}");
         }
     }
 
     #[test]
     fn no_line_is_lost_when_the_clock_is_set_back() {
         let pieces = ["10 a", "20 b", "30 c", "11 d", "12 f", "12 f", "20 g", "31 h"];
-        assert_eq!(passed(&pieces), ["a", "b", "c", "d", "f", "g", "h"]);
+        assert_eq!(filter_parts(&pieces), ["a", "b", "c", "d", "f", "g", "h"]);
     }
 
     #[test]
     fn lines_older_than_the_window_count_as_new() {
-        let mut seen = Seen::default();
-        let many = i64::try_from(REMEMBERED).unwrap() + 1;
-        assert!((0..many).all(|at| seen.is_new(at, true)));
-        assert_eq!(seen.times.len(), REMEMBERED);
-        assert!(!seen.is_new(1, true), "the oldest that is remembered");
-        assert!(seen.is_new(0, true));
+        let mut seen = SeenTimestamps::default();
+        let many = i64::try_from(MAX_REMEMBERED_TIMESTAMPS).unwrap() + 1;
+        assert!((0..many).all(|time| seen.record_if_new(time, true)));
+        assert_eq!(seen.times.len(), MAX_REMEMBERED_TIMESTAMPS);
+        assert!(!seen.record_if_new(1, true), "the oldest that is remembered");
+        assert!(seen.record_if_new(0, true));
     }
 
     #[test]
     fn timestamps_are_kept_on_request() {
         let line = Output::Stdout("2026-01-01T00:00:00.000000001Z a\n".into());
-        assert_eq!(RepeatedLines::new(true).pass(line.clone()), Some(line.clone()));
-        assert_eq!(RepeatedLines::new(false).pass(line), Some(Output::Stdout("a\n".into())));
+        assert_eq!(
+            RepeatedLineFilter::new(true).drop_if_repeated(line.clone()),
+            Some(line.clone())
+        );
+        assert_eq!(
+            RepeatedLineFilter::new(false).drop_if_repeated(line),
+            Some(Output::Stdout("a\n".into()))
+        );
         for odd in ["", "a\n", "2026-01-01T00:00:00.000000001Z", "2026-01-01T00:00:00.0000000001 a"]
         {
             let odd = Output::Stderr(odd.into());
-            assert_eq!(RepeatedLines::new(false).pass(odd.clone()), Some(odd));
+            assert_eq!(RepeatedLineFilter::new(false).drop_if_repeated(odd.clone()), Some(odd));
         }
     }
 }

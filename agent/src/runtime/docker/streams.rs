@@ -9,55 +9,60 @@ use bollard::{
 use futures::{StreamExt, future, stream, stream::BoxStream};
 use tokio::time::sleep;
 
-use super::{Docker, convert, errors::from_docker, terminal};
-use super::{line_times::LineTimes, repeated_lines::RepeatedLines};
+use super::{Docker, convert, errors::to_runtime_error, terminal};
+use super::{line_times::SplitLineTimestampFilter, repeated_lines::RepeatedLineFilter};
 use crate::runtime::{
     AttachOptions, ExecOptions, LogOptions, Output, Result, RuntimeError, Session, State,
 };
 
 /// Time between two questions about a command that is starting.
-const START_CHECK: Duration = Duration::from_millis(50);
+const EXEC_START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for the first output of an exited container to come out of Docker's buffer.
-const LAST_OUTPUT: Duration = Duration::from_secs(1);
+const BUFFERED_OUTPUT_WAIT: Duration = Duration::from_secs(1);
 
-pub(super) async fn logs(
+pub(super) async fn open_log_stream(
     docker: &Docker,
     id: &str,
     options: &LogOptions,
 ) -> Result<BoxStream<'static, Result<Output>>> {
-    let (client, api) = docker.negotiated().await?;
+    let (client, api) = docker.client_and_api_version().await?;
     if has_terminal(&client, id).await? {
-        return terminal::log(&docker.socket, api, id, options).await;
+        return terminal::open_raw_log(&docker.socket, api, id, options).await;
     }
-    let mut repeats = options.follow.then(|| RepeatedLines::new(options.timestamps));
-    let mut times = options.timestamps.then(LineTimes::default);
+    let mut repeat_filter = options.follow.then(|| RepeatedLineFilter::new(options.timestamps));
+    let mut timestamp_filter = options.timestamps.then(SplitLineTimestampFilter::default);
     // Docker filters by whole seconds.
     let since =
-        options.since.map_or(0, |at| i32::try_from(at.as_second().max(0)).unwrap_or(i32::MAX));
+        options.since.map_or(0, |time| i32::try_from(time.as_second().max(0)).unwrap_or(i32::MAX));
     let tail = options.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
     let options = query::LogsOptionsBuilder::new()
         .follow(options.follow)
         .stdout(options.stdout)
         .stderr(options.stderr)
         .since(since)
-        .timestamps(options.timestamps || repeats.is_some())
+        .timestamps(options.timestamps || repeat_filter.is_some())
         .tail(&tail)
         .build();
-    let pieces = client.logs(id, Some(options)).filter_map(|piece| async { output(piece) });
-    let new = pieces.filter_map(move |piece| {
-        future::ready(match (piece, &mut repeats) {
-            (Ok(piece), Some(repeats)) => repeats.pass(piece).map(Ok),
+    let pieces =
+        client.logs(id, Some(options)).filter_map(|piece| async { convert_docker_output(piece) });
+    let without_repeats = pieces.filter_map(move |piece| {
+        future::ready(match (piece, &mut repeat_filter) {
+            (Ok(piece), Some(repeat_filter)) => repeat_filter.drop_if_repeated(piece).map(Ok),
             (piece, _) => Some(piece),
         })
     });
-    Ok(Box::pin(new.map(move |piece| match &mut times {
-        Some(times) => piece.map(|piece| times.take(piece)),
+    Ok(Box::pin(without_repeats.map(move |piece| match &mut timestamp_filter {
+        Some(timestamp_filter) => piece.map(|piece| timestamp_filter.strip_extra_timestamp(piece)),
         None => piece,
     })))
 }
 
-pub(super) async fn exec(docker: &Docker, id: &str, options: &ExecOptions) -> Result<Session> {
-    let (client, api) = docker.negotiated().await?;
+pub(super) async fn start_exec_session(
+    docker: &Docker,
+    id: &str,
+    options: &ExecOptions,
+) -> Result<Session> {
+    let (client, api) = docker.client_and_api_version().await?;
     let config = ExecConfig {
         cmd: Some(options.command.clone()),
         tty: Some(options.tty),
@@ -68,14 +73,14 @@ pub(super) async fn exec(docker: &Docker, id: &str, options: &ExecOptions) -> Re
         // User, privileges, variables and working directory are the container's.
         ..Default::default()
     };
-    let created = client.create_exec(id, config).await.map_err(from_docker)?;
+    let created = client.create_exec(id, config).await.map_err(to_runtime_error)?;
     if options.tty {
-        return terminal::exec(&docker.socket, api, &created.id).await;
+        return terminal::start_exec(&docker.socket, api, &created.id).await;
     }
-    match client.start_exec(&created.id, None).await.map_err(from_docker)? {
+    match client.start_exec(&created.id, None).await.map_err(to_runtime_error)? {
         StartExecResults::Attached { output: pieces, input } => Ok(Session {
             id: created.id,
-            output: Box::pin(pieces.filter_map(|piece| async { output(piece) })),
+            output: Box::pin(pieces.filter_map(|piece| async { convert_docker_output(piece) })),
             input,
         }),
         StartExecResults::Detached => {
@@ -88,11 +93,14 @@ pub(super) async fn exec(docker: &Docker, id: &str, options: &ExecOptions) -> Re
 ///
 /// Docker opens the stream and sends `exec_start` before it calls runc, which may take seconds
 /// under the container's CPU limit. No event follows, so this has to ask.
-pub(super) async fn exec_pid(client: &bollard::Docker, session: &str) -> Result<Option<i32>> {
+pub(super) async fn wait_for_exec_pid(
+    client: &bollard::Docker,
+    session: &str,
+) -> Result<Option<i32>> {
     loop {
-        sleep(START_CHECK).await;
-        let found = client.inspect_exec(session).await.map_err(from_docker)?;
-        match (found.exit_code, found.pid) {
+        sleep(EXEC_START_POLL_INTERVAL).await;
+        let exec = client.inspect_exec(session).await.map_err(to_runtime_error)?;
+        match (exec.exit_code, exec.pid) {
             (Some(_), _) => return Ok(None),
             (None, Some(pid @ 1..)) => return Ok(pid.try_into().ok()),
             (None, _) => {}
@@ -103,14 +111,20 @@ pub(super) async fn exec_pid(client: &bollard::Docker, session: &str) -> Result<
 /// At a container's exit Docker closes the attachments that it has. A later one stays open and
 /// silent, for a next start. So any output, or a container that still runs, proves that Docker
 /// will end the stream; otherwise it ends here.
-pub(super) async fn attach(docker: &Docker, id: &str, options: &AttachOptions) -> Result<Session> {
+pub(super) async fn attach_until_exit(
+    docker: &Docker,
+    id: &str,
+    options: &AttachOptions,
+) -> Result<Session> {
     let Session { id, output, input } = open_attachment(docker, id, options).await?;
     let client = docker.client().await?;
     let container = id.clone();
-    let came_late = async move {
-        let found = client.inspect_container(&container, None).await.map_err(from_docker);
-        match found.map(|found| convert::container(found).state) {
-            Ok(State::Exited { .. }) | Err(RuntimeError::NotFound(_)) => sleep(LAST_OUTPUT).await,
+    let attached_after_exit = async move {
+        let found = client.inspect_container(&container, None).await.map_err(to_runtime_error);
+        match found.map(|found| convert::container_from_inspect(found).state) {
+            Ok(State::Exited { .. }) | Err(RuntimeError::NotFound(_)) => {
+                sleep(BUFFERED_OUTPUT_WAIT).await
+            }
             _ => future::pending().await,
         }
     };
@@ -118,14 +132,14 @@ pub(super) async fn attach(docker: &Docker, id: &str, options: &AttachOptions) -
         tokio::select! {
             biased;
             (first, rest) = output.into_future() => Some(stream::iter([first?]).chain(rest)),
-            () = came_late => None,
+            () = attached_after_exit => None,
         }
     });
     Ok(Session { id, output: output.filter_map(future::ready).flatten().boxed(), input })
 }
 
 async fn open_attachment(docker: &Docker, id: &str, options: &AttachOptions) -> Result<Session> {
-    let (client, api) = docker.negotiated().await?;
+    let (client, api) = docker.client_and_api_version().await?;
     if has_terminal(&client, id).await? {
         return terminal::attach(&docker.socket, api, id, options).await;
     }
@@ -135,20 +149,22 @@ async fn open_attachment(docker: &Docker, id: &str, options: &AttachOptions) -> 
         .stdout(options.stdout)
         .stderr(options.stderr)
         .build();
-    let attached = client.attach_container(id, Some(query)).await.map_err(from_docker)?;
+    let attached = client.attach_container(id, Some(query)).await.map_err(to_runtime_error)?;
     Ok(Session {
         id: id.to_owned(),
-        output: Box::pin(attached.output.filter_map(|piece| async { output(piece) })),
+        output: Box::pin(
+            attached.output.filter_map(|piece| async { convert_docker_output(piece) }),
+        ),
         input: attached.input,
     })
 }
 
 async fn has_terminal(client: &bollard::Docker, id: &str) -> Result<bool> {
     let found = client.inspect_container(id, None).await;
-    Ok(found.map_err(from_docker)?.config.and_then(|config| config.tty).unwrap_or(false))
+    Ok(found.map_err(to_runtime_error)?.config.and_then(|config| config.tty).unwrap_or(false))
 }
 
-fn output(piece: std::result::Result<LogOutput, Error>) -> Option<Result<Output>> {
+fn convert_docker_output(piece: std::result::Result<LogOutput, Error>) -> Option<Result<Output>> {
     match piece {
         Ok(LogOutput::StdOut { message } | LogOutput::Console { message }) => {
             Some(Ok(Output::Stdout(message)))
@@ -156,6 +172,6 @@ fn output(piece: std::result::Result<LogOutput, Error>) -> Option<Result<Output>
         Ok(LogOutput::StdErr { message }) => Some(Ok(Output::Stderr(message))),
         // Docker echoes stdin only in its own log formats.
         Ok(LogOutput::StdIn { .. }) => None,
-        Err(error) => Some(Err(from_docker(error))),
+        Err(error) => Some(Err(to_runtime_error(error))),
     }
 }

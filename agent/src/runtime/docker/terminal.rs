@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
-use super::{CALL_TIMEOUT, errors::from_status};
+use super::{CALL_TIMEOUT, errors::error_from_http_status};
 use crate::runtime::{
     ApiVersion, AttachOptions, LogOptions, Output, Result, RuntimeError, Session,
 };
@@ -27,22 +27,28 @@ use crate::runtime::{
 pub(super) const DETACH_KEYS: &str = "ctrl-^,ctrl-_,ctrl-@,ctrl-_,ctrl-],ctrl-@";
 
 /// Bytes of an error response that are read.
-const MESSAGE_BYTES: usize = 64 << 10;
+const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
 
 /// The log of container `id`, as the Docker at `socket` sends it.
-pub(super) async fn log(
+pub(super) async fn open_raw_log(
     socket: &Path,
     api: ApiVersion,
     id: &str,
     options: &LogOptions,
 ) -> Result<BoxStream<'static, Result<Output>>> {
-    let response = send(socket, Request::get(api.path(&target(id, options))), "").await?;
-    Ok(BodyDataStream::new(response.into_body()).map_ok(Output::Stdout).map_err(down).boxed())
+    let response =
+        send_docker_request(socket, Request::get(api.path(&log_request_path(id, options))), "")
+            .await?;
+    Ok(BodyDataStream::new(response.into_body())
+        .map_ok(Output::Stdout)
+        .map_err(runtime_unavailable)
+        .boxed())
 }
 
 /// Starts the exec session `id`.
-pub(super) async fn exec(socket: &Path, api: ApiVersion, id: &str) -> Result<Session> {
-    session(socket, id, api.path(&format!("/exec/{id}/start")), r#"{"Tty":true}"#).await
+pub(super) async fn start_exec(socket: &Path, api: ApiVersion, id: &str) -> Result<Session> {
+    open_upgraded_session(socket, id, api.path(&format!("/exec/{id}/start")), r#"{"Tty":true}"#)
+        .await
 }
 
 /// Attaches to container `id`.
@@ -55,51 +61,64 @@ pub(super) async fn attach(
     let AttachOptions { stdin, stdout, stderr } = options;
     let keys: String = form_urlencoded::byte_serialize(DETACH_KEYS.as_bytes()).collect();
     let query = format!("stream=1&stdin={stdin}&stdout={stdout}&stderr={stderr}&detachKeys={keys}");
-    session(socket, id, api.path(&format!("/containers/{id}/attach?{query}")), "").await
+    open_upgraded_session(socket, id, api.path(&format!("/containers/{id}/attach?{query}")), "")
+        .await
 }
 
-async fn session(socket: &Path, id: &str, target: String, body: &str) -> Result<Session> {
+async fn open_upgraded_session(
+    socket: &Path,
+    id: &str,
+    target: String,
+    body: &str,
+) -> Result<Session> {
     let request = Request::post(target)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "tcp")
         .header(header::CONTENT_TYPE, "application/json");
-    let upgraded = hyper::upgrade::on(send(socket, request, body).await?).await.map_err(down)?;
+    let upgraded = hyper::upgrade::on(send_docker_request(socket, request, body).await?)
+        .await
+        .map_err(runtime_unavailable)?;
     let (output, input) = tokio::io::split(TokioIo::new(upgraded));
-    let output = ReaderStream::new(output).map_ok(Output::Stdout).map_err(down).boxed();
+    let output =
+        ReaderStream::new(output).map_ok(Output::Stdout).map_err(runtime_unavailable).boxed();
     Ok(Session { id: id.to_owned(), output, input: Box::pin(input) })
 }
 
-async fn send(socket: &Path, request: Builder, body: &str) -> Result<Response<Incoming>> {
-    let connection = UnixStream::connect(socket).await.map_err(down)?;
+async fn send_docker_request(
+    socket: &Path,
+    request: Builder,
+    body: &str,
+) -> Result<Response<Incoming>> {
+    let connection = UnixStream::connect(socket).await.map_err(runtime_unavailable)?;
     let request = request
         .header(header::HOST, "docker")
         .body(body.to_owned())
         .map_err(|error| RuntimeError::Refused(error.to_string()))?;
     let response = timeout(CALL_TIMEOUT, skiff_http::send_once(connection, request)).await;
-    let response = response.map_err(down)?.map_err(down)?;
+    let response = response.map_err(runtime_unavailable)?.map_err(runtime_unavailable)?;
     let status = response.status();
     if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(response);
     }
-    let body = Limited::new(response.into_body(), MESSAGE_BYTES).collect().await;
+    let body = Limited::new(response.into_body(), MAX_ERROR_BODY_BYTES).collect().await;
     let body = body.map_err(|error| RuntimeError::Unavailable(error.to_string()))?.to_bytes();
     let message = serde_json::from_slice::<serde_json::Value>(&body)
         .ok()
         .and_then(|body| Some(body["message"].as_str()?.to_owned()))
         .unwrap_or_else(|| format!("Docker refused the stream with {status}"));
-    Err(from_status(status.as_u16(), message))
+    Err(error_from_http_status(status.as_u16(), message))
 }
 
-fn target(id: &str, options: &LogOptions) -> String {
+fn log_request_path(id: &str, options: &LogOptions) -> String {
     let tail = options.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
-    let since = options.since.map_or(0, |at| at.as_second().max(0));
+    let since = options.since.map_or(0, |time| time.as_second().max(0));
     let [stdout, stderr, follow, timestamps] =
         [options.stdout, options.stderr, options.follow, options.timestamps].map(u8::from);
     let streams = format!("stdout={stdout}&stderr={stderr}&follow={follow}");
     format!("/containers/{id}/logs?{streams}&timestamps={timestamps}&tail={tail}&since={since}")
 }
 
-fn down(error: impl std::error::Error + 'static) -> RuntimeError {
+fn runtime_unavailable(error: impl std::error::Error + 'static) -> RuntimeError {
     RuntimeError::Unavailable(skiff_client::chain(&error))
 }
 
@@ -117,16 +136,17 @@ mod tests {
             stdout: true,
             stderr: false,
         };
-        let asked =
+        let expected =
             "/containers/c1/logs?stdout=1&stderr=0&follow=1&timestamps=1&tail=3&since=1767225630";
-        assert_eq!(target("c1", &options), asked);
-        let asked = "/containers/c1/logs?stdout=0&stderr=0&follow=0&timestamps=0&tail=all&since=0";
-        assert_eq!(target("c1", &LogOptions::default()), asked);
+        assert_eq!(log_request_path("c1", &options), expected);
+        let expected =
+            "/containers/c1/logs?stdout=0&stderr=0&follow=0&timestamps=0&tail=all&since=0";
+        assert_eq!(log_request_path("c1", &LogOptions::default()), expected);
     }
 
     #[tokio::test]
     async fn a_missing_socket_means_that_docker_is_down() {
-        let found = log(
+        let found = open_raw_log(
             Path::new("/nowhere/docker.sock"),
             ApiVersion::OLDEST,
             "c1",
@@ -148,7 +168,7 @@ mod tests {
             let answer = b"HTTP/1.1 101 UPGRADED\r\nUpgrade: tcp\r\n\r\n\x01 and then text";
             stream.write_all(answer).await.unwrap();
         };
-        let (session, ()) = tokio::join!(exec(&socket, ApiVersion::OLDEST, "e1"), docker);
+        let (session, ()) = tokio::join!(start_exec(&socket, ApiVersion::OLDEST, "e1"), docker);
         let output: Vec<_> = session.unwrap().output.try_collect().await.unwrap();
         assert_eq!(output, [Output::Stdout("\x01 and then text".into())]);
     }

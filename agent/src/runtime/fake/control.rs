@@ -6,24 +6,24 @@ use tokio::sync::broadcast;
 
 use super::super::image_name::familiar;
 use super::super::{ContainerSpec, DiskUse, Output};
-use super::{EVENT_CAPACITY, FakeRuntime, image_named};
+use super::{EVENT_CAPACITY, FakeRuntime, fake_image};
 
 impl FakeRuntime {
     /// Adds a local image.
     pub fn add_image(&self, name: &str) {
-        let image = image_named(name);
+        let image = fake_image(name);
         self.inner.lock().images.insert(name.into(), image);
     }
 
     /// Adds an image that `pull` finds.
     pub fn add_remote_image(&self, name: &str) {
-        let image = image_named(name);
-        self.inner.lock().remote.insert(name.into(), image);
+        let image = fake_image(name);
+        self.inner.lock().registry_images.insert(name.into(), image);
     }
 
     /// Ends a running container.
     pub fn exit(&self, id: &str, exit_code: i32) {
-        self.end(id, exit_code, false);
+        self.mark_as_exited(id, exit_code, false);
     }
 
     /// Appends to a container's log.
@@ -90,9 +90,10 @@ impl FakeRuntime {
 
     /// Sets the available device drivers and device names.
     pub fn serve_devices(&self, drivers: &[&str], devices: &[&str]) {
-        let owned = |all: &[&str]| all.iter().map(|one| (*one).to_owned()).collect();
+        let to_strings = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let mut inner = self.inner.lock();
-        (inner.drivers, inner.devices) = (owned(drivers), owned(devices));
+        inner.drivers = to_strings(drivers);
+        inner.devices = to_strings(devices);
     }
 
     /// Takes the runtime down, which ends all event streams, or restarts it.

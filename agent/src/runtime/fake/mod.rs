@@ -30,22 +30,22 @@ const EVENT_CAPACITY: usize = 1024;
 
 /// The in-memory runtime.
 pub struct FakeRuntime {
-    inner: Mutex<Inner>,
+    inner: Mutex<FakeRuntimeState>,
     /// Replaced each time the runtime goes down.
     events: Mutex<broadcast::Sender<Event>>,
-    lifted: Notify,
+    cpu_limit_lifted: Notify,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
 impl std::panic::RefUnwindSafe for FakeRuntime {}
 
 #[derive(Default)]
-struct Inner {
+struct FakeRuntimeState {
     containers: BTreeMap<String, Container>,
     specs: HashMap<String, ContainerSpec>,
     logs: HashMap<String, Vec<Output>>,
     images: BTreeMap<String, Image>,
-    remote: BTreeMap<String, Image>,
+    registry_images: BTreeMap<String, Image>,
     exec_codes: HashMap<String, i64>,
     failing_starts: BTreeMap<String, String>,
     failing_updates: Option<String>,
@@ -63,7 +63,7 @@ struct Inner {
     failing_call: Option<&'static str>,
     anonymous_volumes: Vec<(String, PathBuf)>,
     down: bool,
-    next: u64,
+    id_counter: u64,
 }
 
 impl Default for FakeRuntime {
@@ -71,7 +71,7 @@ impl Default for FakeRuntime {
         Self {
             inner: Mutex::default(),
             events: Mutex::new(broadcast::Sender::new(EVENT_CAPACITY)),
-            lifted: Notify::new(),
+            cpu_limit_lifted: Notify::new(),
         }
     }
 }
@@ -82,7 +82,11 @@ impl FakeRuntime {
         Self::default()
     }
 
-    fn up(&self, call: &str, subject: &str) -> Result<MutexGuard<'_, Inner>> {
+    fn record_call_and_lock(
+        &self,
+        call: &str,
+        subject: &str,
+    ) -> Result<MutexGuard<'_, FakeRuntimeState>> {
         let mut inner = self.inner.lock();
         inner.calls.push(format!("{call} {subject}"));
         if inner.failing_call == Some(call) {
@@ -91,19 +95,19 @@ impl FakeRuntime {
         if inner.down { Err(RuntimeError::Unavailable("stopped".into())) } else { Ok(inner) }
     }
 
-    fn send(&self, container: &Container, kind: EventKind) {
+    fn publish_event(&self, container: &Container, kind: EventKind) {
         let event = Event { id: container.id.clone(), labels: container.labels.clone(), kind };
         // Without a subscriber the event is dropped.
         drop(self.events.lock().send(event));
     }
 
     /// Waits while the container is throttled.
-    async fn unthrottled(&self, id: &str) {
+    async fn wait_until_unthrottled(&self, id: &str) {
         loop {
-            let lifted = self.lifted.notified();
+            let lifted = self.cpu_limit_lifted.notified();
             let throttled = {
                 let inner = self.inner.lock();
-                let limited = |known: &Container| known.limits.cpu_quota_us.is_some();
+                let limited = |container: &Container| container.limits.cpu_quota_us.is_some();
                 inner.throttled && inner.find_running(id).is_ok_and(limited)
             };
             if !throttled {
@@ -113,7 +117,7 @@ impl FakeRuntime {
         }
     }
 
-    fn end(&self, id: &str, exit_code: i32, oom_killed: bool) {
+    fn mark_as_exited(&self, id: &str, exit_code: i32, oom_killed: bool) {
         let mut inner = self.inner.lock();
         let Some(container) = inner.containers.get_mut(id) else { return };
         let State::Running { started, .. } = container.state else { return };
@@ -126,12 +130,12 @@ impl FakeRuntime {
         };
         let container = container.clone();
         drop(inner);
-        self.send(&container, EventKind::Died);
+        self.publish_event(&container, EventKind::Died);
     }
 }
 
-impl Inner {
-    fn find(&self, id: &str) -> Result<&Container> {
+impl FakeRuntimeState {
+    fn find_container(&self, id: &str) -> Result<&Container> {
         self.containers
             .get(id)
             .or_else(|| self.containers.values().find(|container| container.name == id))
@@ -139,20 +143,21 @@ impl Inner {
     }
 
     /// Docker's error for an unknown device driver.
-    fn unserved(&self, id: &str) -> Option<String> {
-        let mut asked = self.specs.get(id)?.devices.iter().filter(|one| one.as_node().is_none());
-        let unknown = asked.find(|request| !self.drivers.contains(&request.driver))?;
+    fn unknown_driver_error(&self, id: &str) -> Option<String> {
+        let mut requests =
+            self.specs.get(id)?.devices.iter().filter(|request| request.as_device_file().is_none());
+        let unknown = requests.find(|request| !self.drivers.contains(&request.driver))?;
         let driver = &unknown.driver;
         Some(format!("could not select device driver \"{driver}\" with capabilities: [[gpu]]"))
     }
 
-    fn refused_option(&self, id: &str) -> Option<String> {
+    fn security_option_error(&self, id: &str) -> Option<String> {
         let has_options = !self.specs.get(id)?.security_opt.is_empty();
         (has_options && self.refuses_security_options).then(|| "operation not permitted".into())
     }
 
     fn find_running(&self, id: &str) -> Result<&Container> {
-        let container = self.find(id)?;
+        let container = self.find_container(id)?;
         if container.is_running() {
             Ok(container)
         } else {
@@ -168,7 +173,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn version(&self) -> Result<Version> {
-        let devices = self.up("version", "")?.devices.clone();
+        let devices = self.record_call_and_lock("version", "")?.devices.clone();
         Ok(Version {
             name: "hollow".into(),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -181,7 +186,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn runc_version(&self) -> Result<String> {
-        self.up("version", "").map(|_| String::new())
+        self.record_call_and_lock("version", "").map(|_| String::new())
     }
 
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>> {
@@ -189,28 +194,28 @@ impl Runtime for FakeRuntime {
     }
 
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
-        let inner = self.up("list", "")?;
+        let inner = self.record_call_and_lock("list", "")?;
         Ok(inner
             .containers
             .values()
-            .filter(|container| carries(&container.labels, labels))
+            .filter(|container| has_all_labels(&container.labels, labels))
             .cloned()
             .collect())
     }
 
     async fn images_in_use(&self) -> Result<BTreeSet<String>> {
-        let inner = self.up("images_in_use", "")?;
+        let inner = self.record_call_and_lock("images_in_use", "")?;
         Ok(inner.containers.values().map(|container| container.image_id.clone()).collect())
     }
 
     async fn inspect(&self, id: &str) -> Result<Container> {
-        self.up("inspect", id)?.find(id).cloned()
+        self.record_call_and_lock("inspect", id)?.find_container(id).cloned()
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
-        let takes = self.up("create", &spec.name)?.create_time;
-        if !takes.is_zero() {
-            tokio::time::sleep(takes).await;
+        let delay = self.record_call_and_lock("create", &spec.name)?.create_time;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
         let mut inner = self.inner.lock();
         if inner.containers.values().any(|container| container.name == spec.name) {
@@ -219,13 +224,13 @@ impl Runtime for FakeRuntime {
                 spec.name
             )));
         }
-        let image = inner.images.values().find(|image| is_named(image, &spec.image));
+        let image = inner.images.values().find(|image| has_name_or_id(image, &spec.image));
         let image_id = match image {
             Some(image) => image.id.clone(),
             None => return Err(RuntimeError::NotFound(format!("No such image: {}", spec.image))),
         };
-        inner.next += 1;
-        let id = format!("{:064x}", inner.next);
+        inner.id_counter += 1;
+        let id = format!("{:064x}", inner.id_counter);
         let container = Container {
             id: id.clone(),
             name: spec.name.clone(),
@@ -243,17 +248,17 @@ impl Runtime for FakeRuntime {
     }
 
     async fn start(&self, id: &str) -> Result<()> {
-        let mut inner = self.up("start", id)?;
-        let id = inner.find(id)?.id.clone();
-        inner.next += 1;
-        let pid = i32::try_from(inner.next).unwrap_or(i32::MAX);
+        let mut inner = self.record_call_and_lock("start", id)?;
+        let id = inner.find_container(id)?.id.clone();
+        inner.id_counter += 1;
+        let pid = i32::try_from(inner.id_counter).unwrap_or(i32::MAX);
         let failure = inner
             .containers
             .get(&id)
             .and_then(|found| inner.failing_starts.get(&found.image))
             .cloned()
-            .or_else(|| inner.unserved(&id))
-            .or_else(|| inner.refused_option(&id));
+            .or_else(|| inner.unknown_driver_error(&id))
+            .or_else(|| inner.security_option_error(&id));
         let Some(container) = inner.containers.get_mut(&id) else { return Ok(()) };
         if container.is_running() {
             return Ok(());
@@ -273,55 +278,56 @@ impl Runtime for FakeRuntime {
         container.state = State::Running { pid, started: now };
         let container = container.clone();
         drop(inner);
-        self.send(&container, EventKind::Started);
+        self.publish_event(&container, EventKind::Started);
         Ok(())
     }
 
     async fn stop(&self, id: &str, _grace: Duration) -> Result<()> {
-        let found = self.up("stop", id)?.find(id).cloned();
-        let takes = self.inner.lock().stop_time;
-        if !takes.is_zero() {
-            tokio::time::sleep(takes).await;
+        let found = self.record_call_and_lock("stop", id)?.find_container(id).cloned();
+        let delay = self.inner.lock().stop_time;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
-        self.unthrottled(id).await;
+        self.wait_until_unthrottled(id).await;
         if let Ok(container) = found {
-            self.end(&container.id, 143, false);
+            self.mark_as_exited(&container.id, 143, false);
         }
         Ok(())
     }
 
     async fn kill(&self, id: &str, signal: &str) -> Result<()> {
-        let found = self.up("kill", id)?.find(id).cloned();
+        let found = self.record_call_and_lock("kill", id)?.find_container(id).cloned();
         if let Ok(container) = found {
-            self.end(&container.id, if signal == "SIGKILL" { 137 } else { 143 }, false);
+            self.mark_as_exited(&container.id, if signal == "SIGKILL" { 137 } else { 143 }, false);
         }
         Ok(())
     }
 
     async fn kill_now(&self, container: &Container) {
-        let found =
-            self.up("kill_now", &container.id).is_ok_and(|inner| inner.find(&container.id).is_ok());
+        let found = self
+            .record_call_and_lock("kill_now", &container.id)
+            .is_ok_and(|inner| inner.find_container(&container.id).is_ok());
         if found && container.is_running() {
-            self.end(&container.id, 137, false);
+            self.mark_as_exited(&container.id, 137, false);
         }
     }
 
     async fn remove(&self, id: &str) -> Result<()> {
-        let found = self.up("remove", id)?.find(id).cloned();
+        let found = self.record_call_and_lock("remove", id)?.find_container(id).cloned();
         let Ok(container) = found else { return Ok(()) };
-        self.end(&container.id, 137, false);
+        self.mark_as_exited(&container.id, 137, false);
         let mut inner = self.inner.lock();
         inner.containers.remove(&container.id);
         inner.specs.remove(&container.id);
         inner.logs.remove(&container.id);
         drop(inner);
-        self.send(&container, EventKind::Removed);
+        self.publish_event(&container, EventKind::Removed);
         Ok(())
     }
 
     async fn update(&self, id: &str, limits: &Limits) -> Result<()> {
-        let mut inner = self.up("update", id)?;
-        let id = inner.find(id)?.id.clone();
+        let mut inner = self.record_call_and_lock("update", id)?;
+        let id = inner.find_container(id)?.id.clone();
         if let Some(error) = inner.failing_updates.clone() {
             return Err(RuntimeError::Refused(error));
         }
@@ -332,23 +338,23 @@ impl Runtime for FakeRuntime {
     }
 
     async fn lift_cpu_limit(&self, id: &str) -> Result<()> {
-        let mut inner = self.up("lift_cpu_limit", id)?;
+        let mut inner = self.record_call_and_lock("lift_cpu_limit", id)?;
         let id = inner.find_running(id)?.id.clone();
         if let Some(container) = inner.containers.get_mut(&id) {
             container.limits.cpu_quota_us = None;
         }
         drop(inner);
-        self.lifted.notify_waiters();
+        self.cpu_limit_lifted.notify_waiters();
         Ok(())
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        let inner = self.up("image", name)?;
-        Ok(inner.images.values().find(|image| is_named(image, name)).cloned())
+        let inner = self.record_call_and_lock("image", name)?;
+        Ok(inner.images.values().find(|image| has_name_or_id(image, name)).cloned())
     }
 
     async fn images(&self) -> Result<Vec<Image>> {
-        Ok(self.up("images", "")?.images.values().cloned().collect())
+        Ok(self.record_call_and_lock("images", "")?.images.values().cloned().collect())
     }
 
     async fn pull(
@@ -357,8 +363,8 @@ impl Runtime for FakeRuntime {
         _credentials: Option<&Credentials>,
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Image> {
-        let mut inner = self.up("pull", name)?;
-        match inner.remote.get(name).cloned() {
+        let mut inner = self.record_call_and_lock("pull", name)?;
+        match inner.registry_images.get(name).cloned() {
             Some(image) => {
                 let size = image.size.unsigned_abs();
                 on_progress(Progress { came: size, all: size });
@@ -387,14 +393,14 @@ impl Runtime for FakeRuntime {
             }
             Err(std::io::Error::other("no images in it"))
         });
-        drop(self.up("load", "")?);
+        drop(self.record_call_and_lock("load", "")?);
         let names = names.map_err(|error| RuntimeError::Refused(error.to_string()))?;
         names.iter().for_each(|name| self.add_image(name));
         Ok(names)
     }
 
     async fn save(&self, name: &str) -> Result<Tar> {
-        drop(self.up("save", name)?);
+        drop(self.record_call_and_lock("save", name)?);
         if self.image(name).await?.is_none() {
             return Err(RuntimeError::NotFound(format!("No such image: {name}")));
         }
@@ -404,9 +410,11 @@ impl Runtime for FakeRuntime {
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        let mut inner = self.up("remove_image", name)?;
-        let named = |image: &Image| is_named(image, name);
-        let used = |image: &Image| inner.containers.values().any(|one| one.image_id == image.id);
+        let mut inner = self.record_call_and_lock("remove_image", name)?;
+        let named = |image: &Image| has_name_or_id(image, name);
+        let used = |image: &Image| {
+            inner.containers.values().any(|container| container.image_id == image.id)
+        };
         if inner.images.values().any(|image| named(image) && used(image)) {
             return Err(RuntimeError::Conflict(format!(
                 "image {name} is being used by a container"
@@ -421,8 +429,8 @@ impl Runtime for FakeRuntime {
         id: &str,
         options: &LogOptions,
     ) -> Result<BoxStream<'static, Result<Output>>> {
-        let inner = self.up("logs", id)?;
-        let id = inner.find(id)?.id.clone();
+        let inner = self.record_call_and_lock("logs", id)?;
+        let id = inner.find_container(id)?.id.clone();
         let wanted = |output: &&Output| match output {
             Output::Stdout(_) => options.stdout,
             Output::Stderr(_) => options.stderr,
@@ -440,12 +448,12 @@ impl Runtime for FakeRuntime {
         if !time.is_zero() {
             tokio::time::sleep(time).await;
         }
-        let mut inner = self.up("exec", id)?;
+        let mut inner = self.record_call_and_lock("exec", id)?;
         inner.find_running(id)?;
-        inner.next += 1;
+        inner.id_counter += 1;
         let program = options.command.first().cloned().unwrap_or_default();
         let code = inner.exec_codes.get(&program).copied().unwrap_or(0);
-        let session = format!("exec-{}", inner.next);
+        let session = format!("exec-{}", inner.id_counter);
         let output: BoxStream<'static, _> = if program == "sleep" {
             Box::pin(futures::stream::pending())
         } else {
@@ -456,18 +464,22 @@ impl Runtime for FakeRuntime {
     }
 
     async fn exec_exit_code(&self, session: &str) -> Result<Option<i64>> {
-        let code = self.up("exec_exit_code", session)?.exec_codes.get(session).copied();
+        let code =
+            self.record_call_and_lock("exec_exit_code", session)?.exec_codes.get(session).copied();
         code.map(Some)
             .ok_or_else(|| RuntimeError::NotFound(format!("No such exec instance: {session}")))
     }
 
     async fn end_exec(&self, session: &str) -> Result<()> {
-        self.up("end_exec", session)?.exec_codes.entry(session.to_owned()).or_insert(137);
+        self.record_call_and_lock("end_exec", session)?
+            .exec_codes
+            .entry(session.to_owned())
+            .or_insert(137);
         Ok(())
     }
 
     async fn attach(&self, id: &str, _options: &AttachOptions) -> Result<Session> {
-        let id = self.up("attach", id)?.find_running(id)?.id.clone();
+        let id = self.record_call_and_lock("attach", id)?.find_running(id)?.id.clone();
         Ok(Session {
             id,
             output: Box::pin(futures::stream::empty()),
@@ -477,7 +489,9 @@ impl Runtime for FakeRuntime {
 
     async fn resize(&self, terminal: &Terminal, _size: TerminalSize) -> Result<()> {
         match terminal {
-            Terminal::Container(id) => self.up("resize", id)?.find_running(id).map(drop),
+            Terminal::Container(id) => {
+                self.record_call_and_lock("resize", id)?.find_running(id).map(drop)
+            }
             Terminal::Exec(session) => self.exec_exit_code(session).await.map(drop),
         }
     }
@@ -486,12 +500,12 @@ impl Runtime for FakeRuntime {
         &self,
         labels: &BTreeMap<String, String>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
-        drop(self.up("events", "")?);
+        drop(self.record_call_and_lock("events", "")?);
         let wanted = labels.clone();
         let events =
             BroadcastStream::new(self.events.lock().subscribe()).filter_map(move |event| {
                 let found = match event {
-                    Ok(event) => carries(&event.labels, &wanted).then_some(Ok(event)),
+                    Ok(event) => has_all_labels(&event.labels, &wanted).then_some(Ok(event)),
                     Err(lagged) => Some(Err(RuntimeError::Unavailable(lagged.to_string()))),
                 };
                 async { found }
@@ -500,7 +514,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn stats(&self, id: &str) -> Result<Stats> {
-        let inner = self.up("stats", id)?;
+        let inner = self.record_call_and_lock("stats", id)?;
         let container = inner.find_running(id)?;
         let memory_bytes = inner.memory_use.get(&container.id).copied().unwrap_or(0);
         let at = Timestamp::now();
@@ -508,10 +522,10 @@ impl Runtime for FakeRuntime {
     }
 
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>> {
-        let inner = self.up("file", id)?;
-        let image = inner.find(id)?.image_id.clone();
-        let tags = inner.images.values().filter(|known| known.id == image);
-        let mut tags = tags.flat_map(|known| known.tags.clone());
+        let inner = self.record_call_and_lock("file", id)?;
+        let image = inner.find_container(id)?.image_id.clone();
+        let tags = inner.images.values().filter(|candidate| candidate.id == image);
+        let mut tags = tags.flat_map(|candidate| candidate.tags.clone());
         Ok(tags.find_map(|tag| inner.files.get(&(tag, path.to_owned())).cloned()))
     }
 
@@ -526,25 +540,25 @@ impl Runtime for FakeRuntime {
     }
 
     async fn disk_use(&self, id: &str) -> Result<DiskUse> {
-        let takes = self.up("disk_use", id)?.disk_use_time;
-        tokio::time::sleep(takes).await;
+        let delay = self.record_call_and_lock("disk_use", id)?.disk_use_time;
+        tokio::time::sleep(delay).await;
         let inner = self.inner.lock();
-        let id = &inner.find(id)?.id;
+        let id = &inner.find_container(id)?.id;
         Ok(inner.disk_use.get(id).copied().unwrap_or_default())
     }
 }
 
-fn carries(labels: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> bool {
+fn has_all_labels(labels: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> bool {
     wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
-fn is_named(image: &Image, name: &str) -> bool {
+fn has_name_or_id(image: &Image, name: &str) -> bool {
     let name = canonical(name);
     image.id == name || image.tags.iter().any(|tag| canonical(tag) == name)
 }
 
 /// An image with this name. Its tag has the short form, as in Docker.
-fn image_named(name: &str) -> Image {
+fn fake_image(name: &str) -> Image {
     Image {
         id: format!("sha256:{name}"),
         tags: vec![familiar(name)],

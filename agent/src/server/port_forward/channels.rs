@@ -21,19 +21,19 @@ use futures::{StreamExt, future::join_all, sink, stream};
 use skiff_websocket::{Message, Socket};
 use tokio::sync::mpsc;
 
-use super::Target;
-use super::copy::{Client, copy};
-use crate::server::websocket::{CLOSE, Framing, NOT_BASE64};
-use crate::server::{backend::Backend, byte_queue, exec::QUEUE, upgrade::InvalidQuery};
+use super::TargetPod;
+use super::copy::{PortForwardClient, copy_both_directions};
+use crate::server::websocket::{CLOSE, ChannelEncoding, NOT_BASE64};
+use crate::server::{backend::Backend, byte_queue, exec::OUTPUT_QUEUE_LEN, upgrade::InvalidQuery};
 
 /// Each port needs two channels, whose numbers must fit into seven bits.
 const MAX_PORTS: usize = 64;
 /// Bytes that wait for a port of the pod; then the client blocks.
-const PORT_BYTES: u32 = 256 << 10;
+const PORT_QUEUE_BYTES: u32 = 256 << 10;
 
 /// Parses the ports in a query. The API names them `ports`, the kubelet `port`; both
 /// may be repeated or contain a comma-separated list.
-pub(super) fn ports(query: &str) -> Result<Vec<u16>, InvalidQuery> {
+pub(super) fn parse_ports(query: &str) -> Result<Vec<u16>, InvalidQuery> {
     let mut ports = Vec::new();
     for (key, value) in form_urlencoded::parse(query.as_bytes()) {
         if key != "ports" && key != "port" {
@@ -54,76 +54,94 @@ pub(super) fn ports(query: &str) -> Result<Vec<u16>, InvalidQuery> {
 }
 
 /// Forwards `ports` until all connections have ended or the client disconnects.
-pub(super) async fn serve(
+pub(super) async fn forward_over_channels(
     socket: Socket,
-    framing: Framing,
+    framing: ChannelEncoding,
     ports: Vec<u16>,
     half_close: bool,
     node: Arc<dyn Backend>,
-    target: Arc<Target>,
+    target: Arc<TargetPod>,
 ) {
-    let (frames_tx, mut frames_rx) = mpsc::channel(QUEUE);
-    let mut opening = Vec::from_iter(half_close.then(|| framing.message(CLOSE, &[])));
+    let (frames_tx, mut frames_rx) = mpsc::channel(OUTPUT_QUEUE_LEN);
+    let mut opening = Vec::from_iter(half_close.then(|| framing.encode_message(CLOSE, &[])));
     let mut connections = Vec::new();
-    let mut inward = Vec::new();
-    for (data, port) in (0..).step_by(2).zip(ports) {
-        opening.extend([data, data + 1].map(|it| framing.message(it, &port.to_le_bytes())));
-        let (bytes_tx, bytes_rx) = byte_queue::channel(PORT_BYTES);
-        inward.push(Some(bytes_tx));
-        let outward = Outward { framing, data, frames: frames_tx.clone(), port, target: &target };
-        connections.push(connect(&*node, outward, bytes_rx));
+    let mut pod_queues = Vec::new();
+    for (data_channel, port) in (0..).step_by(2).zip(ports) {
+        opening.extend(
+            [data_channel, data_channel + 1]
+                .map(|channel| framing.encode_message(channel, &port.to_le_bytes())),
+        );
+        let (bytes_tx, bytes_rx) = byte_queue::channel(PORT_QUEUE_BYTES);
+        pod_queues.push(Some(bytes_tx));
+        let writer = PortChannelWriter {
+            framing,
+            data_channel,
+            frames: frames_tx.clone(),
+            port,
+            target: &target,
+        };
+        connections.push(forward_port_to_pod(&*node, writer, bytes_rx));
     }
     drop(frames_tx);
-    let incoming = sink::unfold(inward, move |mut inward, message| async move {
-        let (channel, bytes) = match framing.read(message).or(Err(NOT_BASE64))? {
-            Some((CLOSE, named)) if half_close && named.len() == 1 => (named[0], None),
+    let incoming = sink::unfold(pod_queues, move |mut pod_queues, message| async move {
+        let (channel, bytes) = match framing.decode_message(message).or(Err(NOT_BASE64))? {
+            Some((CLOSE, payload)) if half_close && payload.len() == 1 => (payload[0], None),
             Some((channel, bytes)) if channel % 2 == 0 => (channel, Some(bytes)),
             // Clients send no data on error channels.
-            _ => return Ok(inward),
+            _ => return Ok(pod_queues),
         };
-        let port = inward.get_mut(usize::from(channel / 2));
+        let port = pod_queues.get_mut(usize::from(channel / 2));
         match (port.ok_or("a message on a channel without a port")?, bytes) {
             // Fails if this connection has ended; the others continue.
             (Some(port), Some(bytes)) => _ = port.send(bytes).await,
             (port, _) => *port = None,
         }
-        Ok(inward)
+        Ok(pod_queues)
     });
     let frames = stream::poll_fn(move |context| frames_rx.poll_recv(context));
     let outgoing = stream::iter(opening).chain(frames).boxed();
     tokio::join!(socket.run(outgoing, Box::pin(incoming)), join_all(connections));
 }
 
-async fn connect(node: &dyn Backend, outward: Outward<'_>, inward: byte_queue::Receiver<Bytes>) {
-    match node.dial(&outward.target.namespace, &outward.target.pod, outward.port).await {
-        Ok(pod) => copy(pod, inward, Box::new(outward)).await,
-        Err(failed) => Box::new(outward).finish(Err(std::io::Error::other(failed))).await,
+async fn forward_port_to_pod(
+    node: &dyn Backend,
+    writer: PortChannelWriter<'_>,
+    from_client: byte_queue::Receiver<Bytes>,
+) {
+    match node.dial(&writer.target.namespace, &writer.target.pod, writer.port).await {
+        Ok(pod) => copy_both_directions(pod, from_client, Box::new(writer)).await,
+        Err(dial_error) => Box::new(writer).finish(Err(std::io::Error::other(dial_error))).await,
     }
 }
 
 /// Sends data of one port to the client.
-struct Outward<'a> {
-    framing: Framing,
-    data: u8,
+struct PortChannelWriter<'a> {
+    framing: ChannelEncoding,
+    data_channel: u8,
     frames: mpsc::Sender<Message>,
     port: u16,
-    target: &'a Target,
+    target: &'a TargetPod,
 }
 
 #[async_trait]
-impl Client for Outward<'_> {
+impl PortForwardClient for PortChannelWriter<'_> {
     async fn send(&self, bytes: Bytes) -> bool {
-        self.frames.send(self.framing.message(self.data, &bytes)).await.is_ok()
+        self.frames.send(self.framing.encode_message(self.data_channel, &bytes)).await.is_ok()
     }
 
-    async fn gone(&self) {
+    async fn wait_until_disconnected(&self) {
         self.frames.closed().await;
     }
 
     async fn finish(self: Box<Self>, result: std::io::Result<()>) {
-        if let Err(why) = result.map_err(|error| self.target.failure(self.port, &error)) {
+        if let Err(why) =
+            result.map_err(|error| self.target.forwarding_error_message(self.port, &error))
+        {
             // Fails if the client has gone.
-            let _ = self.frames.send(self.framing.message(self.data + 1, why.as_bytes())).await;
+            let _ = self
+                .frames
+                .send(self.framing.encode_message(self.data_channel + 1, why.as_bytes()))
+                .await;
         }
     }
 }
@@ -134,11 +152,11 @@ mod tests {
 
     #[test]
     fn ports_may_be_repeated_or_listed() {
-        assert_eq!(ports("ports=80&ports=81"), Ok(vec![80, 81]));
-        assert_eq!(ports("port=80%2C81&other=1"), Ok(vec![80, 81]));
+        assert_eq!(parse_ports("ports=80&ports=81"), Ok(vec![80, 81]));
+        assert_eq!(parse_ports("port=80%2C81&other=1"), Ok(vec![80, 81]));
         let many = (1..=65).map(|port| format!("ports={port}&")).collect::<String>();
         for bad in ["", "ports=", "ports=0", "ports=70000", "ports=http", "ports=80,", &many] {
-            assert!(ports(bad).is_err(), "{bad}");
+            assert!(parse_ports(bad).is_err(), "{bad}");
         }
     }
 }

@@ -16,27 +16,27 @@ use crate::server::byte_queue::Receiver;
 const READ_SIZE: usize = 32 << 10;
 /// Time for a pod to close after the last byte of a client that has gone, as with containerd.
 /// Further output resets its connection.
-const GRACE: Duration = Duration::from_secs(1);
+const POD_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The client's side of a connection.
 #[async_trait]
-pub(super) trait Client: Send + Sync {
+pub(super) trait PortForwardClient: Send + Sync {
     /// Sends the pod's data. Returns whether the client is still connected.
     async fn send(&self, bytes: Bytes) -> bool;
     /// Waits until the client wants no more data.
-    async fn gone(&self);
+    async fn wait_until_disconnected(&self);
     /// Reports the end of the pod's data.
     async fn finish(self: Box<Self>, result: io::Result<()>);
 }
 
 /// Copies until both directions have ended. The end of one loses no data of the other.
-pub(super) async fn copy(
+pub(super) async fn copy_both_directions(
     pod: impl skiff_http::Stream,
     mut incoming: Receiver<Bytes>,
-    client: Box<dyn Client + '_>,
+    client: Box<dyn PortForwardClient + '_>,
 ) {
     let (mut from_pod, mut to_pod) = tokio::io::split(pod);
-    let mut inward = pin!(maybe_done(async move {
+    let mut client_to_pod = pin!(maybe_done(async move {
         while let Some(bytes) = incoming.recv().await {
             to_pod.write_all(&bytes).await?;
         }
@@ -44,7 +44,7 @@ pub(super) async fn copy(
         let _ = to_pod.shutdown().await;
         io::Result::Ok(())
     }));
-    let outward = async {
+    let pod_to_client = async {
         let mut buffer = BytesMut::with_capacity(READ_SIZE);
         while from_pod.read_buf(&mut buffer).await? > 0 && client.send(buffer.split().into()).await
         {
@@ -53,24 +53,26 @@ pub(super) async fn copy(
         Ok(())
     };
     let result = tokio::select! {
-        result = outward => result,
-        () = client.gone() => Ok(()),
-        never = inward.as_mut().then(|()| pending()) => never,
+        result = pod_to_client => result,
+        () = client.wait_until_disconnected() => Ok(()),
+        never = client_to_pod.as_mut().then(|()| pending()) => never,
     };
     // The kernel reports a reset only once, to the reader or to the writer.
-    let refused = inward.as_mut().output_mut().and_then(|written| written.as_ref().err());
-    let reset = refused.map(io::Error::kind).filter(|it| *it == io::ErrorKind::ConnectionReset);
+    let write_error =
+        client_to_pod.as_mut().output_mut().and_then(|written| written.as_ref().err());
+    let reset =
+        write_error.map(io::Error::kind).filter(|kind| *kind == io::ErrorKind::ConnectionReset);
     let result = reset.map_or(result, |kind| Err(kind.into()));
 
     // Nothing reaches a pod after a reset, and the client may never end its data.
-    let patience = if result.is_ok() { LINGER } else { Duration::ZERO };
+    let input_timeout = if result.is_ok() { LINGER } else { Duration::ZERO };
     // A pod that cannot send may not read either, so its further output is discarded.
     let mut discard = pin!(maybe_done(linger(from_pod)));
     tokio::select! {
-        _ = futures::future::join(client.finish(result), timeout(patience, inward)) => {}
+        _ = futures::future::join(client.finish(result), timeout(input_timeout, client_to_pod)) => {}
         () = discard.as_mut().then(|()| pending()) => {}
     }
-    let _ = timeout(GRACE, discard).await;
+    let _ = timeout(POD_CLOSE_TIMEOUT, discard).await;
 }
 
 #[cfg(test)]
@@ -81,12 +83,12 @@ mod tests {
     use crate::server::byte_queue;
 
     #[async_trait]
-    impl Client for mpsc::Sender<Bytes> {
+    impl PortForwardClient for mpsc::Sender<Bytes> {
         async fn send(&self, bytes: Bytes) -> bool {
             Self::send(self, bytes).await.is_ok()
         }
 
-        async fn gone(&self) {
+        async fn wait_until_disconnected(&self) {
             self.closed().await;
         }
 
@@ -94,28 +96,28 @@ mod tests {
     }
 
     /// A connection whose client has sent 1,000 bytes and their end.
-    async fn upload() -> (DuplexStream, mpsc::Receiver<Bytes>) {
-        let (near, pod) = tokio::io::duplex(8);
+    async fn start_upload() -> (DuplexStream, mpsc::Receiver<Bytes>) {
+        let (agent_end, pod) = tokio::io::duplex(8);
         let (incoming_tx, incoming_rx) = byte_queue::channel(4096);
         incoming_tx.send(Bytes::from(vec![0; 1000])).await.unwrap();
         let (client_tx, client_rx) = mpsc::channel(1);
-        tokio::spawn(copy(near, incoming_rx, Box::new(client_tx)));
+        tokio::spawn(copy_both_directions(agent_end, incoming_rx, Box::new(client_tx)));
         (pod, client_rx)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_pod_gets_all_from_a_client_that_has_gone() {
-        let (mut pod, _) = upload().await;
+        let (mut pod, _) = start_upload().await;
         sleep(LINGER / 2).await;
         pod.write_all(&[0; 100]).await.unwrap();
         assert_eq!(pod.read_to_end(&mut Vec::new()).await.unwrap(), 1000);
-        sleep(2 * GRACE).await;
+        sleep(2 * POD_CLOSE_TIMEOUT).await;
         assert!(pod.write_all(b"more").await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_pod_that_has_ended_its_output_still_receives() {
-        let (mut pod, mut client) = upload().await;
+        let (mut pod, mut client) = start_upload().await;
         pod.shutdown().await.unwrap();
         assert_eq!(client.recv().await, None);
         assert_eq!(pod.read_to_end(&mut Vec::new()).await.unwrap(), 1000);
@@ -123,7 +125,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_gets_the_answer_of_a_pod_that_refuses_its_data() {
-        let (mut pod, mut client) = upload().await;
+        let (mut pod, mut client) = start_upload().await;
         pod.write_all(&[0; 24]).await.unwrap();
         drop(pod);
         sleep(2 * LINGER).await;

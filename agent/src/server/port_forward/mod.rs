@@ -23,41 +23,42 @@ use tokio::{
 };
 
 use super::{
-    Node,
+    SharedBackend,
     backend::Backend,
     spdy::connection::{self, Stream, StreamWriter},
     upgrade,
-    websocket::{Framing, byte_stream},
+    websocket::{ChannelEncoding, websocket_to_byte_stream},
 };
 use crate::runtime::labels;
 
 /// SPDY inside a WebSocket.
-const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
+const SPDY_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 /// WebSocket subprotocols, preferred first; a client without one uses numbered
 /// channels.
-const WEBSOCKET: [&str; 4] = [TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
-const SPDY: [&str; 1] = ["portforward.k8s.io"];
+const WEBSOCKET_PROTOCOLS: [&str; 4] =
+    [SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
+const SPDY_PROTOCOLS: [&str; 1] = ["portforward.k8s.io"];
 /// Maximum number of streams without a counterpart; more close the connection.
-const MAX_WAITING: usize = 1024;
+const MAX_UNPAIRED_STREAMS: usize = 1024;
 
 mod channels;
 mod copy;
 
 /// The pod.
-struct Target {
+struct TargetPod {
     namespace: String,
     pod: String,
 }
 
 /// Both streams of a forwarded connection.
-struct Pair {
+struct StreamPair {
     port: u16,
     data: Stream,
     error: Stream,
 }
 
-pub(super) async fn serve(
-    State(node): State<Node>,
+pub(super) async fn serve_port_forward(
+    State(node): State<SharedBackend>,
     Path((namespace, pod)): Path<(String, String)>,
     RawQuery(query): RawQuery,
     request: Request,
@@ -66,67 +67,78 @@ pub(super) async fn serve(
     if let Err(error) = node.container(&namespace, &pod, labels::SANDBOX, false).await {
         return error.into_response();
     }
-    let version = request.headers().get(upgrade::STREAM_VERSION);
-    let half_close = version.is_some_and(|it| it == "half-close");
-    let asked = match upgrade::asked(request, &WEBSOCKET, &SPDY) {
-        Ok(asked) => asked,
-        Err(refusal) => return *refusal,
-    };
-    let target = Arc::new(Target { namespace, pod });
+    let version = request.headers().get(upgrade::STREAM_VERSION_HEADER);
+    let half_close = version.is_some_and(|version| version == "half-close");
+    let requested_upgrade =
+        match upgrade::negotiate_upgrade(request, &WEBSOCKET_PROTOCOLS, &SPDY_PROTOCOLS) {
+            Ok(requested_upgrade) => requested_upgrade,
+            Err(refusal) => return *refusal,
+        };
+    let target = Arc::new(TargetPod { namespace, pod });
     let web_node = Arc::clone(&node);
     let web_target = Arc::clone(&target);
     // Only numbered channels need the ports in advance.
-    let ports = match &asked {
-        upgrade::Asked::WebSocket(_, protocol) if *protocol != TUNNEL => {
-            match channels::ports(&query.unwrap_or_default()) {
+    let ports = match &requested_upgrade {
+        upgrade::RequestedUpgrade::WebSocket(_, protocol) if *protocol != SPDY_TUNNEL_PROTOCOL => {
+            match channels::parse_ports(&query.unwrap_or_default()) {
                 Ok(ports) => ports,
-                Err(why) => return (StatusCode::BAD_REQUEST, why.to_string()).into_response(),
+                Err(error) => return (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
             }
         }
         _ => Vec::new(),
     };
-    asked.answer(
+    requested_upgrade.accept_with_handlers(
         async move |socket, protocol| match protocol {
-            TUNNEL => {
-                let (transport, moving) = byte_stream(socket);
-                tokio::join!(moving, forward(transport, web_node, web_target));
+            SPDY_TUNNEL_PROTOCOL => {
+                let (transport, copy_data) = websocket_to_byte_stream(socket);
+                tokio::join!(copy_data, forward_over_spdy(transport, web_node, web_target));
             }
             named => {
-                let framing = Framing::of(named);
-                channels::serve(socket, framing, ports, half_close, web_node, web_target).await;
+                let framing = ChannelEncoding::for_subprotocol(named);
+                channels::forward_over_channels(
+                    socket, framing, ports, half_close, web_node, web_target,
+                )
+                .await;
             }
         },
-        async move |transport| forward(transport, node, target).await,
+        async move |transport| forward_over_spdy(transport, node, target).await,
     )
 }
 
-impl Target {
+impl TargetPod {
     /// Error message for a failed connection.
-    fn failure(&self, port: u16, why: &dyn std::fmt::Display) -> String {
-        format!("error forwarding port {port} to pod {}, uid : {why}", self.pod)
+    fn forwarding_error_message(&self, port: u16, cause: &dyn std::fmt::Display) -> String {
+        format!("error forwarding port {port} to pod {}, uid : {cause}", self.pod)
     }
 }
 
 /// Forwards connections until the client disconnects.
-async fn forward<T>(transport: T, node: Arc<dyn Backend>, target: Arc<Target>)
+async fn forward_over_spdy<T>(transport: T, node: Arc<dyn Backend>, target: Arc<TargetPod>)
 where
     T: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (accepted_tx, accepted_rx) = mpsc::channel(8);
-    let (served, ()) =
-        tokio::join!(connection::serve(transport, accepted_tx), pairs(accepted_rx, node, target));
+    let (served, ()) = tokio::join!(
+        connection::serve(transport, accepted_tx),
+        forward_stream_pairs(accepted_rx, node, target)
+    );
     if let Err(error) = served {
         tracing::debug!(%error, "port-forward connection ended");
     }
 }
 
-async fn pairs(mut accepted: mpsc::Receiver<Stream>, node: Arc<dyn Backend>, target: Arc<Target>) {
+async fn forward_stream_pairs(
+    mut accepted: mpsc::Receiver<Stream>,
+    node: Arc<dyn Backend>,
+    target: Arc<TargetPod>,
+) {
     let mut waiting = HashMap::new();
     let mut connections = JoinSet::new();
     while let Some(stream) = accepted.recv().await {
-        match join(&mut waiting, stream) {
+        match pair_stream(&mut waiting, stream) {
             Ok(Some(pair)) => {
-                let forwarding = connect(pair, Arc::clone(&node), Arc::clone(&target));
+                let forwarding =
+                    forward_connection_to_pod(pair, Arc::clone(&node), Arc::clone(&target));
                 let task = subtask(Work::Connection, || "port-forward".into(), forwarding);
                 connections.spawn(task.boxed());
             }
@@ -158,10 +170,10 @@ enum InvalidStream {
 }
 
 /// Pairs a stream with its counterpart, if that is open.
-fn join(
+fn pair_stream(
     waiting: &mut HashMap<String, Stream>,
     stream: Stream,
-) -> Result<Option<Pair>, InvalidStream> {
+) -> Result<Option<StreamPair>, InvalidStream> {
     let port = match stream.header("port").parse() {
         Ok(0) | Err(_) => return Err(InvalidStream::NoPort),
         Ok(port) => port,
@@ -173,7 +185,7 @@ fn join(
     // The oldest clients forward one connection at a time without an id.
     let id = format!("{}/{port}", stream.header("requestid"));
     let Some(other) = waiting.remove(&id) else {
-        if waiting.len() >= MAX_WAITING {
+        if waiting.len() >= MAX_UNPAIRED_STREAMS {
             return Err(InvalidStream::TooManyWaiting);
         }
         waiting.insert(id, stream);
@@ -183,37 +195,42 @@ fn join(
         return Err(InvalidStream::SameType);
     }
     let (data, error) = if kind == "data" { (stream, other) } else { (other, stream) };
-    Ok(Some(Pair { port, data, error }))
+    Ok(Some(StreamPair { port, data, error }))
 }
 
-async fn connect(pair: Pair, node: Arc<dyn Backend>, target: Arc<Target>) {
-    let Pair { port, data, error } = pair;
-    let client = Writers { data: data.outgoing, error: error.outgoing };
+async fn forward_connection_to_pod(
+    pair: StreamPair,
+    node: Arc<dyn Backend>,
+    target: Arc<TargetPod>,
+) {
+    let StreamPair { port, data, error } = pair;
+    let client = StreamPairWriters { data: data.outgoing, error: error.outgoing };
     match node.dial(&target.namespace, &target.pod, port).await {
-        Ok(pod) => copy::copy(pod, data.incoming, Box::new(client)).await,
-        Err(failed) => {
+        Ok(pod) => copy::copy_both_directions(pod, data.incoming, Box::new(client)).await,
+        Err(dial_error) => {
             // Without the reset the client would wait for data. All fail if it has gone.
             let _ = client.data.reset().await;
-            let _ = client.error.send(target.failure(port, &failed).into()).await;
+            let _ =
+                client.error.send(target.forwarding_error_message(port, &dial_error).into()).await;
             let _ = client.error.finish().await;
         }
     }
 }
 
 /// Sends on both streams of a connection.
-struct Writers {
+struct StreamPairWriters {
     data: StreamWriter,
     error: StreamWriter,
 }
 
 #[async_trait]
-impl copy::Client for Writers {
+impl copy::PortForwardClient for StreamPairWriters {
     async fn send(&self, bytes: Bytes) -> bool {
         self.data.send(bytes).await.is_ok()
     }
 
-    async fn gone(&self) {
-        self.data.abandoned().await;
+    async fn wait_until_disconnected(&self) {
+        self.data.wait_for_reset_or_disconnect().await;
     }
 
     async fn finish(self: Box<Self>, result: std::io::Result<()>) {
@@ -235,13 +252,13 @@ mod tests {
     };
 
     /// Streams with these headers, as a client would open them.
-    async fn streams(all: &[&[(&str, &str)]]) -> Vec<Stream> {
+    async fn open_streams(header_lists: &[&[(&str, &str)]]) -> Vec<Stream> {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let (accepted_tx, mut accepted) = mpsc::channel(8);
         tokio::spawn(connection::serve(server, accepted_tx));
         let mut encoder = Encoder::new().unwrap();
         let mut opened = Vec::new();
-        for (index, headers) in all.iter().enumerate() {
+        for (index, headers) in header_lists.iter().enumerate() {
             let headers = headers.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
             let block = encoder.encode(&headers).unwrap();
             let mut out = BytesMut::new();
@@ -255,7 +272,7 @@ mod tests {
 
     #[tokio::test]
     async fn data_and_error_streams_are_paired() {
-        let all = streams(&[
+        let all = open_streams(&[
             &[("streamtype", "error"), ("port", "80"), ("requestid", "0")],
             &[("streamtype", "error"), ("port", "80"), ("requestid", "1")],
             &[("streamtype", "data"), ("port", "80"), ("requestid", "1")],
@@ -263,15 +280,17 @@ mod tests {
         ])
         .await;
         let mut waiting = HashMap::new();
-        let joined: Vec<bool> =
-            all.into_iter().map(|stream| join(&mut waiting, stream).unwrap().is_some()).collect();
+        let joined: Vec<bool> = all
+            .into_iter()
+            .map(|stream| pair_stream(&mut waiting, stream).unwrap().is_some())
+            .collect();
         assert_eq!(joined, [false, false, true, true]);
         assert!(waiting.is_empty());
     }
 
     #[tokio::test]
     async fn invalid_streams_are_refused() {
-        let all = streams(&[
+        let all = open_streams(&[
             &[("streamtype", "data"), ("port", "0")],
             &[("streamtype", "data")],
             &[("streamtype", "data"), ("port", "70000")],
@@ -279,15 +298,15 @@ mod tests {
         ])
         .await;
         for stream in all {
-            assert!(join(&mut HashMap::new(), stream).is_err());
+            assert!(pair_stream(&mut HashMap::new(), stream).is_err());
         }
-        let mut twice = streams(&[
+        let mut twice = open_streams(&[
             &[("streamtype", "data"), ("port", "80")],
             &[("streamtype", "data"), ("port", "80")],
         ])
         .await;
         let mut waiting = HashMap::new();
-        assert!(join(&mut waiting, twice.remove(0)).unwrap().is_none());
-        assert!(join(&mut waiting, twice.remove(0)).is_err());
+        assert!(pair_stream(&mut waiting, twice.remove(0)).unwrap().is_none());
+        assert!(pair_stream(&mut waiting, twice.remove(0)).is_err());
     }
 }

@@ -20,13 +20,13 @@ use super::{
 };
 
 /// Number of frames that wait for the client; then senders wait.
-const QUEUE: usize = 32;
+const FRAME_QUEUE_LEN: usize = 32;
 /// Bytes that wait for the reader of one stream; then the client waits.
-const STREAM_BYTES: u32 = 256 << 10;
+const STREAM_QUEUE_BYTES: u32 = 256 << 10;
 /// Maximum number of open streams per connection; more are refused.
 const MAX_STREAMS: usize = 2048;
 /// Maximum size of data frames that are sent.
-const CHUNK: usize = 32 << 10;
+const MAX_SENT_PAYLOAD_BYTES: usize = 32 << 10;
 
 /// A stream that the client opened.
 pub struct Stream {
@@ -49,7 +49,7 @@ impl Stream {
 #[derive(Clone)]
 pub struct StreamWriter {
     id: u32,
-    frames: mpsc::Sender<Command>,
+    frames: mpsc::Sender<WriterCommand>,
     /// Its receiver is dropped when the client resets the stream.
     wanted_tx: watch::Sender<()>,
 }
@@ -63,34 +63,34 @@ impl StreamWriter {
     /// Sends bytes.
     pub async fn send(&self, mut bytes: Bytes) -> Result<(), Gone> {
         while !bytes.is_empty() {
-            let payload = bytes.split_to(bytes.len().min(CHUNK));
-            self.frame(Frame::Data { id: self.id, fin: false, payload }).await?;
+            let payload = bytes.split_to(bytes.len().min(MAX_SENT_PAYLOAD_BYTES));
+            self.queue_frame(Frame::Data { id: self.id, fin: false, payload }).await?;
         }
         Ok(())
     }
 
     /// Closes our side of the stream.
     pub async fn finish(&self) -> Result<(), Gone> {
-        self.frame(Frame::Data { id: self.id, fin: true, payload: Bytes::new() }).await
+        self.queue_frame(Frame::Data { id: self.id, fin: true, payload: Bytes::new() }).await
     }
 
     /// Closes the stream in both directions.
     pub async fn reset(&self) -> Result<(), Gone> {
-        self.frame(Frame::Reset { id: self.id, status: Reset::Cancel as u32 }).await
+        self.queue_frame(Frame::Reset { id: self.id, status: Reset::Cancel as u32 }).await
     }
 
     /// Waits until the client resets the stream or disconnects.
-    pub(in crate::server) async fn abandoned(&self) {
+    pub(in crate::server) async fn wait_for_reset_or_disconnect(&self) {
         self.wanted_tx.closed().await;
     }
 
-    async fn frame(&self, frame: Frame) -> Result<(), Gone> {
-        self.frames.send(Command::Frame(frame)).await.map_err(|_| Gone)
+    async fn queue_frame(&self, frame: Frame) -> Result<(), Gone> {
+        self.frames.send(WriterCommand::Frame(frame)).await.map_err(|_| Gone)
     }
 }
 
 /// Commands for the writing task.
-enum Command {
+enum WriterCommand {
     Frame(Frame),
     /// Accepts a stream. Headers are compressed here, because their order matters.
     Reply(u32),
@@ -103,25 +103,25 @@ where
     T: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (mut reader, writer) = tokio::io::split(transport);
-    let (frames_tx, frames_rx) = mpsc::channel(QUEUE);
+    let (frames_tx, frames_rx) = mpsc::channel(FRAME_QUEUE_LEN);
     // The writer ends when the last `frames_tx` is dropped and the queue is written.
     // After a protocol violation both end at once, and users of open streams get an
     // error.
     let write = async {
         // Data of a client that has gone is still read.
-        if let Err(error) = write(writer, frames_rx).await {
+        if let Err(error) = write_frames(writer, frames_rx).await {
             tracing::debug!(%error, "cannot write to a SPDY client");
         }
         Ok(())
     };
-    tokio::try_join!(read(&mut reader, accepted, frames_tx), write)?;
+    tokio::try_join!(read_frames(&mut reader, accepted, frames_tx), write)?;
     skiff_websocket::linger(reader).await;
     Ok(())
 }
 
-async fn write<W: AsyncWrite + Unpin>(
+async fn write_frames<W: AsyncWrite + Unpin>(
     mut writer: W,
-    mut frames: mpsc::Receiver<Command>,
+    mut frames: mpsc::Receiver<WriterCommand>,
 ) -> Result<(), SpdyError> {
     let mut encoder = Encoder::new()?;
     let mut out = BytesMut::new();
@@ -130,13 +130,13 @@ async fn write<W: AsyncWrite + Unpin>(
         // All queued frames go out in one write.
         while let Some(command) = next {
             match command {
-                Command::Frame(frame) => frame::encode(&frame, &mut out),
-                Command::Reply(id) => {
+                WriterCommand::Frame(frame) => frame::encode(&frame, &mut out),
+                WriterCommand::Reply(id) => {
                     let block = encoder.encode(&Headers::new())?;
                     frame::encode(&Frame::SynReply { id, fin: false, block }, &mut out);
                 }
             }
-            next = if out.len() < CHUNK { frames.try_recv().ok() } else { None };
+            next = if out.len() < MAX_SENT_PAYLOAD_BYTES { frames.try_recv().ok() } else { None };
         }
         writer.write_all_buf(&mut out).await?;
         writer.flush().await?;
@@ -145,29 +145,32 @@ async fn write<W: AsyncWrite + Unpin>(
     Ok(())
 }
 
-async fn read<R: AsyncRead + Unpin>(
+async fn read_frames<R: AsyncRead + Unpin>(
     reader: &mut R,
     accepted: mpsc::Sender<Stream>,
-    frames: mpsc::Sender<Command>,
+    frames: mpsc::Sender<WriterCommand>,
 ) -> Result<(), SpdyError> {
     let mut decoder = Decoder::default();
     let mut buffer = BytesMut::new();
     let mut streams: HashMap<u32, byte_queue::Sender<Bytes>> = HashMap::new();
     let mut wanted: HashMap<u32, watch::Receiver<()>> = HashMap::new();
-    let mut newest = 0;
+    let mut newest_stream_id = 0;
     loop {
         while let Some(frame) = frame::decode(&mut buffer)? {
             let reply = match frame {
                 Frame::SynStream { id, fin, block } => {
                     let headers = decoder.decode(&block)?;
-                    if id % 2 == 0 || id <= newest {
+                    if id % 2 == 0 || id <= newest_stream_id {
                         return Err(SpdyError::Protocol("stream ids must be odd and rise"));
                     }
-                    newest = id;
+                    newest_stream_id = id;
                     if streams.len() >= MAX_STREAMS {
-                        Some(Command::Frame(Frame::Reset { id, status: Reset::Refused as u32 }))
+                        Some(WriterCommand::Frame(Frame::Reset {
+                            id,
+                            status: Reset::Refused as u32,
+                        }))
                     } else {
-                        let (incoming_tx, incoming) = byte_queue::channel(STREAM_BYTES);
+                        let (incoming_tx, incoming) = byte_queue::channel(STREAM_QUEUE_BYTES);
                         if !fin {
                             streams.insert(id, incoming_tx);
                         }
@@ -178,7 +181,7 @@ async fn read<R: AsyncRead + Unpin>(
                         let outgoing = StreamWriter { id, frames: frames.clone(), wanted_tx };
                         // The reply must be the first frame on the stream, so it is
                         // queued before the stream is handed over.
-                        if frames.send(Command::Reply(id)).await.is_err()
+                        if frames.send(WriterCommand::Reply(id)).await.is_err()
                             || accepted.send(Stream { headers, incoming, outgoing }).await.is_err()
                         {
                             return Ok(());
@@ -196,8 +199,8 @@ async fn read<R: AsyncRead + Unpin>(
                         None
                     }
                     // Data for a recently closed stream may still arrive.
-                    None if id <= newest && id % 2 == 1 => None,
-                    None => Some(Command::Frame(Frame::Reset {
+                    None if id <= newest_stream_id && id % 2 == 1 => None,
+                    None => Some(WriterCommand::Frame(Frame::Reset {
                         id,
                         status: Reset::InvalidStream as u32,
                     })),
@@ -219,7 +222,7 @@ async fn read<R: AsyncRead + Unpin>(
                     streams.remove(&id);
                     None
                 }
-                Frame::Ping { id } => Some(Command::Frame(Frame::Ping { id })),
+                Frame::Ping { id } => Some(WriterCommand::Frame(Frame::Ping { id })),
                 Frame::GoAway => return Ok(()),
                 Frame::Ignored => None,
             };
@@ -230,7 +233,7 @@ async fn read<R: AsyncRead + Unpin>(
         }
         // The receiver may be dropped while the client is idle.
         tokio::select! {
-            read = reader.read_buf(&mut buffer) => if read? == 0 { return Ok(()) },
+            read_frames = reader.read_buf(&mut buffer) => if read_frames? == 0 { return Ok(()) },
             () = accepted.closed() => return Ok(()),
         }
     }
@@ -257,13 +260,13 @@ mod tests {
             self.transport.write_all(&out).await.unwrap();
         }
 
-        async fn open(&mut self, id: u32, kind: &str) {
+        async fn open_stream(&mut self, id: u32, kind: &str) {
             let headers = vec![("streamtype".to_owned(), kind.to_owned())];
             let block = self.encoder.encode(&headers).unwrap();
             self.send(Frame::SynStream { id, fin: false, block }).await;
         }
 
-        async fn next(&mut self) -> Option<Frame> {
+        async fn next_frame(&mut self) -> Option<Frame> {
             loop {
                 if let Some(frame) = frame::decode(&mut self.buffer).unwrap() {
                     return Some(frame);
@@ -275,42 +278,45 @@ mod tests {
         }
     }
 
-    type Served = tokio::task::JoinHandle<Result<(), SpdyError>>;
+    type ServerTask = tokio::task::JoinHandle<Result<(), SpdyError>>;
 
-    fn start() -> (Client, mpsc::Receiver<Stream>, Served) {
-        let (ours, theirs) = tokio::io::duplex(1 << 16);
+    fn start_connection() -> (Client, mpsc::Receiver<Stream>, ServerTask) {
+        let (client_end, server_end) = tokio::io::duplex(1 << 16);
         let (accepted_tx, accepted_rx) = mpsc::channel(8);
-        let served = tokio::spawn(serve(theirs, accepted_tx));
-        let client =
-            Client { transport: ours, encoder: Encoder::new().unwrap(), buffer: BytesMut::new() };
+        let served = tokio::spawn(serve(server_end, accepted_tx));
+        let client = Client {
+            transport: client_end,
+            encoder: Encoder::new().unwrap(),
+            buffer: BytesMut::new(),
+        };
         (client, accepted_rx, served)
     }
 
     #[tokio::test]
     async fn streams_carry_bytes_both_ways() {
-        let (mut client, mut accepted, served) = start();
-        client.open(1, "stdin").await;
+        let (mut client, mut accepted, served) = start_connection();
+        client.open_stream(1, "stdin").await;
         let mut stream = accepted.recv().await.unwrap();
         assert_eq!(stream.header("streamtype"), "stdin");
-        assert!(matches!(client.next().await, Some(Frame::SynReply { id: 1, .. })));
+        assert!(matches!(client.next_frame().await, Some(Frame::SynReply { id: 1, .. })));
 
         client.send(Frame::Data { id: 1, fin: true, payload: Bytes::from_static(b"in") }).await;
         assert_eq!(stream.incoming.recv().await.unwrap(), "in");
         assert_eq!(stream.incoming.recv().await, None);
 
-        stream.outgoing.send(Bytes::from(vec![7; CHUNK + 1])).await.unwrap();
+        stream.outgoing.send(Bytes::from(vec![7; MAX_SENT_PAYLOAD_BYTES + 1])).await.unwrap();
         stream.outgoing.finish().await.unwrap();
         let mut lengths = Vec::new();
-        while let Some(Frame::Data { payload, fin, .. }) = client.next().await {
+        while let Some(Frame::Data { payload, fin, .. }) = client.next_frame().await {
             lengths.push(payload.len());
             if fin {
                 break;
             }
         }
-        assert_eq!(lengths, [CHUNK, 1, 0]);
+        assert_eq!(lengths, [MAX_SENT_PAYLOAD_BYTES, 1, 0]);
 
         client.send(Frame::Ping { id: 5 }).await;
-        assert_eq!(client.next().await, Some(Frame::Ping { id: 5 }));
+        assert_eq!(client.next_frame().await, Some(Frame::Ping { id: 5 }));
         drop((stream, client));
         assert!(served.await.unwrap().is_ok());
     }
@@ -327,40 +333,40 @@ mod tests {
             ),
         ];
         for (name, frame) in cases {
-            let (mut client, _accepted, served) = start();
+            let (mut client, _accepted, served) = start_connection();
             client.send(frame).await;
             assert!(served.await.unwrap().is_err(), "{name}");
         }
-        let (mut client, _accepted, served) = start();
-        client.open(3, "a").await;
-        client.open(1, "b").await;
+        let (mut client, _accepted, served) = start_connection();
+        client.open_stream(3, "a").await;
+        client.open_stream(1, "b").await;
         assert!(served.await.unwrap().is_err(), "falling id");
     }
 
     #[tokio::test]
     async fn data_for_unknown_streams_is_reset() {
-        let (mut client, _accepted, _served) = start();
+        let (mut client, _accepted, _served) = start_connection();
         client.send(Frame::Data { id: 9, fin: false, payload: Bytes::from_static(b"x") }).await;
         let expected = Frame::Reset { id: 9, status: Reset::InvalidStream as u32 };
-        assert_eq!(client.next().await, Some(expected));
+        assert_eq!(client.next_frame().await, Some(expected));
     }
 
     #[tokio::test(start_paused = true)]
     async fn dropping_the_receiver_ends_the_connection() {
-        let (mut client, accepted, served) = start();
+        let (mut client, accepted, served) = start_connection();
         drop(accepted);
         assert!(served.await.unwrap().is_ok());
-        assert_eq!(client.next().await, None);
+        assert_eq!(client.next_frame().await, None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_reset_abandons_a_stream_but_a_half_close_does_not() {
-        let (mut client, mut accepted, _served) = start();
-        client.open(1, "data").await;
+        let (mut client, mut accepted, _served) = start_connection();
+        client.open_stream(1, "data").await;
         let stream = accepted.recv().await.unwrap();
         client.send(Frame::Data { id: 1, fin: true, payload: Bytes::new() }).await;
-        assert!(timeout(LINGER, stream.outgoing.abandoned()).await.is_err());
+        assert!(timeout(LINGER, stream.outgoing.wait_for_reset_or_disconnect()).await.is_err());
         client.send(Frame::Reset { id: 1, status: Reset::Cancel as u32 }).await;
-        timeout(LINGER, stream.outgoing.abandoned()).await.unwrap();
+        timeout(LINGER, stream.outgoing.wait_for_reset_or_disconnect()).await.unwrap();
     }
 }

@@ -16,9 +16,9 @@ const ID_MASK: u32 = 0x7fff_ffff;
 pub const FIN: u8 = 1;
 
 /// Maximum payload of a control frame; stream headers are short.
-const MAX_CONTROL: usize = 64 << 10;
+const MAX_CONTROL_PAYLOAD_BYTES: usize = 64 << 10;
 /// Maximum payload of a data frame; clients send 32 KiB.
-const MAX_DATA: usize = 1 << 20;
+const MAX_DATA_PAYLOAD_BYTES: usize = 1 << 20;
 
 const SYN_STREAM: u16 = 1;
 const SYN_REPLY: u16 = 2;
@@ -105,12 +105,13 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
     let flags = buffer[4];
     let length = u32::from_be_bytes([0, buffer[5], buffer[6], buffer[7]]) as usize;
     let first = u16::from_be_bytes([buffer[0], buffer[1]]);
-    let control = first & CONTROL != 0;
+    let is_control = first & CONTROL != 0;
     // Checked before the payload arrives, so that a false length costs no memory.
-    if control && first & !CONTROL != VERSION {
+    if is_control && first & !CONTROL != VERSION {
         return Err(SpdyError::Protocol("unsupported version"));
     }
-    if length > if control { MAX_CONTROL } else { MAX_DATA } {
+    let max_length = if is_control { MAX_CONTROL_PAYLOAD_BYTES } else { MAX_DATA_PAYLOAD_BYTES };
+    if length > max_length {
         return Err(SpdyError::Protocol("frame too large"));
     }
     if buffer.len() < 8 + length {
@@ -120,41 +121,41 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
     let head = buffer.split_to(8);
     let mut payload = buffer.split_to(length).freeze();
     let fin = flags & FIN != 0;
-    if !control {
+    if !is_control {
         let id = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) & ID_MASK;
         return Ok(Some(Frame::Data { id, fin, payload }));
     }
-    let needed = |payload: &Bytes, count: usize| {
+    let require_length = |payload: &Bytes, count: usize| {
         if payload.len() < count { Err(SpdyError::Protocol("frame too short")) } else { Ok(()) }
     };
     let kind = u16::from_be_bytes([head[2], head[3]]);
     Ok(Some(match kind {
         SYN_STREAM => {
-            needed(&payload, 10)?;
+            require_length(&payload, 10)?;
             let id = payload.get_u32() & ID_MASK;
             // Skips associated stream, priority and slot.
             payload.advance(6);
             Frame::SynStream { id, fin, block: payload }
         }
         SYN_REPLY => {
-            needed(&payload, 4)?;
+            require_length(&payload, 4)?;
             let id = payload.get_u32() & ID_MASK;
             Frame::SynReply { id, fin, block: payload }
         }
         RST_STREAM => {
-            needed(&payload, 8)?;
+            require_length(&payload, 8)?;
             Frame::Reset { id: payload.get_u32() & ID_MASK, status: payload.get_u32() }
         }
         PING => {
-            needed(&payload, 4)?;
+            require_length(&payload, 4)?;
             Frame::Ping { id: payload.get_u32() }
         }
         GOAWAY => {
-            needed(&payload, 8)?;
+            require_length(&payload, 8)?;
             Frame::GoAway
         }
         HEADERS => {
-            needed(&payload, 4)?;
+            require_length(&payload, 4)?;
             let id = payload.get_u32() & ID_MASK;
             Frame::Headers { id, fin, block: payload }
         }
@@ -168,32 +169,32 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
     let flag = |fin: bool| if fin { FIN } else { 0 };
     match frame {
         Frame::SynStream { id, fin, block } => {
-            control(out, SYN_STREAM, flag(*fin), 10 + block.len());
+            put_control_header(out, SYN_STREAM, flag(*fin), 10 + block.len());
             out.put_u32(*id);
             out.put_bytes(0, 6);
             out.put_slice(block);
         }
         Frame::SynReply { id, fin, block } => {
-            control(out, SYN_REPLY, flag(*fin), 4 + block.len());
+            put_control_header(out, SYN_REPLY, flag(*fin), 4 + block.len());
             out.put_u32(*id);
             out.put_slice(block);
         }
         Frame::Headers { id, fin, block } => {
-            control(out, HEADERS, flag(*fin), 4 + block.len());
+            put_control_header(out, HEADERS, flag(*fin), 4 + block.len());
             out.put_u32(*id);
             out.put_slice(block);
         }
         Frame::Reset { id, status } => {
-            control(out, RST_STREAM, 0, 8);
+            put_control_header(out, RST_STREAM, 0, 8);
             out.put_u32(*id);
             out.put_u32(*status);
         }
         Frame::Ping { id } => {
-            control(out, PING, 0, 4);
+            put_control_header(out, PING, 0, 4);
             out.put_u32(*id);
         }
         Frame::GoAway => {
-            control(out, GOAWAY, 0, 8);
+            put_control_header(out, GOAWAY, 0, 8);
             out.put_u64(0);
         }
         Frame::Ignored => {}
@@ -206,7 +207,7 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
     }
 }
 
-fn control(out: &mut BytesMut, kind: u16, flags: u8, length: usize) {
+fn put_control_header(out: &mut BytesMut, kind: u16, flags: u8, length: usize) {
     out.put_u16(CONTROL | VERSION);
     out.put_u16(kind);
     out.put_u8(flags);

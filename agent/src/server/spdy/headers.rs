@@ -10,10 +10,10 @@ use super::SpdyError;
 pub type Headers = Vec<(String, String)>;
 
 /// Maximum size of a decompressed block.
-const MAX_BLOCK: usize = 64 << 10;
+const MAX_BLOCK_BYTES: usize = 64 << 10;
 
 /// Words of the dictionary, in which each follows its length in 32 bits.
-const WORDS: [&str; 64] = [
+const DICTIONARY_WORDS: [&str; 64] = [
     "options",
     "head",
     "post",
@@ -81,7 +81,7 @@ const WORDS: [&str; 64] = [
 ];
 
 /// The rest of the dictionary; `origin` is its last word.
-const REST: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416\
+const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416\
 417502504505203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 \
 Unauthorized403 Forbidden404 Not Found500 Internal Server Error501 Not Implemented503 Service \
 UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, \
@@ -89,13 +89,13 @@ Sun, GMTchunked,text/html,image/png,image/jpg,image/gif,application/xml,applicat
 text/plain,text/javascript,publicprivatemax-age=gzip,deflate,sdchcharset=utf-8charset=iso-8859-1,\
 utf-,*,enq=0.";
 
-fn dictionary() -> Vec<u8> {
+fn compression_dictionary() -> Vec<u8> {
     let mut dictionary = Vec::new();
-    for word in WORDS.iter().chain(&["origin"]) {
+    for word in DICTIONARY_WORDS.iter().chain(&["origin"]) {
         dictionary.put_u32(word.len() as u32);
         dictionary.put_slice(word.as_bytes());
     }
-    dictionary.put_slice(REST.as_bytes());
+    dictionary.put_slice(DICTIONARY_TAIL.as_bytes());
     dictionary
 }
 
@@ -106,7 +106,7 @@ impl Encoder {
     /// Starts a new direction.
     pub fn new() -> Result<Self, SpdyError> {
         let mut zlib = Compress::new(Compression::default(), true);
-        zlib.set_dictionary(&dictionary())
+        zlib.set_dictionary(&compression_dictionary())
             .map_err(|_| SpdyError::Protocol("the dictionary was refused"))?;
         Ok(Self(zlib))
     }
@@ -150,17 +150,17 @@ impl Default for Decoder {
 impl Decoder {
     /// Decompresses one block.
     pub fn decode(&mut self, block: &[u8]) -> Result<Headers, SpdyError> {
-        let plain = self.inflate(block)?;
-        read(&mut plain.as_slice()).ok_or(SpdyError::Protocol("malformed headers"))
+        let plain = self.decompress_block(block)?;
+        parse_header_block(&mut plain.as_slice()).ok_or(SpdyError::Protocol("malformed headers"))
     }
 
-    fn inflate(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
+    fn decompress_block(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
         let malformed = || SpdyError::Protocol("headers cannot be decompressed");
         let mut out = Vec::with_capacity(1024);
         let start = self.0.total_in();
         loop {
             let done = (self.0.total_in() - start) as usize;
-            if out.len() > MAX_BLOCK {
+            if out.len() > MAX_BLOCK_BYTES {
                 return Err(SpdyError::Protocol("headers too large"));
             }
             out.reserve(1024);
@@ -170,7 +170,7 @@ impl Decoder {
                 Ok(Status::StreamEnd) => return Err(malformed()),
                 Ok(_) => {}
                 Err(error) if error.needs_dictionary().is_some() => {
-                    self.0.set_dictionary(&dictionary()).map_err(|_| malformed())?;
+                    self.0.set_dictionary(&compression_dictionary()).map_err(|_| malformed())?;
                     continue;
                 }
                 Err(_) => return Err(malformed()),
@@ -184,7 +184,7 @@ impl Decoder {
     }
 }
 
-fn read(plain: &mut &[u8]) -> Option<Headers> {
+fn parse_header_block(plain: &mut &[u8]) -> Option<Headers> {
     let text = |plain: &mut &[u8]| {
         let length = plain.try_get_u32().ok()? as usize;
         let bytes = plain.get(..length)?.to_vec();
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn the_dictionary_has_the_standards_checksum() {
-        let dictionary = dictionary();
+        let dictionary = compression_dictionary();
         assert_eq!(dictionary.len(), 1423);
         // Adler-32 of the dictionary, which every compressed stream has in its first
         // bytes.
@@ -247,12 +247,12 @@ mod tests {
         let block = encoder.encode(&headers(&[("a", "b")])).unwrap();
         assert!(Decoder::default().decode(&block[..block.len() / 2]).is_err(), "half a block");
         // A decompression bomb: a few hundred bytes that expand to a huge block.
-        let bomb = encoder.encode(&headers(&[("a", &"x".repeat(MAX_BLOCK * 4))])).unwrap();
+        let bomb = encoder.encode(&headers(&[("a", &"x".repeat(MAX_BLOCK_BYTES * 4))])).unwrap();
         assert!(Decoder::default().decode(&bomb).is_err());
-        let lies: [&[u8]; 3] =
+        let wrong_lengths: [&[u8]; 3] =
             [&[0, 0, 0, 9], &[0, 0, 0, 1, 0, 0, 0, 9, 0, 0, 0, 0], &[0, 0, 0, 0, 1]];
-        for lie in lies {
-            assert_eq!(read(&mut &*lie), None);
+        for block in wrong_lengths {
+            assert_eq!(parse_header_block(&mut &*block), None);
         }
     }
 }

@@ -7,42 +7,42 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Files that are named; further ones are only counted.
-const MAX_NAMED: usize = 100;
+const MAX_LISTED_FILES: usize = 100;
 /// Bytes from the end of a path that are kept.
-const PATH_BYTES: usize = 200;
+const MAX_PATH_BYTES: usize = 200;
 
 /// A kind of change, the gravest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Change {
+pub(super) enum ChangeKind {
     Shrank,
     Vanished,
     Modified,
 }
 
 /// The changes since the start of an archive.
-pub(crate) struct Changes {
-    began: (i64, i64),
-    named: BTreeSet<(Change, Vec<u8>)>,
+pub(crate) struct ChangedFiles {
+    started_at: (i64, i64),
+    listed: BTreeSet<(ChangeKind, Vec<u8>)>,
     count: usize,
 }
 
-impl Changes {
-    pub(super) fn from_now() -> Self {
-        Self { began: now(), named: BTreeSet::new(), count: 0 }
+impl ChangedFiles {
+    pub(super) fn starting_now() -> Self {
+        Self { started_at: current_time(), listed: BTreeSet::new(), count: 0 }
     }
 
-    /// A list for the user, shorter than `room` bytes. `None` if nothing changed.
-    pub(crate) fn summary(&self, room: usize) -> Option<String> {
+    /// A list for the user, shorter than `max_bytes` bytes. `None` if nothing changed.
+    pub(crate) fn summary(&self, max_bytes: usize) -> Option<String> {
         let more = |count: usize| format!("and {count} more");
-        let mut room = room.saturating_sub(more(self.count).len() + 1);
-        let fitting = self.named.iter().map_while(|(change, path)| {
+        let mut bytes_left = max_bytes.saturating_sub(more(self.count).len() + 1);
+        let fitting = self.listed.iter().map_while(|(change, path)| {
             let effect = match change {
-                Change::Shrank => " (shrank, filled with zeros)",
-                Change::Vanished => " (removed or renamed, left out)",
-                Change::Modified => "",
+                ChangeKind::Shrank => " (shrank, filled with zeros)",
+                ChangeKind::Vanished => " (removed or renamed, left out)",
+                ChangeKind::Modified => "",
             };
             let item = format!("{:?}{effect}", String::from_utf8_lossy(path));
-            room = room.checked_sub(item.len() + ", ".len())?;
+            bytes_left = bytes_left.checked_sub(item.len() + ", ".len())?;
             Some(item)
         });
         let mut items: Vec<String> = fitting.collect();
@@ -52,21 +52,26 @@ impl Changes {
         (self.count > 0).then(|| items.join(", "))
     }
 
-    pub(super) fn note(&mut self, change: Change, path: &[u8]) {
+    pub(super) fn record_change(&mut self, change: ChangeKind, path: &[u8]) {
         self.count += 1;
-        self.named.insert((change, path[path.len().saturating_sub(PATH_BYTES)..].to_vec()));
-        if self.named.len() > MAX_NAMED {
-            self.named.pop_last();
+        self.listed.insert((change, path[path.len().saturating_sub(MAX_PATH_BYTES)..].to_vec()));
+        if self.listed.len() > MAX_LISTED_FILES {
+            self.listed.pop_last();
         }
     }
 
     /// Checks a file or directory after it was read. A change before its turn counts too: a file
     /// may be half written, and a directory may have lost a name to one that is packed already.
-    pub(super) fn check(&mut self, file: &File, before: &Metadata, path: &[u8]) -> io::Result<()> {
+    pub(super) fn record_if_modified(
+        &mut self,
+        file: &File,
+        before: &Metadata,
+        path: &[u8],
+    ) -> io::Result<()> {
         let after = file.metadata()?;
         let differs = (after.len(), changed_at(&after)) != (before.len(), changed_at(before));
-        if differs || (self.began..=now()).contains(&changed_at(&after)) {
-            self.note(Change::Modified, path);
+        if differs || (self.started_at..=current_time()).contains(&changed_at(&after)) {
+            self.record_change(ChangeKind::Modified, path);
         }
         Ok(())
     }
@@ -77,7 +82,7 @@ pub(super) fn changed_at(meta: &Metadata) -> (i64, i64) {
     (meta.ctime(), meta.ctime_nsec())
 }
 
-fn now() -> (i64, i64) {
+fn current_time() -> (i64, i64) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (now.as_secs() as i64, now.subsec_nanos().into())
 }

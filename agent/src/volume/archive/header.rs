@@ -7,19 +7,19 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
-pub(super) const BLOCK: u64 = 512;
+pub(super) const BLOCK_BYTES: u64 = 512;
 /// Nanoseconds in a second.
-pub(super) const SECOND: i128 = 1_000_000_000;
+pub(super) const NANOS_PER_SECOND: i128 = 1_000_000_000;
 /// Limit for the names and attributes of one file, which are held in memory.
-const MAX_EXTENSION: u64 = 16 << 20;
-const ATTRIBUTE: &[u8] = b"SCHILY.xattr.";
+const MAX_EXTENDED_HEADER_BYTES: u64 = 16 << 20;
+const ATTRIBUTE_KEY_PREFIX: &[u8] = b"SCHILY.xattr.";
 /// Room for a name in a header block.
 const NAME_BYTES: usize = 100;
 
-type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+type KeyValuePairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// One file of an archive.
-pub(super) struct Member {
+pub(super) struct ArchiveMember {
     pub(super) kind: EntryType,
     pub(super) path: Vec<u8>,
     /// The target of a hard or symbolic link.
@@ -32,37 +32,37 @@ pub(super) struct Member {
     /// Nanoseconds since 1970.
     pub(super) modified: i128,
     pub(super) accessed: i128,
-    pub(super) attributes: Pairs,
+    pub(super) attributes: KeyValuePairs,
     pub(super) size: u64,
     /// Offset and length of each part that is no hole. Their data follows.
     pub(super) extents: Vec<(u64, u64)>,
 }
 
-impl Member {
+impl ArchiveMember {
     /// The length of the data that follows.
-    pub(super) fn stored(&self) -> u64 {
+    pub(super) fn stored_bytes(&self) -> u64 {
         self.extents.iter().fold(0, |sum: u64, (_, length)| sum.saturating_add(*length))
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         let mut records = Vec::new();
-        let mut map = Vec::new();
-        let mut add = |key: &[u8], value: &[u8]| add_record(&mut records, key, value);
-        add(b"mtime", time_text(self.modified).as_bytes());
-        add(b"atime", time_text(self.accessed).as_bytes());
+        let mut sparse_map = Vec::new();
+        let mut add = |key: &[u8], value: &[u8]| append_pax_record(&mut records, key, value);
+        add(b"mtime", format_pax_time(self.modified).as_bytes());
+        add(b"atime", format_pax_time(self.accessed).as_bytes());
         let mut path = self.path.clone();
-        if self.stored() < self.size {
+        if self.stored_bytes() < self.size {
             add(b"GNU.sparse.major", b"1");
             add(b"GNU.sparse.minor", b"0");
             add(b"GNU.sparse.name", &self.path);
             add(b"GNU.sparse.realsize", self.size.to_string().as_bytes());
             // A reader without sparse files must not present the map as the file.
             path = [b"GNUSparseFile.0/".as_slice(), &self.path].concat();
-            map.extend(format!("{}\n", self.extents.len() + 1).bytes());
+            sparse_map.extend(format!("{}\n", self.extents.len() + 1).bytes());
             for (offset, length) in self.extents.iter().copied().chain([(self.size, 0)]) {
-                map.extend(format!("{offset}\n{length}\n").bytes());
+                sparse_map.extend(format!("{offset}\n{length}\n").bytes());
             }
-            pad(&mut map);
+            pad_to_block(&mut sparse_map);
         } else if path.len() > NAME_BYTES {
             add(b"path", &path);
         }
@@ -70,80 +70,90 @@ impl Member {
             add(b"linkpath", &self.link);
         }
         for (name, value) in &self.attributes {
-            let name = replace(&replace(name, b"%", b"%25"), b"=", b"%3D");
-            add(&[ATTRIBUTE, &name].concat(), value);
+            let name = replace_bytes(&replace_bytes(name, b"%", b"%25"), b"=", b"%3D");
+            add(&[ATTRIBUTE_KEY_PREFIX, &name].concat(), value);
         }
         let mut header = Header::new_ustar();
         header.set_mode(self.mode);
         header.set_uid(self.owner.0.into());
         header.set_gid(self.owner.1.into());
-        header.set_mtime(u64::try_from(self.modified / SECOND).unwrap_or(0));
+        header.set_mtime(u64::try_from(self.modified / NANOS_PER_SECOND).unwrap_or(0));
         header.set_device_major(self.device.0)?;
         header.set_device_minor(self.device.1)?;
-        set_name(&mut header.as_old_mut().linkname, &self.link);
+        write_name_field(&mut header.as_old_mut().linkname, &self.link);
         let mut block = |kind: EntryType, name: &[u8], size: u64| {
-            set_name(&mut header.as_old_mut().name, name);
+            write_name_field(&mut header.as_old_mut().name, name);
             header.set_entry_type(kind);
             header.set_size(size);
             let sum = format!("{:06o}\0 ", checksum(&header));
             header.as_old_mut().cksum.copy_from_slice(sum.as_bytes());
             *header.as_bytes()
         };
-        let first = block(EntryType::XHeader, b"PaxHeader", records.len() as u64);
-        let second = block(self.kind, &path, map.len() as u64 + self.stored());
-        pad(&mut records);
-        Ok([first.as_slice(), &records, &second, &map].concat())
+        let pax_header = block(EntryType::XHeader, b"PaxHeader", records.len() as u64);
+        let file_header = block(self.kind, &path, sparse_map.len() as u64 + self.stored_bytes());
+        pad_to_block(&mut records);
+        Ok([pax_header.as_slice(), &records, &file_header, &sparse_map].concat())
     }
 
     /// Reads up to the next file's data. `None` after the two empty blocks that end an archive.
     pub(super) fn decode(input: &mut dyn BufRead) -> io::Result<Option<Self>> {
-        let mut records = Pairs::new();
-        let mut room = MAX_EXTENSION;
-        while let Some(header) = read_block(input)? {
+        let mut records = KeyValuePairs::new();
+        let mut bytes_left = MAX_EXTENDED_HEADER_BYTES;
+        while let Some(header) = read_header_block(input)? {
             let kind = header.entry_type().as_byte();
             if !b"xgLKV".contains(&kind) {
                 return Self::from_header(&header, &records, input).map(Some);
             }
             let size = header.entry_size()?;
-            room = room.checked_sub(size.max(BLOCK)).ok_or_else(damaged)?;
+            bytes_left =
+                bytes_left.checked_sub(size.max(BLOCK_BYTES)).ok_or_else(damaged_archive_error)?;
             let mut data = vec![0; size as usize];
             input.read_exact(&mut data)?;
             skip_padding(input, size)?;
             let name = || data.strip_suffix(b"\0").unwrap_or(&data).to_vec();
             match kind {
-                b'x' => records.extend(parse_records(&data).ok_or_else(damaged)?),
+                b'x' => records.extend(parse_pax_records(&data).ok_or_else(damaged_archive_error)?),
                 b'L' => records.push((b"path".to_vec(), name())),
                 b'K' => records.push((b"linkpath".to_vec(), name())),
                 _ => {}
             }
         }
-        read_block(input)?.map_or(Ok(None), |_| Err(damaged()))
+        // The first empty block must be followed by a second one.
+        match read_header_block(input)? {
+            None => Ok(None),
+            Some(_) => Err(damaged_archive_error()),
+        }
     }
 
-    fn from_header(header: &Header, records: &Pairs, input: &mut dyn BufRead) -> io::Result<Self> {
+    fn from_header(
+        header: &Header,
+        records: &KeyValuePairs,
+        input: &mut dyn BufRead,
+    ) -> io::Result<Self> {
         let get = |key: &str| {
-            records.iter().rfind(|one| one.0 == key.as_bytes()).map(|one| one.1.as_slice())
+            let record = records.iter().rfind(|(record_key, _)| record_key == key.as_bytes());
+            record.map(|(_, value)| value.as_slice())
         };
-        let number_or = |key: &str, plain: io::Result<u64>| get(key).map_or(plain, number);
+        let number_or = |key: &str, plain: io::Result<u64>| get(key).map_or(plain, parse_decimal);
         // Some writers leave these fields empty.
         let id = |key: &str, plain: io::Result<u64>| {
             let id = u32::try_from(number_or(key, plain.or(Ok(0)))?).ok();
-            id.filter(|id| *id != u32::MAX).ok_or_else(damaged)
+            id.filter(|id| *id != u32::MAX).ok_or_else(damaged_archive_error)
         };
         let device = |number: io::Result<Option<u32>>| number.ok().flatten().unwrap_or(0);
         let seconds = i128::from(header.mtime().unwrap_or(0) as i64);
-        let modified = get("mtime").and_then(parse_time).unwrap_or(seconds * SECOND);
+        let modified = get("mtime").and_then(parse_pax_time).unwrap_or(seconds * NANOS_PER_SECOND);
         let attribute = |(key, value): &(Vec<u8>, Vec<u8>)| {
-            let name = replace(key.strip_prefix(ATTRIBUTE)?, b"%3D", b"=");
-            Some((replace(&name, b"%25", b"%"), value.clone()))
+            let name = replace_bytes(key.strip_prefix(ATTRIBUTE_KEY_PREFIX)?, b"%3D", b"=");
+            Some((replace_bytes(&name, b"%25", b"%"), value.clone()))
         };
         let kind = header.entry_type();
         let (size, extents) = if let Some(size) = get("GNU.sparse.realsize") {
-            (number(size)?, read_map(input)?)
+            (parse_decimal(size)?, read_posix_sparse_map(input)?)
         } else if get("GNU.sparse.size").is_some() {
             return Err(io::Error::other("old sparse format; pack with --sparse-version=1.0"));
         } else if kind.is_gnu_sparse() {
-            (header.size()?, read_gnu_map(header, input)?)
+            (header.size()?, read_gnu_sparse_map(header, input)?)
         } else if kind.is_file() || kind.is_contiguous() {
             let size = number_or("size", header.entry_size())?;
             (size, vec![(0, size)])
@@ -160,7 +170,7 @@ impl Member {
             owner: (id("uid", header.uid())?, id("gid", header.gid())?),
             device: (device(header.device_major()), device(header.device_minor())),
             modified,
-            accessed: get("atime").and_then(parse_time).unwrap_or(modified),
+            accessed: get("atime").and_then(parse_pax_time).unwrap_or(modified),
             attributes: records.iter().filter_map(attribute).collect(),
             size,
             extents,
@@ -169,30 +179,34 @@ impl Member {
 }
 
 /// The number of bytes between `length` and the end of its block.
-pub(super) fn padding(length: u64) -> usize {
-    (length.wrapping_neg() % BLOCK) as usize
+pub(super) fn padding_length(length: u64) -> usize {
+    (length.wrapping_neg() % BLOCK_BYTES) as usize
 }
 
 pub(super) fn skip_padding(input: &mut dyn BufRead, length: u64) -> io::Result<()> {
-    input.read_exact(&mut [0; BLOCK as usize][..padding(length)])
+    input.read_exact(&mut [0; BLOCK_BYTES as usize][..padding_length(length)])
 }
 
-fn pad(data: &mut Vec<u8>) {
-    data.resize(data.len() + padding(data.len() as u64), 0);
+fn pad_to_block(data: &mut Vec<u8>) {
+    data.resize(data.len() + padding_length(data.len() as u64), 0);
 }
 
-fn damaged() -> io::Error {
+fn damaged_archive_error() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "the archive is damaged, or neither tar nor tar.gz")
 }
 
 /// Reads a header block; `None` if it is empty.
-fn read_block(input: &mut dyn BufRead) -> io::Result<Option<Header>> {
+fn read_header_block(input: &mut dyn BufRead) -> io::Result<Option<Header>> {
     let mut header = Header::new_old();
     input.read_exact(header.as_mut_bytes())?;
-    if *header.as_bytes() == [0; BLOCK as usize] {
+    if *header.as_bytes() == [0; BLOCK_BYTES as usize] {
         return Ok(None);
     }
-    if header.cksum().ok() == Some(checksum(&header)) { Ok(Some(header)) } else { Err(damaged()) }
+    if header.cksum().ok() == Some(checksum(&header)) {
+        Ok(Some(header))
+    } else {
+        Err(damaged_archive_error())
+    }
 }
 
 /// The sum of a block's bytes, with spaces in place of the sum.
@@ -201,27 +215,29 @@ fn checksum(header: &Header) -> u32 {
     sum(header.as_bytes()) - sum(&header.as_old().cksum) + sum(&[b' '; 8])
 }
 
-fn set_name(field: &mut [u8; NAME_BYTES], name: &[u8]) {
+fn write_name_field(field: &mut [u8; NAME_BYTES], name: &[u8]) {
     let length = name.len().min(NAME_BYTES);
     field.fill(0);
     field[..length].copy_from_slice(&name[..length]);
 }
 
 /// Appends `LENGTH KEY=VALUE` and a line feed. The length counts its own digits.
-fn add_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+fn append_pax_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let digits = |number: usize| number.ilog10() as usize + 1;
-    let rest = key.len() + value.len() + 3;
-    let length = (rest + digits(rest + digits(rest))).to_string();
+    let length_without_digits = key.len() + value.len() + 3;
+    let length = (length_without_digits
+        + digits(length_without_digits + digits(length_without_digits)))
+    .to_string();
     for part in [length.as_bytes(), b" ", key, b"=", value, b"\n"] {
         records.extend_from_slice(part);
     }
 }
 
-fn parse_records(mut data: &[u8]) -> Option<Pairs> {
+fn parse_pax_records(mut data: &[u8]) -> Option<KeyValuePairs> {
     let mut records = Vec::new();
     while !data.is_empty() {
         let space = data.iter().position(|byte| *byte == b' ')?;
-        let (record, rest) = data.split_at_checked(number(&data[..space]).ok()? as usize)?;
+        let (record, rest) = data.split_at_checked(parse_decimal(&data[..space]).ok()? as usize)?;
         let record = record.get(space + 1..)?.strip_suffix(b"\n")?;
         let mut parts = record.splitn(2, |byte| *byte == b'=');
         records.push((parts.next()?.to_vec(), parts.next()?.to_vec()));
@@ -231,27 +247,27 @@ fn parse_records(mut data: &[u8]) -> Option<Pairs> {
 }
 
 /// Reads the extents of a POSIX sparse file: their count, offsets and lengths, one on a line.
-fn read_map(input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>> {
-    let mut read = 0;
+fn read_posix_sparse_map(input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>> {
+    let mut bytes_read = 0;
     let mut extents = Vec::new();
-    let mut next = || {
+    let mut next_number = || {
         let mut line = Vec::new();
-        read += Read::take(&mut *input, 32).read_until(b'\n', &mut line)? as u64;
-        number(line.trim_ascii_end())
+        bytes_read += Read::take(&mut *input, 32).read_until(b'\n', &mut line)? as u64;
+        parse_decimal(line.trim_ascii_end())
     };
-    for _ in 0..next()? {
-        extents.push((next()?, next()?));
+    for _ in 0..next_number()? {
+        extents.push((next_number()?, next_number()?));
     }
-    skip_padding(input, read).map(|()| extents)
+    skip_padding(input, bytes_read).map(|()| extents)
 }
 
 /// Reads the extents of a GNU sparse file, from its header and further blocks.
-fn read_gnu_map(header: &Header, input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>> {
+fn read_gnu_sparse_map(header: &Header, input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>> {
     let parse = |parts: &[GnuSparseHeader]| -> io::Result<Vec<(u64, u64)>> {
         let parts = parts.iter().filter(|part| !part.is_empty());
         parts.map(|part| Ok((part.offset()?, part.length()?))).collect()
     };
-    let gnu = header.as_gnu().ok_or_else(damaged)?;
+    let gnu = header.as_gnu().ok_or_else(damaged_archive_error)?;
     let mut extents = parse(&gnu.sparse)?;
     let mut has_more = gnu.is_extended();
     while has_more {
@@ -263,25 +279,28 @@ fn read_gnu_map(header: &Header, input: &mut dyn BufRead) -> io::Result<Vec<(u64
     Ok(extents)
 }
 
-fn number(text: &[u8]) -> io::Result<u64> {
-    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(damaged)
+fn parse_decimal(text: &[u8]) -> io::Result<u64> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(damaged_archive_error)
 }
 
-fn time_text(nanos: i128) -> String {
+fn format_pax_time(nanos: i128) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
-    format!("{sign}{}.{:09}", nanos.abs() / SECOND, nanos.abs() % SECOND)
+    format!("{sign}{}.{:09}", nanos.abs() / NANOS_PER_SECOND, nanos.abs() % NANOS_PER_SECOND)
 }
 
-fn parse_time(text: &[u8]) -> Option<i128> {
+fn parse_pax_time(text: &[u8]) -> Option<i128> {
     let text = str::from_utf8(text).ok()?;
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     format!("{seconds}{fraction:0<9.9}").parse().ok()
 }
 
-fn replace(mut text: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
+fn replace_bytes(mut text: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
     let mut replaced = Vec::new();
     while !text.is_empty() {
-        let (part, rest) = text.strip_prefix(from).map_or(text.split_at(1), |rest| (to, rest));
+        let (part, rest) = match text.strip_prefix(from) {
+            Some(rest) => (to, rest),
+            None => text.split_at(1),
+        };
         replaced.extend_from_slice(part);
         text = rest;
     }

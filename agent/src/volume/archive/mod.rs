@@ -19,12 +19,16 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, mkdirat, openat};
 use rustix::io::Errno;
 
-pub(super) use pack::{Packer, measure};
+pub(super) use pack::{Packer, estimate_archive_size};
 pub(super) use unpack::unpack;
 
 /// Copies a tree into a new directory, with the metadata that its file system accepts. Fails if
 /// the tree changes meanwhile.
-pub(super) fn copy(from: &File, to: &File, judge: unpack::Judge) -> io::Result<()> {
+pub(super) fn copy_tree(
+    from: &File,
+    to: &File,
+    error_policy: unpack::MetadataErrorPolicy,
+) -> io::Result<()> {
     let (reader, mut writer) = io::pipe()?;
     let pack = move || {
         let mut send = |piece: bytes::Bytes| writer.write_all(&piece);
@@ -37,7 +41,7 @@ pub(super) fn copy(from: &File, to: &File, judge: unpack::Judge) -> io::Result<(
     };
     std::thread::scope(|scope| {
         let packing = std::thread::Builder::new().spawn_scoped(scope, pack)?;
-        let unpacked = unpack::unpack_tar(&mut BufReader::new(reader), to, judge);
+        let unpacked = unpack::unpack_tar(&mut BufReader::new(reader), to, error_policy);
         match packing.join() {
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
             _ => unpacked.map(drop),
@@ -47,51 +51,52 @@ pub(super) fn copy(from: &File, to: &File, judge: unpack::Judge) -> io::Result<(
 
 /// Opens directories below a root name by name, so that no link is followed and no path is too
 /// long. Keeps the last one open.
-struct Directories<'a> {
+struct DirectoryOpener<'a> {
     root: &'a File,
-    last: Option<(Vec<u8>, OwnedFd)>,
+    last_opened: Option<(Vec<u8>, OwnedFd)>,
 }
 
-impl<'a> Directories<'a> {
+impl<'a> DirectoryOpener<'a> {
     fn new(root: &'a File) -> Self {
-        Self { root, last: None }
+        Self { root, last_opened: None }
     }
 
     /// Opens `path`, which has no `..` and ends with a slash. With `create`, makes missing parts.
     fn open(&mut self, path: &[u8], create: bool) -> io::Result<BorrowedFd<'_>> {
-        let (known, mut here) = match self.last.take() {
+        let (opened_length, mut current_dir) = match self.last_opened.take() {
             Some((last, dir)) if path.starts_with(&last) => (last.len(), dir),
             _ => (0, OwnedFd::from(self.root.try_clone()?)),
         };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        for name in names(&path[known..]) {
-            here = match openat(&here, name, flags, Mode::empty()) {
+        for name in path_components(&path[opened_length..]) {
+            current_dir = match openat(&current_dir, name, flags, Mode::empty()) {
                 Err(Errno::NOENT) if create => {
-                    mkdirat(&here, name, Mode::from_raw_mode(0o755))?;
-                    openat(&here, name, flags, Mode::empty())?
+                    mkdirat(&current_dir, name, Mode::from_raw_mode(0o755))?;
+                    openat(&current_dir, name, flags, Mode::empty())?
                 }
                 opened => opened?,
             };
         }
-        let (_, here) = &*self.last.insert((path.to_vec(), here));
-        Ok(here.as_fd())
+        let (_, current_dir) = &*self.last_opened.insert((path.to_vec(), current_dir));
+        Ok(current_dir.as_fd())
     }
 }
 
 /// The names in a path.
-fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn path_components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."))
 }
 
 /// Whether an extended attribute belongs to the data. Labels belong to the machine, and other
 /// systems' archives have names that Linux refuses.
-fn is_kept_attribute(name: &[u8]) -> bool {
-    let spaces = ["user.", "trusted.", "security.", "system.posix_acl_"];
-    name != b"security.selinux" && spaces.iter().any(|space| name.starts_with(space.as_bytes()))
+fn is_preserved_attribute(name: &[u8]) -> bool {
+    let namespaces = ["user.", "trusted.", "security.", "system.posix_acl_"];
+    name != b"security.selinux"
+        && namespaces.iter().any(|namespace| name.starts_with(namespace.as_bytes()))
 }
 
 /// Adds a file's path to an error.
-fn at(path: &[u8], error: &io::Error) -> io::Error {
+fn error_with_path(path: &[u8], error: &io::Error) -> io::Error {
     let truncated = String::from_utf8_lossy(&path[..path.len().min(200)]);
     io::Error::new(error.kind(), format!("{truncated:?}: {error}"))
 }

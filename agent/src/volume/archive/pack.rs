@@ -16,26 +16,27 @@ use rustix::fs::{self, Dir, FileType, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use tar::EntryType;
 
-use super::changes::{Change, Changes, changed_at};
-use super::header::{BLOCK, Member, SECOND, padding};
-use super::{Directories, at, is_kept_attribute};
+use super::changes::{ChangeKind, ChangedFiles, changed_at};
+use super::header::{ArchiveMember, BLOCK_BYTES, NANOS_PER_SECOND, padding_length};
+use super::{DirectoryOpener, error_with_path, is_preserved_attribute};
 
 /// Size of the pieces of an archive. Each one passes between threads.
-const PIECE: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 /// The kernel's limit for an extended attribute, and for the list of their names.
-const ATTRIBUTE_BYTES: usize = 64 << 10;
+const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 
 /// Device, inode and time of change: a new file may get the inode of a deleted one.
 type FileId = (u64, u64, (i64, i64));
 
 /// The approximate length of a tree's archive; zero only for an empty tree.
-pub(crate) fn measure(root: &Path) -> io::Result<u64> {
+pub(crate) fn estimate_archive_size(root: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     let add = |entry: &skiff_files::tree::Entry<'_>| {
-        let data = (entry.stat.st_size as u64).min(entry.stat.st_blocks as u64 * BLOCK);
+        let data = (entry.stat.st_size as u64).min(entry.stat.st_blocks as u64 * BLOCK_BYTES);
         // A file with several names is stored once.
         let data = (u128::from(data) / u128::from(entry.stat.st_nlink.max(1))) as u64;
-        bytes += 3 * BLOCK + if entry.is_dir() { 0 } else { data.next_multiple_of(BLOCK) };
+        bytes +=
+            3 * BLOCK_BYTES + if entry.is_dir() { 0 } else { data.next_multiple_of(BLOCK_BYTES) };
         Ok(true)
     };
     skiff_files::tree::walk(root, add, |_, _| Ok(())).map(|()| bytes)
@@ -44,60 +45,69 @@ pub(crate) fn measure(root: &Path) -> io::Result<u64> {
 /// Writes an archive in pieces.
 pub(crate) struct Packer<'a> {
     send: &'a mut dyn FnMut(Bytes) -> io::Result<()>,
-    piece: BytesMut,
-    filled: usize,
+    chunk: BytesMut,
+    filled_bytes: usize,
     /// Pieces to use again when their receiver has dropped them; new memory costs page faults.
-    sent: VecDeque<Bytes>,
+    sent_chunks: VecDeque<Bytes>,
     /// The first path of each file with several names.
-    linked: HashMap<FileId, Vec<u8>>,
-    changes: Changes,
+    first_paths: HashMap<FileId, Vec<u8>>,
+    changes: ChangedFiles,
 }
 
 impl<'a> Packer<'a> {
     pub(crate) fn new(send: &'a mut dyn FnMut(Bytes) -> io::Result<()>) -> Self {
-        let piece = BytesMut::zeroed(PIECE);
-        let changes = Changes::from_now();
-        Self { send, piece, filled: 0, sent: VecDeque::new(), linked: HashMap::new(), changes }
+        let chunk = BytesMut::zeroed(CHUNK_BYTES);
+        let changes = ChangedFiles::starting_now();
+        Self {
+            send,
+            chunk,
+            filled_bytes: 0,
+            sent_chunks: VecDeque::new(),
+            first_paths: HashMap::new(),
+            changes,
+        }
     }
 
     /// Adds the directory `root` as `./`, and everything in it.
     pub(crate) fn add_tree(&mut self, root: &File) -> io::Result<()> {
-        let mut directories = Directories::new(root);
-        let mut waiting = vec![b"./".to_vec()];
-        while let Some(path) = waiting.pop() {
+        let mut directories = DirectoryOpener::new(root);
+        let mut pending_dirs = vec![b"./".to_vec()];
+        while let Some(path) = pending_dirs.pop() {
             let opened = match directories.open(&path, false) {
                 Ok(dir) => File::from(dir.try_clone_to_owned()?),
-                Err(error) if is_gone(&error) => {
-                    self.changes.note(Change::Vanished, &path);
+                Err(error) if is_directory_gone(&error) => {
+                    self.changes.record_change(ChangeKind::Vanished, &path);
                     continue;
                 }
-                Err(error) => return Err(at(&path, &error)),
+                Err(error) => return Err(error_with_path(&path, &error)),
             };
             let dir = opened.as_fd();
             let before = opened.metadata()?;
-            self.add(dir, c".", &path).map_err(|error| at(&path, &error))?;
+            self.add_entry(dir, c".", &path).map_err(|error| error_with_path(&path, &error))?;
             for entry in Dir::read_from(dir)? {
                 let entry = entry?;
                 let name = entry.file_name();
                 let path = [path.as_slice(), name.to_bytes()].concat();
                 if name != c"." && name != c".." {
-                    waiting.extend(self.add(dir, name, &path).map_err(|error| at(&path, &error))?);
+                    let added = self.add_entry(dir, name, &path);
+                    let subdirectory = added.map_err(|error| error_with_path(&path, &error))?;
+                    pending_dirs.extend(subdirectory);
                 }
             }
-            self.changes.check(&opened, &before, &path)?;
+            self.changes.record_if_modified(&opened, &before, &path)?;
         }
         Ok(())
     }
 
     /// Marks the archive as whole.
-    pub(crate) fn finish(mut self) -> io::Result<Changes> {
-        self.write(&[0; 2 * BLOCK as usize])?;
-        (self.send)(self.piece.freeze().slice(..self.filled))?;
+    pub(crate) fn finish(mut self) -> io::Result<ChangedFiles> {
+        self.write_bytes(&[0; 2 * BLOCK_BYTES as usize])?;
+        (self.send)(self.chunk.freeze().slice(..self.filled_bytes))?;
         Ok(self.changes)
     }
 
     /// Adds one file, or returns the path of a subdirectory, which has to wait for its content.
-    fn add(
+    fn add_entry(
         &mut self,
         dir: BorrowedFd<'_>,
         name: &CStr,
@@ -107,7 +117,7 @@ impl<'a> Packer<'a> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = match fs::openat(dir, name, flags, Mode::empty()) {
             Err(Errno::NOENT) => {
-                self.changes.note(Change::Vanished, path);
+                self.changes.record_change(ChangeKind::Vanished, path);
                 return Ok(None);
             }
             opened => File::from(opened?),
@@ -116,85 +126,96 @@ impl<'a> Packer<'a> {
         if meta.is_dir() && name != c"." {
             return Ok(Some([path, b"/"].concat()));
         }
-        let Some(mut member) = describe(path, &meta) else { return Ok(None) };
+        let Some(mut member) = member_from_metadata(path, &meta) else { return Ok(None) };
         if !meta.is_dir() && meta.nlink() > 1 {
             let id = (meta.dev(), meta.ino(), changed_at(&meta));
-            let first = self.linked.entry(id).or_insert(path.to_vec());
+            let first = self.first_paths.entry(id).or_insert(path.to_vec());
             if first.as_slice() != path {
-                (member.kind, member.link) = (EntryType::Link, first.clone());
-                return self.write(&member.encode()?).map(|()| None);
+                member.kind = EntryType::Link;
+                member.link = first.clone();
+                return self.write_bytes(&member.encode()?).map(|()| None);
             }
         }
-        let own = format!("/proc/self/fd/{}", handle.as_raw_fd());
-        member.attributes = attributes(&own)?;
+        let descriptor_path = format!("/proc/self/fd/{}", handle.as_raw_fd());
+        member.attributes = read_extended_attributes(&descriptor_path)?;
         if meta.is_file() {
-            return self.add_data(member, &File::open(own)?, &meta).map(|()| None);
+            return self
+                .add_regular_file(member, &File::open(descriptor_path)?, &meta)
+                .map(|()| None);
         }
         if meta.is_symlink() {
             member.link = fs::readlinkat(&handle, c"", Vec::new())?.into_bytes();
         }
-        self.write(&member.encode()?).map(|()| None)
+        self.write_bytes(&member.encode()?).map(|()| None)
     }
 
-    fn add_data(&mut self, mut member: Member, file: &File, meta: &Metadata) -> io::Result<()> {
-        (member.size, member.extents) = (meta.len(), extents(file, meta)?);
-        self.write(&member.encode()?)?;
+    fn add_regular_file(
+        &mut self,
+        mut member: ArchiveMember,
+        file: &File,
+        meta: &Metadata,
+    ) -> io::Result<()> {
+        member.size = meta.len();
+        member.extents = find_data_extents(file, meta)?;
+        self.write_bytes(&member.encode()?)?;
         let mut has_shrunk = false;
         for (mut offset, length) in member.extents.iter().copied() {
             let end = offset + length;
             while offset < end {
-                let room = self.room(end - offset)?;
-                let mut count = file.read_at(room, offset)?;
+                let buffer = self.next_free_buffer(end - offset)?;
+                let mut count = file.read_at(buffer, offset)?;
                 if count == 0 {
-                    room.fill(0);
-                    (count, has_shrunk) = (room.len(), true);
+                    buffer.fill(0);
+                    count = buffer.len();
+                    has_shrunk = true;
                 }
-                self.filled += count;
+                self.filled_bytes += count;
                 offset += count as u64;
             }
         }
         match has_shrunk {
-            true => self.changes.note(Change::Shrank, &member.path),
-            false => self.changes.check(file, meta, &member.path)?,
+            true => self.changes.record_change(ChangeKind::Shrank, &member.path),
+            false => self.changes.record_if_modified(file, meta, &member.path)?,
         }
-        self.write(&[0; BLOCK as usize][..padding(member.stored())])
+        self.write_bytes(&[0; BLOCK_BYTES as usize][..padding_length(member.stored_bytes())])
     }
 
-    fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    fn write_bytes(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let room = self.room(bytes.len() as u64)?;
-            let (part, rest) = bytes.split_at(room.len());
-            room.copy_from_slice(part);
-            self.filled += part.len();
+            let buffer = self.next_free_buffer(bytes.len() as u64)?;
+            let (part, rest) = bytes.split_at(buffer.len());
+            buffer.copy_from_slice(part);
+            self.filled_bytes += part.len();
             bytes = rest;
         }
         Ok(())
     }
 
     /// Room for up to `wanted` bytes. Sends the piece if it is full.
-    fn room(&mut self, wanted: u64) -> io::Result<&mut [u8]> {
-        if self.filled == PIECE {
-            let full = std::mem::take(&mut self.piece).freeze();
-            self.sent.push_back(full.clone());
+    fn next_free_buffer(&mut self, wanted: u64) -> io::Result<&mut [u8]> {
+        if self.filled_bytes == CHUNK_BYTES {
+            let full = std::mem::take(&mut self.chunk).freeze();
+            self.sent_chunks.push_back(full.clone());
             (self.send)(full)?;
-            let free = self.sent.pop_front_if(|oldest| oldest.is_unique());
-            self.piece = free.map_or_else(|| BytesMut::zeroed(PIECE), BytesMut::from);
-            self.filled = 0;
+            let reusable = self.sent_chunks.pop_front_if(|oldest| oldest.is_unique());
+            self.chunk = reusable.map_or_else(|| BytesMut::zeroed(CHUNK_BYTES), BytesMut::from);
+            self.filled_bytes = 0;
         }
-        let length = wanted.min((PIECE - self.filled) as u64) as usize;
-        Ok(&mut self.piece[self.filled..][..length])
+        let length = wanted.min((CHUNK_BYTES - self.filled_bytes) as u64) as usize;
+        Ok(&mut self.chunk[self.filled_bytes..][..length])
     }
 }
 
 /// Whether a directory was removed, or replaced by a file or link.
-fn is_gone(error: &io::Error) -> bool {
+fn is_directory_gone(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
 
 /// A member without content. `None` for a socket, which ends with its process.
-fn describe(path: &[u8], meta: &Metadata) -> Option<Member> {
-    let nanos = |seconds: i64, nanos: i64| i128::from(seconds) * SECOND + i128::from(nanos);
-    Some(Member {
+fn member_from_metadata(path: &[u8], meta: &Metadata) -> Option<ArchiveMember> {
+    let nanos =
+        |seconds: i64, nanos: i64| i128::from(seconds) * NANOS_PER_SECOND + i128::from(nanos);
+    Some(ArchiveMember {
         kind: match FileType::from_raw_mode(meta.mode()) {
             FileType::RegularFile => EntryType::Regular,
             FileType::Directory => EntryType::Directory,
@@ -217,39 +238,40 @@ fn describe(path: &[u8], meta: &Metadata) -> Option<Member> {
     })
 }
 
-fn attributes(path: &str) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let mut found = Vec::new();
+fn read_extended_attributes(path: &str) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let mut attributes = Vec::new();
     if matches!(fs::listxattr(path, &mut [0_u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
-        return Ok(found);
+        return Ok(attributes);
     }
-    let mut names = vec![0_u8; ATTRIBUTE_BYTES];
-    let mut value = vec![0_u8; ATTRIBUTE_BYTES];
+    let mut names = vec![0_u8; MAX_ATTRIBUTE_BYTES];
+    let mut value = vec![0_u8; MAX_ATTRIBUTE_BYTES];
     let length = fs::listxattr(path, &mut names[..])?;
-    for name in names[..length].split(|byte| *byte == 0).filter(|name| is_kept_attribute(name)) {
+    for name in names[..length].split(|byte| *byte == 0).filter(|name| is_preserved_attribute(name))
+    {
         match fs::getxattr(path, name, &mut value[..]) {
             Err(Errno::NODATA) => {}
-            length => found.push((name.to_vec(), value[..length?].to_vec())),
+            length => attributes.push((name.to_vec(), value[..length?].to_vec())),
         }
     }
-    Ok(found)
+    Ok(attributes)
 }
 
 /// Offset and length of each part of a file that is no hole.
-fn extents(file: &File, meta: &Metadata) -> io::Result<Vec<(u64, u64)>> {
+fn find_data_extents(file: &File, meta: &Metadata) -> io::Result<Vec<(u64, u64)>> {
     let size = meta.len();
-    if meta.blocks() * BLOCK >= size {
+    if meta.blocks() * BLOCK_BYTES >= size {
         return Ok(vec![(0, size)]);
     }
     let seek = |to: SeekFrom| match fs::seek(file, to) {
         Err(Errno::NXIO) => Ok(size),
-        found => found.map(|offset| offset.min(size)),
+        result => result.map(|offset| offset.min(size)),
     };
-    let mut found = Vec::new();
+    let mut extents = Vec::new();
     let mut start = seek(SeekFrom::Data(0))?;
     while start < size {
         let end = seek(SeekFrom::Hole(start))?;
-        found.push((start, end - start));
+        extents.push((start, end - start));
         start = seek(SeekFrom::Data(end))?;
     }
-    Ok(found)
+    Ok(extents)
 }

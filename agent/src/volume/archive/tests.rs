@@ -9,7 +9,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::*;
 
-const TREE: &str = r#"
+const CREATE_TREE_SCRIPT: &str = r#"
 long=$(printf %0200d 0); mkdir -p empty d/$long/$long; seq 300000 > d/$long/$long/big
 echo a > "$(printf 'new\nline \377')"; : > ./-; mkfifo pipe; echo b > tool
 ln d/$long/$long/big d/$long/hard; ln -s /$long dangling; ln -s .. d/up; truncate -s 2M hole
@@ -18,13 +18,13 @@ for at in $(seq 1 2 61); do echo x | dd of=sparse bs=32K seek=$at status=none; d
 chmod 4711 tool; chmod 3770 . d; touch -h -d @-1.5 tool; touch -h -d @1000.000000001 dangling d"#;
 const ATTRIBUTE: (&str, &[u8]) = ("user.a=%3D", b"\0\n\xff");
 
-fn shell(dir: &Path, script: &str) -> Vec<u8> {
+fn run_shell(dir: &Path, script: &str) -> Vec<u8> {
     let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout
 }
 
-fn packed(dir: &Path) -> Vec<u8> {
+fn pack_to_bytes(dir: &Path) -> Vec<u8> {
     let mut archive = Vec::new();
     let mut send = |piece: bytes::Bytes| io::Write::write_all(&mut archive, &piece);
     let mut packer = Packer::new(&mut send);
@@ -33,7 +33,7 @@ fn packed(dir: &Path) -> Vec<u8> {
     archive
 }
 
-fn unpacked(mut archive: &[u8]) -> io::Result<TempDir> {
+fn unpack_to_temp_dir(mut archive: &[u8]) -> io::Result<TempDir> {
     let dir = tempdir()?;
     unpack(&mut archive, &File::open(dir.path())?, &mut |_| Ok(())).map(|_| dir)
 }
@@ -45,29 +45,34 @@ fn a_tree_survives() {
     let tree = new_dir();
     let by_tar = new_dir();
     let scratch = new_dir();
-    shell(tree.path(), TREE);
+    run_shell(tree.path(), CREATE_TREE_SCRIPT);
     setxattr(tree.path().join("d"), ATTRIBUTE.0, ATTRIBUTE.1, XattrFlags::empty()).unwrap();
-    let ours = packed(tree.path());
+    let skiff_archive = pack_to_bytes(tree.path());
     let file = scratch.path().join("tar");
-    std::fs::write(&file, &ours).unwrap();
-    shell(by_tar.path(), &format!("tar --xattrs -xpf {}", file.display()));
-    let by_us = |archive: Vec<u8>| {
+    std::fs::write(&file, &skiff_archive).unwrap();
+    run_shell(by_tar.path(), &format!("tar --xattrs -xpf {}", file.display()));
+    let unpack_with_skiff = |archive: Vec<u8>| {
         let dir = new_dir();
         unpack(&mut archive.as_slice(), &File::open(dir.path()).unwrap(), &mut |_| Ok(())).unwrap();
         dir
     };
     for (name, copy, is_exact) in [
-        ("ours", by_us(ours), true),
+        ("ours", unpack_with_skiff(skiff_archive), true),
         ("read by tar", by_tar, true),
-        ("posix", by_us(shell(tree.path(), "tar --xattrs -cS .")), true),
-        ("gnu", by_us(shell(tree.path(), "tar -H gnu -czS .; head -c 99 /dev/zero")), false),
+        ("posix", unpack_with_skiff(run_shell(tree.path(), "tar --xattrs -cS .")), true),
+        (
+            "gnu",
+            unpack_with_skiff(run_shell(tree.path(), "tar -H gnu -czS .; head -c 99 /dev/zero")),
+            false,
+        ),
     ] {
         let time = if is_exact { "%T@" } else { "%Ts" };
         let list = format!(
             "find . -printf '%p %y %m %U:%G %n %l {time}\\n' -type f -exec cksum {{}} + | LC_ALL=C sort
              [ $(du -k sparse | cut -f1) -lt 1500 ]"
         );
-        let list = |dir: &TempDir| String::from_utf8_lossy(&shell(dir.path(), &list)).into_owned();
+        let list =
+            |dir: &TempDir| String::from_utf8_lossy(&run_shell(dir.path(), &list)).into_owned();
         assert_eq!(list(&copy), list(&tree), "{name}");
         let mut value = [0_u8; 3];
         let _ = getxattr(copy.path().join("d"), ATTRIBUTE.0, &mut value);
@@ -90,36 +95,42 @@ fn files_that_change_meanwhile_are_named() {
         ("cd d; touch $(seq 500)", Some(", and 401 more")),
     ] {
         let tree = tempdir().unwrap();
-        shell(tree.path(), "seq 200000 > big; mkdir -p d/e; echo a > d/e/file");
+        run_shell(tree.path(), "seq 200000 > big; mkdir -p d/e; echo a > d/e/file");
         let mut archive = Vec::new();
         let mut send = |piece: bytes::Bytes| {
             // The first piece ends within `big`. The times of files advance in ticks.
             if archive.is_empty() {
-                shell(tree.path(), &format!("sleep 0.03; {change}"));
+                run_shell(tree.path(), &format!("sleep 0.03; {change}"));
             }
             io::Write::write_all(&mut archive, &piece)
         };
         let mut packer = Packer::new(&mut send);
         packer.add_tree(&File::open(tree.path()).unwrap()).unwrap();
         match (packer.finish().unwrap().summary(4096), expected) {
-            (Some(said), Some(part)) => assert!(said.contains(part) && said.len() < 4096, "{said}"),
-            (said, _) => assert_eq!(said.as_deref(), expected, "{change}"),
+            (Some(summary), Some(part)) => {
+                assert!(summary.contains(part) && summary.len() < 4096, "{summary}")
+            }
+            (summary, _) => assert_eq!(summary.as_deref(), expected, "{change}"),
         }
-        unpacked(&archive).unwrap();
+        unpack_to_temp_dir(&archive).unwrap();
     }
 }
 
 #[test]
 fn every_truncation_is_noticed() {
     let tree = tempdir().unwrap();
-    let zipped = shell(tree.path(), "head -c 2048 /dev/zero > a; echo b > b; tar -cz .");
-    for (archive, step) in [(packed(tree.path()), 256), (zipped, 1)] {
-        unpacked(&archive).unwrap();
+    let zipped = run_shell(tree.path(), "head -c 2048 /dev/zero > a; echo b > b; tar -cz .");
+    for (archive, step) in [(pack_to_bytes(tree.path()), 256), (zipped, 1)] {
+        unpack_to_temp_dir(&archive).unwrap();
         for length in (0..archive.len()).step_by(step) {
-            assert!(unpacked(&archive[..length]).is_err(), "{length} of {}", archive.len());
+            assert!(
+                unpack_to_temp_dir(&archive[..length]).is_err(),
+                "{length} of {}",
+                archive.len()
+            );
         }
     }
-    assert!(unpacked(&[b'x'; 2048]).unwrap_err().to_string().contains("neither tar"));
+    assert!(unpack_to_temp_dir(&[b'x'; 2048]).unwrap_err().to_string().contains("neither tar"));
 }
 
 #[test]
@@ -133,7 +144,7 @@ fn the_output_of_a_failed_tar_differs_from_an_empty_directory() {
         ("tar -c .", true),
         ("tar -cz .", true),
     ] {
-        let archive = shell(dir.path(), script);
+        let archive = run_shell(dir.path(), script);
         assert_eq!(
             unpack(&mut archive.as_slice(), &root, &mut |_| Ok(())).unwrap(),
             has_members,
@@ -146,7 +157,7 @@ fn the_output_of_a_failed_tar_differs_from_an_empty_directory() {
 fn nothing_outside_changes() {
     let outside = tempdir().unwrap();
     let list = "find . -printf '%p %m %n %s %C@\\n'";
-    let before = shell(outside.path(), &format!("echo kept > file; {list}"));
+    let before = run_shell(outside.path(), &format!("echo kept > file; {list}"));
     let dir = outside.path().to_str().unwrap();
     let file = format!("{dir}/file");
     let up = format!("../../../..{dir}/file");
@@ -174,7 +185,7 @@ fn nothing_outside_changes() {
         (vec![(Symlink, "a", file), (Link, "b", "a"), (Regular, "a", "")], true),
     ] {
         let archive: Vec<u8> = members.iter().flat_map(block).chain([0; 1024]).collect();
-        assert_eq!(unpacked(&archive).is_ok(), is_accepted, "{members:?}");
-        assert_eq!(shell(outside.path(), list), before, "{members:?}");
+        assert_eq!(unpack_to_temp_dir(&archive).is_ok(), is_accepted, "{members:?}");
+        assert_eq!(run_shell(outside.path(), list), before, "{members:?}");
     }
 }

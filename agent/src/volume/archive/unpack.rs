@@ -13,32 +13,39 @@ use flate2::bufread::MultiGzDecoder;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
 use tar::EntryType;
 
-use super::header::{Member, SECOND, skip_padding};
-use super::{Directories, at, is_kept_attribute, names};
+use super::header::{ArchiveMember, NANOS_PER_SECOND, skip_padding};
+use super::{DirectoryOpener, error_with_path, is_preserved_attribute, path_components};
 
-const GZIP: [u8; 2] = [0x1f, 0x8b];
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Bytes of a file after which the disk starts to write them, so that it works while more arrive.
-const WRITE_BACK: u64 = 8 << 20;
+const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 /// Unpacks a tar or tar.gz into `root`. After an error its content is incomplete.
-/// Returns whether the archive has any member. `take` learns of the unpacked bytes, and may
+/// Returns whether the archive has any member. `count_bytes` learns of the unpacked bytes, and may
 /// refuse more.
 pub(crate) fn unpack(
     input: &mut dyn BufRead,
     root: &File,
-    take: &mut dyn FnMut(u64) -> io::Result<()>,
+    count_bytes: &mut dyn FnMut(u64) -> io::Result<()>,
 ) -> io::Result<bool> {
     let mut magic = [0; 2];
     let unpacked = input.read_exact(&mut magic).and_then(|()| {
         let mut input = Read::chain(magic.as_slice(), input);
-        if magic != GZIP {
-            return unpack_tar(&mut Metered { input: &mut input, bytes: 0, take }, root, identity);
+        if magic != GZIP_MAGIC {
+            return unpack_tar(
+                &mut MeteredReader { input: &mut input, unreported_bytes: 0, count_bytes },
+                root,
+                identity,
+            );
         }
-        let mut plain = BufReader::with_capacity(256 << 10, MultiGzDecoder::new(input));
-        let has_members =
-            unpack_tar(&mut Metered { input: &mut plain, bytes: 0, take }, root, identity)?;
+        let mut decompressed = BufReader::with_capacity(256 << 10, MultiGzDecoder::new(input));
+        let has_members = unpack_tar(
+            &mut MeteredReader { input: &mut decompressed, unreported_bytes: 0, count_bytes },
+            root,
+            identity,
+        )?;
         // The checksum comes last. BSD tar pads its output, which then has no further header.
-        match io::copy(&mut plain, &mut io::sink()) {
+        match io::copy(&mut decompressed, &mut io::sink()) {
             Err(error) if error.to_string() != "invalid gzip header" => Err(error),
             _ => Ok(has_members),
         }
@@ -50,79 +57,84 @@ pub(crate) fn unpack(
 }
 
 /// A tar that reports its consumed bytes, after at most 256 members.
-struct Metered<'a> {
+struct MeteredReader<'a> {
     input: &'a mut dyn BufRead,
-    bytes: u64,
-    take: &'a mut dyn FnMut(u64) -> io::Result<()>,
+    unreported_bytes: u64,
+    count_bytes: &'a mut dyn FnMut(u64) -> io::Result<()>,
 }
 
-impl BufRead for Metered<'_> {
+impl BufRead for MeteredReader<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.bytes >= 128 << 10 {
-            (self.take)(std::mem::take(&mut self.bytes))?;
+        if self.unreported_bytes >= 128 << 10 {
+            (self.count_bytes)(std::mem::take(&mut self.unreported_bytes))?;
         }
         self.input.fill_buf()
     }
 
     fn consume(&mut self, count: usize) {
-        self.bytes += count as u64;
+        self.unreported_bytes += count as u64;
         self.input.consume(count);
     }
 }
 
-impl Read for Metered<'_> {
+impl Read for MeteredReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.fill_buf()?.read(buffer).inspect(|count| self.consume(*count))
     }
 }
 
 /// Decides whether a failure to set an owner, mode, time or attribute is an error.
-pub(super) type Judge = fn(io::Result<()>) -> io::Result<()>;
+pub(super) type MetadataErrorPolicy = fn(io::Result<()>) -> io::Result<()>;
 
-pub(super) fn unpack_tar(input: &mut dyn BufRead, root: &File, judge: Judge) -> io::Result<bool> {
+pub(super) fn unpack_tar(
+    input: &mut dyn BufRead,
+    root: &File,
+    error_policy: MetadataErrorPolicy,
+) -> io::Result<bool> {
     // No other user may swap a file between its creation and the change of its mode.
     let before = root.metadata()?;
-    judge(fchown(root, Some(nix::unistd::geteuid().as_raw()), None))?;
-    judge(fs::fchmod(root, Mode::RWXU).map_err(Into::into))?;
-    let mut directories = Directories::new(root);
-    let mut unfinished = Vec::new();
+    error_policy(fchown(root, Some(nix::unistd::geteuid().as_raw()), None))?;
+    error_policy(fs::fchmod(root, Mode::RWXU).map_err(Into::into))?;
+    let mut directories = DirectoryOpener::new(root);
+    let mut pending_dirs = Vec::new();
     let mut has_members = false;
-    while let Some(member) = Member::decode(input)? {
+    while let Some(member) = ArchiveMember::decode(input)? {
         has_members = true;
-        let failed = |error: io::Error| at(&member.path, &error);
-        let (parent, name) = split(&member.path).map_err(failed)?;
+        let failed = |error: io::Error| error_with_path(&member.path, &error);
+        let (parent, name) = split_parent_and_name(&member.path).map_err(failed)?;
         if member.kind.is_dir() {
             let path = [parent.as_slice(), name, b"/"].concat();
             directories.open(&path, true).map_err(failed)?;
-            unfinished.push((path, member));
+            pending_dirs.push((path, member));
             continue;
         }
         let dir = directories.open(&parent, true).map_err(failed)?;
-        match create(&member, dir, name, root, input, judge) {
+        match create_member(&member, dir, name, root, input, error_policy) {
             // GNU tar links a file to itself if it is named twice.
             Err(_) if member.kind.is_hard_link() && member.link == member.path => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 fs::unlinkat(dir, name, AtFlags::empty()).map_err(|error| failed(error.into()))?;
-                create(&member, dir, name, root, input, judge).map_err(failed)?;
+                create_member(&member, dir, name, root, input, error_policy).map_err(failed)?;
             }
             created => created.map_err(failed)?,
         }
     }
     // Directories come last: new files would change their times, and inherit their ACLs.
-    judge(fchown(root, Some(before.uid()), None))?;
-    judge(root.set_permissions(before.permissions()))?;
-    for (path, member) in &unfinished {
+    error_policy(fchown(root, Some(before.uid()), None))?;
+    error_policy(root.set_permissions(before.permissions()))?;
+    for (path, member) in &pending_dirs {
         let dir = directories.open(path, false)?;
-        set_metadata(member, dir, b".", judge).map_err(|error| at(path, &error))?;
+        set_metadata(member, dir, b".", error_policy)
+            .map_err(|error| error_with_path(path, &error))?;
     }
     Ok(has_members)
 }
 
 /// The directory of a path, with a final slash, and its last name.
-fn split(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
+fn split_parent_and_name(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
     let mut parent = Vec::new();
     let mut last = b".".as_slice();
-    for name in names(path) {
+    for name in path_components(path) {
         if name == b".." {
             return Err(io::Error::new(ErrorKind::InvalidData, "a path may not contain `..`"));
         }
@@ -134,25 +146,31 @@ fn split(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
 }
 
 /// Creates anything but a directory. Reads nothing if the name exists.
-fn create(
-    member: &Member,
+fn create_member(
+    member: &ArchiveMember,
     dir: BorrowedFd<'_>,
     name: &[u8],
     root: &File,
     input: &mut dyn BufRead,
-    judge: Judge,
+    error_policy: MetadataErrorPolicy,
 ) -> io::Result<()> {
     let private = Mode::RUSR | Mode::WUSR;
     let device = fs::makedev(member.device.0, member.device.1);
     match member.kind {
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            write_data(member, &File::from(fs::openat(dir, name, flags, private)?), input)?;
+            write_file_data(member, &File::from(fs::openat(dir, name, flags, private)?), input)?;
         }
         EntryType::Link => {
-            let (parent, first) = split(&member.link)?;
-            let mut directories = Directories::new(root);
-            fs::linkat(directories.open(&parent, false)?, first, dir, name, AtFlags::empty())?;
+            let (parent, target_name) = split_parent_and_name(&member.link)?;
+            let mut directories = DirectoryOpener::new(root);
+            fs::linkat(
+                directories.open(&parent, false)?,
+                target_name,
+                dir,
+                name,
+                AtFlags::empty(),
+            )?;
             return Ok(());
         }
         EntryType::Symlink => fs::symlinkat(member.link.as_slice(), dir, name)?,
@@ -161,42 +179,48 @@ fn create(
         EntryType::Block => fs::mknodat(dir, name, FileType::BlockDevice, private, device)?,
         _ => return Err(io::Error::other("incremental and split archives are not supported")),
     }
-    set_metadata(member, dir, name, judge)
+    set_metadata(member, dir, name, error_policy)
 }
 
-fn write_data(member: &Member, file: &File, input: &mut dyn BufRead) -> io::Result<()> {
-    for (mut offset, mut left) in member.extents.iter().copied() {
-        while left > 0 {
+fn write_file_data(member: &ArchiveMember, file: &File, input: &mut dyn BufRead) -> io::Result<()> {
+    for (mut offset, mut bytes_left) in member.extents.iter().copied() {
+        while bytes_left > 0 {
             let data = input.fill_buf()?;
-            let count = left.min(data.len() as u64);
+            let count = bytes_left.min(data.len() as u64);
             if count == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
             file.write_all_at(&data[..count as usize], offset)?;
             input.consume(count as usize);
-            if offset % WRITE_BACK + count >= WRITE_BACK {
+            if offset % WRITE_BACK_BYTES + count >= WRITE_BACK_BYTES {
                 // Only a hint; the caller syncs.
                 let _ = fs::fadvise(file, 0, None, fs::Advice::DontNeed);
             }
-            (offset, left) = (offset + count, left - count);
+            offset += count;
+            bytes_left -= count;
         }
     }
-    if member.stored() != member.size {
+    if member.stored_bytes() != member.size {
         file.set_len(member.size)?;
     }
-    skip_padding(input, member.stored())
+    skip_padding(input, member.stored_bytes())
 }
 
 /// Sets the owner first, because that clears set-user-ID bits and capabilities.
-fn set_metadata(member: &Member, dir: BorrowedFd<'_>, name: &[u8], judge: Judge) -> io::Result<()> {
-    let judged = |result: rustix::io::Result<()>| judge(result.map_err(Into::into));
+fn set_metadata(
+    member: &ArchiveMember,
+    dir: BorrowedFd<'_>,
+    name: &[u8],
+    error_policy: MetadataErrorPolicy,
+) -> io::Result<()> {
+    let apply_policy = |result: rustix::io::Result<()>| error_policy(result.map_err(Into::into));
     let user = Uid::from_raw(member.owner.0);
     let group = Gid::from_raw(member.owner.1);
-    judged(fs::chownat(dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW))?;
-    for (key, value) in member.attributes.iter().filter(|(key, _)| is_kept_attribute(key)) {
+    apply_policy(fs::chownat(dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW))?;
+    for (key, value) in member.attributes.iter().filter(|(key, _)| is_preserved_attribute(key)) {
         let path = [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat();
-        judged(fs::lsetxattr(path, key.as_slice(), value, fs::XattrFlags::empty()))
-            .map_err(|error| at(key, &error))?;
+        apply_policy(fs::lsetxattr(path, key.as_slice(), value, fs::XattrFlags::empty()))
+            .map_err(|error| error_with_path(key, &error))?;
     }
     if !member.kind.is_symlink() {
         // Through a descriptor, because root in a pod could swap the file for a link.
@@ -207,13 +231,13 @@ fn set_metadata(member: &Member, dir: BorrowedFd<'_>, name: &[u8], judge: Judge)
             Mode::empty(),
         )?;
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        judged(fs::chmod(path, Mode::from_raw_mode(member.mode)))?;
+        apply_policy(fs::chmod(path, Mode::from_raw_mode(member.mode)))?;
     }
     let time = |nanos: i128| Timespec {
-        tv_sec: nanos.div_euclid(SECOND) as _,
-        tv_nsec: nanos.rem_euclid(SECOND) as _,
+        tv_sec: nanos.div_euclid(NANOS_PER_SECOND) as _,
+        tv_nsec: nanos.rem_euclid(NANOS_PER_SECOND) as _,
     };
     let times =
         Timestamps { last_access: time(member.accessed), last_modification: time(member.modified) };
-    judged(fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW))
+    apply_policy(fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW))
 }

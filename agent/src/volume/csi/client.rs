@@ -8,10 +8,12 @@ use prost::Message;
 use skiff_api::messages::DRIVER;
 use tonic::{Code, Status};
 
-use super::proto::{Capabilities, Feature, Stats, Unit, VolumeAt};
+use super::proto::{
+    CapabilitiesResponse, NodeFeature, UsageUnit, VolumePathRequest, VolumeStatsResponse,
+};
 use crate::layout::Layout;
 use crate::plugins::{Plugin, grpc};
-use crate::volume::driver::Usage;
+use crate::volume::driver::StorageUsage;
 
 pub(super) const GET_INFO: &str = "/csi.v1.Node/NodeGetInfo";
 pub(super) const STAGE: &str = "/csi.v1.Node/NodeStageVolume";
@@ -23,13 +25,13 @@ const GET_CAPABILITIES: &str = "/csi.v1.Node/NodeGetCapabilities";
 const GET_STATS: &str = "/csi.v1.Node/NodeGetVolumeStats";
 
 /// The kubelet's time-out, on which drivers base their own.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time-out of the calls that do no work.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A driver's socket and capabilities.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Client {
+pub(super) struct DriverClient {
     pub(super) name: String,
     pub(super) socket: PathBuf,
     pub(super) features: Vec<i32>,
@@ -37,7 +39,7 @@ pub(super) struct Client {
     pub(super) redirected: Option<Layout>,
 }
 
-impl Client {
+impl DriverClient {
     /// A client that knows no capabilities yet.
     pub(super) fn new(plugin: &Plugin, layout: &Layout) -> Self {
         let socket = layout.on_host(&plugin.endpoint);
@@ -46,20 +48,21 @@ impl Client {
     }
 
     /// Asks for the capabilities. A driver can be replaced without a new registration.
-    pub(super) async fn with_features(self) -> Result<Self, CallError> {
-        let found: Capabilities = self.call(GET_CAPABILITIES, ()).await?;
-        let features = found.capabilities.into_iter().filter_map(|one| Some(one.rpc?.value));
+    pub(super) async fn fetch_features(self) -> Result<Self, CallError> {
+        let response: CapabilitiesResponse = self.call(GET_CAPABILITIES, ()).await?;
+        let features =
+            response.capabilities.into_iter().filter_map(|capability| Some(capability.rpc?.value));
         Ok(Self { features: features.collect(), ..self })
     }
 
-    pub(super) fn has(&self, feature: Feature) -> bool {
+    pub(super) fn has_feature(&self, feature: NodeFeature) -> bool {
         self.features.contains(&(feature as i32))
     }
 
     /// A path of the host as the driver sees it.
-    pub(super) fn path(&self, path: &Path) -> String {
-        let seen = self.redirected.as_ref().map(|layout| layout.in_pods(path));
-        seen.as_deref().unwrap_or(path).to_string_lossy().into_owned()
+    pub(super) fn path_for_driver(&self, path: &Path) -> String {
+        let translated = self.redirected.as_ref().map(|layout| layout.in_pods(path));
+        translated.as_deref().unwrap_or(path).to_string_lossy().into_owned()
     }
 
     pub(super) async fn call<A: Message + Default + 'static>(
@@ -67,33 +70,43 @@ impl Client {
         method: &'static str,
         request: impl Message + 'static,
     ) -> Result<A, CallError> {
-        let timeout =
-            if matches!(method, GET_CAPABILITIES | GET_STATS) { SHORT_TIMEOUT } else { TIMEOUT };
-        let answer = grpc::call(&self.socket, method, request, timeout).await;
-        answer.map_err(|status| CallError { driver: self.name.clone(), method, status })
+        let timeout = if matches!(method, GET_CAPABILITIES | GET_STATS) {
+            SHORT_TIMEOUT
+        } else {
+            CALL_TIMEOUT
+        };
+        let response = grpc::call(&self.socket, method, request, timeout).await;
+        response.map_err(|status| CallError { driver: self.name.clone(), method, status })
     }
 
     /// The driver's figures for a published volume, if it has any.
-    pub(super) async fn usage(
+    pub(super) async fn volume_usage(
         &self,
         handle: &str,
         path: &Path,
-    ) -> Result<Option<Usage>, CallError> {
-        if !self.has(Feature::Stats) {
+    ) -> Result<Option<StorageUsage>, CallError> {
+        if !self.has_feature(NodeFeature::Stats) {
             return Ok(None);
         }
-        let request = VolumeAt { volume_id: handle.to_owned(), path: self.path(path) };
-        let stats: Stats = self.call(GET_STATS, request).await?;
-        let figures = |unit: Unit| {
-            let found = stats.usage.iter().find(|one| one.unit == unit as i32);
-            let found = found.map_or([0; 3], |one| [one.total, one.available, one.used]);
-            found.map(|figure| u64::try_from(figure).unwrap_or(0))
+        let request =
+            VolumePathRequest { volume_id: handle.to_owned(), path: self.path_for_driver(path) };
+        let stats: VolumeStatsResponse = self.call(GET_STATS, request).await?;
+        let total_available_used = |unit: UsageUnit| {
+            let entry = stats.usage.iter().find(|entry| entry.unit == unit as i32);
+            let values = entry.map_or([0; 3], |entry| [entry.total, entry.available, entry.used]);
+            values.map(|value| u64::try_from(value).unwrap_or(0))
         };
-        let [capacity_bytes, available_bytes, used_bytes] = figures(Unit::Bytes);
-        let [inodes, inodes_free, inodes_used] = figures(Unit::Inodes);
-        let usage =
-            Usage { capacity_bytes, available_bytes, used_bytes, inodes, inodes_free, inodes_used };
-        Ok((usage != Usage::default()).then_some(usage))
+        let [capacity_bytes, available_bytes, used_bytes] = total_available_used(UsageUnit::Bytes);
+        let [inodes, inodes_free, inodes_used] = total_available_used(UsageUnit::Inodes);
+        let usage = StorageUsage {
+            capacity_bytes,
+            available_bytes,
+            used_bytes,
+            inodes,
+            inodes_free,
+            inodes_used,
+        };
+        Ok((usage != StorageUsage::default()).then_some(usage))
     }
 }
 
@@ -111,7 +124,7 @@ impl CallError {
     }
 
     /// Whether the driver may have done the work, or may still do it.
-    pub(super) fn is_uncertain(&self) -> bool {
+    pub(super) fn has_unknown_outcome(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
         matches!(
             self.code(),
@@ -123,7 +136,12 @@ impl CallError {
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let method = self.method.rsplit('/').next().unwrap_or_default();
-        write!(f, "{method} of CSI {DRIVER} {}: {}", self.driver, grpc::describe(&self.status))?;
+        write!(
+            f,
+            "{method} of CSI {DRIVER} {}: {}",
+            self.driver,
+            grpc::format_status(&self.status)
+        )?;
         if matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded) {
             f.write_str("; check the driver's pod on this node")?;
         }

@@ -13,20 +13,21 @@ use skiff_api::messages::DRIVER;
 use skiff_api::pod::{spec, uid};
 use skiff_client::Api;
 
-use super::client::Client;
-use super::files::{Record, Volume, sha256};
-use super::in_time;
+use super::client::DriverClient;
+use super::files::{CsiVolume, Record, sha256_hex};
 use super::proto::{
-    AccessMode, Choice, Feature, MountVolume, Publish, Stage, Strings, VolumeCapability,
+    AccessMode, EnumMessage, MountVolume, NodeFeature, PublishVolumeRequest, StageVolumeRequest,
+    StringMap, VolumeCapability,
 };
+use super::with_api_timeout;
 use crate::volume::Lookup;
-use crate::volume::driver::{Request, Source};
+use crate::volume::driver::{SetUpRequest, VolumeSource};
 
-const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// An inline or persistent volume in one form.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Description {
+pub(super) struct VolumeDescription {
     pub(super) csi: CSIPersistentVolumeSource,
     pub(super) is_inline: bool,
     pub(super) is_block: bool,
@@ -35,30 +36,33 @@ pub(super) struct Description {
     mount_options: Vec<String>,
 }
 
-impl Description {
+impl VolumeDescription {
     /// `None` for other kinds of volume.
-    pub(super) fn of(request: &Request<'_>) -> Option<Self> {
-        let Request { pod, source, .. } = *request;
+    pub(super) fn from_request(request: &SetUpRequest<'_>) -> Option<Self> {
+        let SetUpRequest { pod, source, .. } = *request;
         let csi = match source {
-            Source::Persistent(_) => source.spec()?.csi.clone()?,
-            Source::Inline(volume) => {
+            VolumeSource::Persistent(_) => source.spec()?.csi.clone()?,
+            VolumeSource::Inline(volume) => {
                 let inline = volume.csi.clone()?;
                 let namespace = pod.metadata.namespace.clone();
                 let secret = inline.node_publish_secret_ref;
                 CSIPersistentVolumeSource {
                     driver: inline.driver,
-                    volume_handle: format!("csi-{}", sha256(&[uid(pod), &volume.name].concat())),
+                    volume_handle: format!(
+                        "csi-{}",
+                        sha256_hex(&[uid(pod), &volume.name].concat())
+                    ),
                     fs_type: inline.fs_type,
                     read_only: inline.read_only,
                     volume_attributes: inline.volume_attributes,
                     node_publish_secret_ref: secret
-                        .map(|one| SecretReference { name: Some(one.name), namespace }),
+                        .map(|reference| SecretReference { name: Some(reference.name), namespace }),
                     ..Default::default()
                 }
             }
         };
         Some(Self {
-            is_inline: matches!(source, Source::Inline(_)),
+            is_inline: matches!(source, VolumeSource::Inline(_)),
             is_block: source.is_block(),
             read_only: request.read_only || csi.read_only == Some(true),
             access_modes: source
@@ -71,7 +75,7 @@ impl Description {
     }
 
     /// The record of the volume, without an attachment.
-    pub(super) fn record(&self, name: &str, node: &str) -> Record {
+    pub(super) fn to_record(&self, name: &str, node: &str) -> Record {
         Record {
             name: name.to_owned(),
             driver_name: self.csi.driver.clone(),
@@ -89,12 +93,14 @@ impl Description {
 
     /// Refuses a mode that the CSIDriver does not list. Any pod can write an inline volume's
     /// attributes, so a driver must opt in.
-    pub(super) fn check_mode(&self, driver: &CSIDriverSpec) -> Result<()> {
+    pub(super) fn check_lifecycle_mode(&self, driver: &CSIDriverSpec) -> Result<()> {
         let mode = self.lifecycle_mode();
         let name = &self.csi.driver;
         let listed = driver.volume_lifecycle_modes.as_deref().unwrap_or_default();
+        let is_listed = listed.iter().any(|listed_mode| listed_mode == mode);
+        let is_allowed_by_default = listed.is_empty() && !self.is_inline;
         anyhow::ensure!(
-            listed.iter().any(|one| one == mode) || (listed.is_empty() && !self.is_inline),
+            is_listed || is_allowed_by_default,
             "volume mode {mode:?} not supported by {DRIVER} {name}: a CSIDriver of that name must \
              list it in volumeLifecycleModes"
         );
@@ -102,26 +108,38 @@ impl Description {
     }
 
     /// Whether the agent applies the pod's `fsGroup` to the files.
-    pub(super) fn takes_fs_group(&self, client: &Client, driver: &CSIDriverSpec) -> bool {
-        let has_type = self.csi.fs_type.as_ref().is_some_and(|kind| !kind.is_empty());
-        let is_once = self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
+    pub(super) fn agent_applies_fs_group(
+        &self,
+        client: &DriverClient,
+        driver: &CSIDriverSpec,
+    ) -> bool {
+        if self.read_only || self.is_block || client.has_feature(NodeFeature::MountGroup) {
+            return false;
+        }
+        let has_fs_type = self.csi.fs_type.as_ref().is_some_and(|kind| !kind.is_empty());
+        let is_single_node = self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
         match driver.fs_group_policy.as_deref() {
-            _ if self.read_only || self.is_block || client.has(Feature::MountGroup) => false,
             Some("None") => false,
             Some("File") => true,
-            _ => has_type && (self.is_inline || is_once),
+            _ => has_fs_type && (self.is_inline || is_single_node),
         }
     }
 
-    pub(super) fn capability(&self, client: &Client, fs_group: Option<i64>) -> VolumeCapability {
+    pub(super) fn volume_capability(
+        &self,
+        client: &DriverClient,
+        fs_group: Option<i64>,
+    ) -> VolumeCapability {
         let mode = match self.access_modes.first().map(String::as_str) {
             Some("ReadOnlyMany") => AccessMode::MultiNodeReaderOnly,
             Some("ReadWriteMany") => AccessMode::MultiNodeMultiWriter,
-            _ if !client.has(Feature::SingleNodeMultiWriter) => AccessMode::SingleNodeWriter,
+            _ if !client.has_feature(NodeFeature::SingleNodeMultiWriter) => {
+                AccessMode::SingleNodeWriter
+            }
             Some("ReadWriteOncePod") => AccessMode::SingleNodeSingleWriter,
             _ => AccessMode::SingleNodeMultiWriter,
         };
-        let group = fs_group.filter(|_| client.has(Feature::MountGroup));
+        let group = fs_group.filter(|_| client.has_feature(NodeFeature::MountGroup));
         VolumeCapability {
             block: self.is_block.then_some(()),
             mount: (!self.is_block).then(|| MountVolume {
@@ -129,42 +147,49 @@ impl Description {
                 mount_flags: self.mount_options.clone(),
                 volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
             }),
-            access_mode: Some(Choice { value: mode as i32 }),
+            access_mode: Some(EnumMessage { value: mode as i32 }),
         }
     }
 
     /// The staging path for the driver, if it stages this volume.
-    pub(super) fn staging_path(&self, client: &Client, volume: &Volume) -> Option<String> {
-        (client.has(Feature::Stage) && !self.is_inline).then(|| client.path(&volume.staging.path))
+    pub(super) fn staging_path(&self, client: &DriverClient, volume: &CsiVolume) -> Option<String> {
+        (client.has_feature(NodeFeature::Stage) && !self.is_inline)
+            .then(|| client.path_for_driver(&volume.staging.path))
     }
 
     /// Gathers the requests that stage and publish the volume.
-    pub(super) async fn requests(
+    pub(super) async fn build_stage_and_publish_requests(
         &self,
         api: &kube::Client,
-        client: &Client,
+        client: &DriverClient,
         driver: &CSIDriverSpec,
-        volume: &Volume,
-        request: &Request<'_>,
-    ) -> Result<(Option<Stage>, Publish)> {
-        let fs_group = spec(request.pod).security_context.as_ref().and_then(|one| one.fs_group);
+        volume: &CsiVolume,
+        request: &SetUpRequest<'_>,
+    ) -> Result<(Option<StageVolumeRequest>, PublishVolumeRequest)> {
+        let fs_group =
+            spec(request.pod).security_context.as_ref().and_then(|context| context.fs_group);
         let staging_path = self.staging_path(client, volume);
-        let mut publish = Publish {
+        let mut publish = PublishVolumeRequest {
             volume_id: self.csi.volume_handle.clone(),
-            publish_context: publish_context(api, &volume.record.attachment).await?,
+            publish_context: read_publish_context(api, &volume.record.attachment).await?,
             staging_target_path: staging_path.clone().unwrap_or_default(),
-            target_path: client.path(&volume.target.path),
-            volume_capability: Some(self.capability(client, fs_group)),
+            target_path: client.path_for_driver(&volume.target.path),
+            volume_capability: Some(self.volume_capability(client, fs_group)),
             readonly: self.read_only,
-            secrets: secrets(api, self.csi.node_publish_secret_ref.as_ref()).await?,
+            secrets: read_secret_data(api, self.csi.node_publish_secret_ref.as_ref()).await?,
             volume_context: self.csi.volume_attributes.clone().unwrap_or_default(),
         };
         let mut stage = None;
         if let Some(staging_target_path) = staging_path {
-            let Publish { volume_id, publish_context, volume_capability, volume_context, .. } =
-                publish.clone();
-            let secrets = secrets(api, self.csi.node_stage_secret_ref.as_ref()).await?;
-            stage = Some(Stage {
+            let PublishVolumeRequest {
+                volume_id,
+                publish_context,
+                volume_capability,
+                volume_context,
+                ..
+            } = publish.clone();
+            let secrets = read_secret_data(api, self.csi.node_stage_secret_ref.as_ref()).await?;
+            stage = Some(StageVolumeRequest {
                 volume_id,
                 publish_context,
                 staging_target_path,
@@ -175,54 +200,56 @@ impl Description {
         }
         // These replace attributes of the same name: drivers authorize by them.
         if driver.pod_info_on_mount == Some(true) {
-            publish.volume_context.extend(pod_info(request.pod, self.is_inline));
+            publish.volume_context.extend(pod_info_attributes(request.pod, self.is_inline));
         }
-        if let Some(tokens) = tokens(driver, request.lookup).await? {
-            let place = match driver.service_account_token_in_secrets {
+        if let Some(tokens) = request_tokens_as_json(driver, request.lookup).await? {
+            let destination = match driver.service_account_token_in_secrets {
                 Some(true) => &mut publish.secrets,
                 _ => &mut publish.volume_context,
             };
-            place.insert(TOKENS.to_owned(), tokens);
+            destination.insert(TOKENS_KEY.to_owned(), tokens);
         }
         Ok((stage, publish))
     }
 }
 
 /// The data of a Secret in any namespace.
-pub(super) async fn secrets(
+pub(super) async fn read_secret_data(
     api: &kube::Client,
-    named: Option<&SecretReference>,
-) -> Result<Strings> {
-    let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = named else {
-        return Ok(Strings::new());
+    reference: Option<&SecretReference>,
+) -> Result<StringMap> {
+    let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = reference else {
+        return Ok(StringMap::new());
     };
-    let found = in_time(Api::<Secret>::namespaced(api.clone(), namespace).get(name)).await;
-    let found =
-        found.with_context(|| format!("cannot read the {DRIVER}'s Secret {namespace}/{name}"))?;
-    let mut texts = Strings::new();
-    for (key, value) in found.data.unwrap_or_default() {
-        let binary =
+    let response =
+        with_api_timeout(Api::<Secret>::namespaced(api.clone(), namespace).get(name)).await;
+    let secret = response
+        .with_context(|| format!("cannot read the {DRIVER}'s Secret {namespace}/{name}"))?;
+    let mut texts = StringMap::new();
+    for (key, value) in secret.data.unwrap_or_default() {
+        let not_utf8_error =
             |_| anyhow!("{key} of Secret {namespace}/{name} is not UTF-8, as CSI requires");
-        let text = String::from_utf8(value.0).map_err(binary)?;
+        let text = String::from_utf8(value.0).map_err(not_utf8_error)?;
         texts.insert(key, text);
     }
     Ok(texts)
 }
 
 /// The values that the driver's controller has left for the node, such as a device's name.
-async fn publish_context(api: &kube::Client, attachment: &str) -> Result<Strings> {
+async fn read_publish_context(api: &kube::Client, attachment: &str) -> Result<StringMap> {
     if attachment.is_empty() {
-        return Ok(Strings::new());
+        return Ok(StringMap::new());
     }
-    let found = in_time(Api::<VolumeAttachment>::all(api.clone()).get(attachment)).await?;
-    let is_leaving = found.metadata.deletion_timestamp.is_some();
-    let status = found.status.filter(|status| status.attached && !is_leaving);
+    let volume_attachment =
+        with_api_timeout(Api::<VolumeAttachment>::all(api.clone()).get(attachment)).await?;
+    let is_terminating = volume_attachment.metadata.deletion_timestamp.is_some();
+    let status = volume_attachment.status.filter(|status| status.attached && !is_terminating);
     let status = status
         .with_context(|| format!("VolumeAttachment {attachment} is detached or being deleted"))?;
     Ok(status.attachment_metadata.unwrap_or_default())
 }
 
-fn pod_info(pod: &Pod, is_inline: bool) -> [(String, String); 5] {
+fn pod_info_attributes(pod: &Pod, is_inline: bool) -> [(String, String); 5] {
     [
         ("pod.name", pod.metadata.name.clone()),
         ("pod.namespace", pod.metadata.namespace.clone()),
@@ -234,25 +261,28 @@ fn pod_info(pod: &Pod, is_inline: bool) -> [(String, String); 5] {
 }
 
 /// The pod's tokens for the driver's `tokenRequests`, as JSON by audience.
-async fn tokens(driver: &CSIDriverSpec, lookup: &dyn Lookup) -> Result<Option<String>> {
+async fn request_tokens_as_json(
+    driver: &CSIDriverSpec,
+    lookup: &dyn Lookup,
+) -> Result<Option<String>> {
     let mut tokens = serde_json::Map::new();
-    for asked in driver.token_requests.as_deref().unwrap_or_default() {
+    for token_request in driver.token_requests.as_deref().unwrap_or_default() {
         let projection = ServiceAccountTokenProjection {
-            audience: (!asked.audience.is_empty()).then(|| asked.audience.clone()),
-            expiration_seconds: asked.expiration_seconds,
+            audience: (!token_request.audience.is_empty()).then(|| token_request.audience.clone()),
+            expiration_seconds: token_request.expiration_seconds,
             path: String::new(),
         };
-        let found = lookup.token(&projection).await.map_err(anyhow::Error::msg)?;
-        let expires = expiry(&found.token).unwrap_or(found.renew_at).to_string();
+        let issued = lookup.token(&projection).await.map_err(anyhow::Error::msg)?;
+        let expires = token_expiry_time(&issued.token).unwrap_or(issued.renew_at).to_string();
         tokens.insert(
-            asked.audience.clone(),
-            json!({"token": found.token, "expirationTimestamp": expires}),
+            token_request.audience.clone(),
+            json!({"token": issued.token, "expirationTimestamp": expires}),
         );
     }
     Ok((!tokens.is_empty()).then(|| Value::Object(tokens).to_string()))
 }
 
-fn expiry(token: &str) -> Option<Timestamp> {
+fn token_expiry_time(token: &str) -> Option<Timestamp> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     let claims: Value = serde_json::from_slice(&claims).ok()?;
     Timestamp::from_second(claims.get("exp")?.as_i64()?).ok()
@@ -263,17 +293,17 @@ mod tests {
     use super::*;
 
     /// A volume without an access mode is inline.
-    fn volume(mode: &str, fs_type: &str) -> Description {
-        Description {
+    fn describe_volume(mode: &str, fs_type: &str) -> VolumeDescription {
+        VolumeDescription {
             csi: CSIPersistentVolumeSource { fs_type: Some(fs_type.into()), ..Default::default() },
             is_inline: mode.is_empty(),
             access_modes: mode.split_whitespace().map(str::to_owned).collect(),
-            ..Description::default()
+            ..VolumeDescription::default()
         }
     }
 
-    fn client(feature: Feature) -> Client {
-        Client { features: vec![feature as i32], ..Client::default() }
+    fn client_with_feature(feature: NodeFeature) -> DriverClient {
+        DriverClient { features: vec![feature as i32], ..DriverClient::default() }
     }
 
     #[test]
@@ -286,10 +316,14 @@ mod tests {
             ("ReadWriteMany", [5, 5]),
         ] {
             let sent = |feature| {
-                volume(mode, "").capability(&client(feature), None).access_mode.unwrap().value
+                describe_volume(mode, "")
+                    .volume_capability(&client_with_feature(feature), None)
+                    .access_mode
+                    .unwrap()
+                    .value
             };
             assert_eq!(
-                [Feature::Stage, Feature::SingleNodeMultiWriter].map(sent),
+                [NodeFeature::Stage, NodeFeature::SingleNodeMultiWriter].map(sent),
                 expected,
                 "{mode}"
             );
@@ -299,21 +333,21 @@ mod tests {
     #[test]
     fn fs_group_follows_the_policy_or_goes_to_the_driver() {
         for (policy, mode, fs_type, feature, expected) in [
-            (None, "ReadWriteOnce", "ext4", Feature::Stage, (true, "")),
-            (None, "", "ext4", Feature::Stage, (true, "")),
-            (None, "ReadWriteOnce", "", Feature::Stage, (false, "")),
-            (None, "ReadWriteMany", "ext4", Feature::Stage, (false, "")),
-            (Some("File"), "ReadWriteMany", "", Feature::Stage, (true, "")),
-            (Some("None"), "ReadWriteOnce", "ext4", Feature::Stage, (false, "")),
-            (Some("File"), "ReadWriteOnce", "ext4", Feature::MountGroup, (false, "7")),
+            (None, "ReadWriteOnce", "ext4", NodeFeature::Stage, (true, "")),
+            (None, "", "ext4", NodeFeature::Stage, (true, "")),
+            (None, "ReadWriteOnce", "", NodeFeature::Stage, (false, "")),
+            (None, "ReadWriteMany", "ext4", NodeFeature::Stage, (false, "")),
+            (Some("File"), "ReadWriteMany", "", NodeFeature::Stage, (true, "")),
+            (Some("None"), "ReadWriteOnce", "ext4", NodeFeature::Stage, (false, "")),
+            (Some("File"), "ReadWriteOnce", "ext4", NodeFeature::MountGroup, (false, "7")),
         ] {
             let driver =
                 CSIDriverSpec { fs_group_policy: policy.map(str::to_owned), ..Default::default() };
-            let volume = volume(mode, fs_type);
-            let client = client(feature);
-            let sent = volume.capability(&client, Some(7)).mount.unwrap().volume_mount_group;
+            let volume = describe_volume(mode, fs_type);
+            let client = client_with_feature(feature);
+            let sent = volume.volume_capability(&client, Some(7)).mount.unwrap().volume_mount_group;
             assert_eq!(
-                (volume.takes_fs_group(&client, &driver), &*sent),
+                (volume.agent_applies_fs_group(&client, &driver), &*sent),
                 expected,
                 "{policy:?} {volume:?}"
             );
@@ -329,8 +363,8 @@ mod tests {
         ] {
             let volume_lifecycle_modes = listed.map(|mode| vec![mode.to_owned()]);
             let driver = CSIDriverSpec { volume_lifecycle_modes, ..Default::default() };
-            let allowed =
-                ["", "ReadWriteOnce"].map(|mode| volume(mode, "").check_mode(&driver).is_ok());
+            let allowed = ["", "ReadWriteOnce"]
+                .map(|mode| describe_volume(mode, "").check_lifecycle_mode(&driver).is_ok());
             assert_eq!(allowed, expected, "{listed:?}");
         }
     }

@@ -11,50 +11,50 @@ use std::time::Duration;
 use futures::future::join_all;
 use tracing::warn;
 
-use super::files::{Record, Volume, places};
+use super::files::{CsiVolume, Record, list_volume_locations};
 use crate::layout::Layout;
 use crate::volume::hanging::{detach_mounts, run_on_host};
 
 /// Time for a volume to take the data that the kernel has cached.
-const SYNC: Duration = Duration::from_secs(30);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The UIDs of the pods that have CSI volumes.
-pub(crate) fn pods(data_dir: &Path) -> BTreeSet<String> {
-    places(&Layout::of(data_dir)).into_iter().map(|place| place.pod_uid).collect()
+pub(crate) fn pods_with_csi_volumes(data_dir: &Path) -> BTreeSet<String> {
+    list_volume_locations(&Layout::of(data_dir)).into_iter().map(|place| place.pod_uid).collect()
 }
 
 /// Writes out and unmounts the volumes of pods whose containers are gone. Failures are only
 /// logged: the removal of the directories unmounts the rest.
-pub(crate) async fn unmount(data_dir: &Path, pods: &BTreeSet<String>) {
+pub(crate) async fn flush_and_unmount(data_dir: &Path, pods: &BTreeSet<String>) {
     let layout = Layout::of(data_dir);
     let mut targets = BTreeSet::new();
     let mut stagings = BTreeSet::new();
-    for place in places(&layout) {
+    for place in list_volume_locations(&layout) {
         if pods.contains(&place.pod_uid)
             && let Ok(Some(record)) = Record::read(&place)
         {
-            let Volume { staging, target, .. } = Volume::new(&layout, &place, record);
+            let CsiVolume { staging, target, .. } = CsiVolume::new(&layout, &place, record);
             targets.insert(target.path);
             stagings.insert(staging.path);
         }
     }
     // An unmount writes nothing while another container has a copy of the mount.
-    join_all(targets.clone().into_iter().map(sync)).await;
+    join_all(targets.clone().into_iter().map(flush_file_system)).await;
     let subpaths: BTreeSet<PathBuf> =
         pods.iter().map(|uid| data_dir.join("pods").join(uid).join("subpaths")).collect();
     for paths in [subpaths, targets, stagings] {
-        join_all(paths.into_iter().map(detach)).await;
+        join_all(paths.into_iter().map(detach_or_warn)).await;
     }
 }
 
-async fn sync(path: PathBuf) {
+async fn flush_file_system(path: PathBuf) {
     let args = [OsStr::new("-f"), path.as_os_str()];
-    if let Err(error) = run_on_host("sync", &args, SYNC).await {
+    if let Err(error) = run_on_host("sync", &args, SYNC_TIMEOUT).await {
         warn!(%error, ?path, "volume not synced");
     }
 }
 
-async fn detach(path: PathBuf) {
+async fn detach_or_warn(path: PathBuf) {
     if let Err(error) = detach_mounts(&path).await {
         warn!(%error, ?path, "volume not unmounted");
     }
@@ -63,7 +63,7 @@ async fn detach(path: PathBuf) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volume::driver::Place;
+    use crate::volume::driver::VolumeLocation;
     use crate::volume::mounts::ensure_tmpfs;
 
     #[tokio::test]
@@ -74,16 +74,19 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let layout = Layout::of(data.path());
         let dir = layout.pod_dir("a").join("volumes/kubernetes.io~csi/pv");
-        let place = Place { pod_uid: "a".into(), name: "pv".into(), dir };
-        let Volume { record, staging, target } = Volume::new(&layout, &place, Record::default());
+        let place = VolumeLocation { pod_uid: "a".into(), name: "pv".into(), dir };
+        let CsiVolume { record, staging, target } =
+            CsiVolume::new(&layout, &place, Record::default());
         for point in [&staging, &target] {
-            point.record(&record, Some(&point.path)).await.unwrap();
+            point.write_record(&record, Some(&point.path)).await.unwrap();
             ensure_tmpfs(&point.path, "mode=755").unwrap();
         }
-        for (ended, stays) in [(BTreeSet::new(), true), (pods(data.path()), false)] {
-            unmount(data.path(), &ended).await;
-            assert_eq!(target.is_mounted().await.unwrap(), stays);
-            assert_eq!(staging.is_mounted().await.unwrap(), stays);
+        for (ended, is_still_mounted) in
+            [(BTreeSet::new(), true), (pods_with_csi_volumes(data.path()), false)]
+        {
+            flush_and_unmount(data.path(), &ended).await;
+            assert_eq!(target.is_mounted().await.unwrap(), is_still_mounted);
+            assert_eq!(staging.is_mounted().await.unwrap(), is_still_mounted);
         }
     }
 }

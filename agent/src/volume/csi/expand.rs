@@ -20,35 +20,35 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::client::{CallError, EXPAND};
-use super::describe::{Description, secrets};
-use super::files::Volume;
-use super::operations::Progress;
-use super::proto::{CapacityRange, Expand};
-use super::{Csi, Lock, in_time, watch_one};
+use super::describe::{VolumeDescription, read_secret_data};
+use super::files::CsiVolume;
+use super::operations::KnownVolumeState;
+use super::proto::{CapacityRange, ExpandVolumeRequest};
+use super::{Csi, VolumeLock, watch_single_object, with_api_timeout};
 use crate::events::{About, Severity};
 
 const STORAGE: &str = "storage";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
-const ERROR: &str = "NodeResizeError";
+const ERROR_CONDITION: &str = "NodeResizeError";
 /// The conditions that end with an expansion.
-const CONDITIONS: [&str; 4] =
-    ["Resizing", "FileSystemResizePending", "ControllerResizeError", ERROR];
+const RESIZE_CONDITIONS: [&str; 4] =
+    ["Resizing", "FileSystemResizePending", "ControllerResizeError", ERROR_CONDITION];
 /// The resizer's note that the controller does all the work.
-const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
+const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(120);
 
 /// Expands one volume of one pod.
 pub(super) struct Expander {
     pub(super) csi: Csi,
-    pub(super) volume: Volume,
-    pub(super) description: Description,
+    pub(super) volume: CsiVolume,
+    pub(super) description: VolumeDescription,
     pub(super) claim: Key,
     pub(super) pod: About,
 }
 
 #[derive(Debug, PartialEq)]
-enum Step {
+enum ExpansionStep {
     /// Expand, and report it in the claim.
     Finish(Quantity),
     /// Expand a `ReadWriteMany` volume whose claim another node has updated.
@@ -57,9 +57,9 @@ enum Step {
 
 impl Expander {
     /// Expands after each change, until `stop`. A call to the driver is not cut short.
-    pub(super) async fn follow(self, lock: Lock, stop: CancellationToken) {
-        let mut claim = watch_one(self.claims(), &self.claim.name);
-        let mut volume = watch_one(self.volumes(), &self.volume.record.name);
+    pub(super) async fn watch_and_expand(self, lock: VolumeLock, stop: CancellationToken) {
+        let mut claim = watch_single_object(self.claims_api(), &self.claim.name);
+        let mut volume = watch_single_object(self.volumes_api(), &self.volume.record.name);
         loop {
             let has_changed = tokio::select! {
                 () = stop.cancelled() => return,
@@ -67,36 +67,40 @@ impl Expander {
                 change = volume.next() => matches!(change, Change::Put(_)),
             };
             if has_changed {
-                self.persist(&lock, &stop).await;
+                self.expand_with_retries(&lock, &stop).await;
             }
         }
     }
 
-    async fn persist(&self, lock: &Lock, stop: &CancellationToken) {
-        let mut pause = RETRY_MIN;
+    async fn expand_with_retries(&self, lock: &VolumeLock, stop: &CancellationToken) {
+        let mut back_off = RETRY_MIN;
         loop {
             let mut progress = lock.lock().await;
-            if stop.is_cancelled() || self.attempt(&mut progress).await {
+            if stop.is_cancelled() || self.try_expand(&mut progress).await {
                 return;
             }
             drop(progress);
-            stop.run_until_cancelled(tokio::time::sleep(pause)).await;
-            pause = pause.saturating_mul(2).min(RETRY_MAX);
+            stop.run_until_cancelled(tokio::time::sleep(back_off)).await;
+            back_off = back_off.saturating_mul(2).min(RETRY_MAX);
         }
     }
 
     /// Expands the volume if that is due. Returns false if it should be tried again.
-    pub(super) async fn attempt(&self, progress: &mut Progress) -> bool {
-        let Ok(claim) = in_time(self.claims().get(&self.claim.name)).await else { return false };
+    pub(super) async fn try_expand(&self, progress: &mut KnownVolumeState) -> bool {
+        let Ok(claim) = with_api_timeout(self.claims_api().get(&self.claim.name)).await else {
+            return false;
+        };
         let name = &self.volume.record.name;
-        let Ok(volume) = in_time(self.volumes().get(name)).await else { return false };
-        let Some(step) = plan(&claim, &volume, progress.size_bytes) else {
-            progress.size_bytes = progress.size_bytes.or(capacity(&claim).map(bytes));
+        let Ok(volume) = with_api_timeout(self.volumes_api().get(name)).await else { return false };
+        let Some(step) = plan_expansion(&claim, &volume, progress.size_bytes) else {
+            progress.size_bytes =
+                progress.size_bytes.or(reported_capacity(&claim).map(quantity_in_bytes));
             return true;
         };
-        let about = [self.pod.clone(), About::of("PersistentVolumeClaim", &claim.metadata)];
-        let done = self.apply(claim, &step, progress).await;
-        let (severity, reason, outcome) = match &done {
+        let event_subjects =
+            [self.pod.clone(), About::from_metadata("PersistentVolumeClaim", &claim.metadata)];
+        let result = self.apply_expansion(claim, &step, progress).await;
+        let (severity, reason, outcome) = match &result {
             Ok(()) => (
                 Severity::Normal,
                 "FileSystemResizeSuccessful",
@@ -108,7 +112,7 @@ impl Expander {
                 format!("failed for volume {name:?}: {error:#}"),
             ),
         };
-        for about in about {
+        for about in event_subjects {
             self.csi.recorder.about(
                 about,
                 severity,
@@ -116,116 +120,135 @@ impl Expander {
                 format!("MountVolume.NodeExpandVolume {outcome}"),
             );
         }
-        done.is_ok() || self.description.read_only
+        result.is_ok() || self.description.read_only
     }
 
-    async fn apply(
+    async fn apply_expansion(
         &self,
         mut claim: PersistentVolumeClaim,
-        step: &Step,
-        progress: &mut Progress,
+        step: &ExpansionStep,
+        progress: &mut KnownVolumeState,
     ) -> Result<()> {
         anyhow::ensure!(
             !self.description.read_only,
             "it is read-only; a pod must mount it for writing"
         );
         let size = match step {
-            Step::CatchUp(size) => return self.call(size, progress).await,
-            Step::Finish(size) => size,
+            ExpansionStep::CatchUp(size) => return self.call_node_expand(size, progress).await,
+            ExpansionStep::Finish(size) => size,
         };
-        if let Some(phase) = phase(claim.status.get_or_insert_default()) {
+        if let Some(phase) = resize_phase_mut(claim.status.get_or_insert_default()) {
             IN_PROGRESS.clone_into(phase);
-            claim = self.write(&claim).await?;
+            claim = self.write_claim_status(&claim).await?;
         }
-        let done = self.call(size, progress).await;
+        let result = self.call_node_expand(size, progress).await;
         let status = claim.status.get_or_insert_default();
-        match done.as_ref().map_err(|error| error.downcast_ref::<CallError>()) {
-            Ok(()) => mark_finished(status, size),
-            Err(Some(error)) if !error.is_uncertain() => {
-                mark_failed(status, error.code(), error.to_string())
+        match result.as_ref().map_err(|error| error.downcast_ref::<CallError>()) {
+            Ok(()) => mark_expansion_finished(status, size),
+            Err(Some(error)) if !error.has_unknown_outcome() => {
+                mark_expansion_failed(status, error.code(), error.to_string())
             }
-            Err(_) => return done,
+            Err(_) => return result,
         }
-        done.and(self.write(&claim).await.map(drop))
+        result.and(self.write_claim_status(&claim).await.map(drop))
     }
 
-    async fn call(&self, size: &Quantity, progress: &mut Progress) -> Result<()> {
+    async fn call_node_expand(
+        &self,
+        size: &Quantity,
+        progress: &mut KnownVolumeState,
+    ) -> Result<()> {
         let Self { csi, volume, description, .. } = self;
         let client = csi.connect(&description.csi.driver).await?;
-        let request = Expand {
+        let request = ExpandVolumeRequest {
             volume_id: volume.record.volume_handle.clone(),
-            volume_path: client.path(&volume.target.path),
-            capacity_range: Some(CapacityRange { required_bytes: bytes(size) }),
+            volume_path: client.path_for_driver(&volume.target.path),
+            capacity_range: Some(CapacityRange { required_bytes: quantity_in_bytes(size) }),
             staging_target_path: description.staging_path(&client, volume).unwrap_or_default(),
-            volume_capability: Some(description.capability(&client, None)),
-            secrets: secrets(&csi.api, description.csi.node_expand_secret_ref.as_ref()).await?,
+            volume_capability: Some(description.volume_capability(&client, None)),
+            secrets: read_secret_data(&csi.api, description.csi.node_expand_secret_ref.as_ref())
+                .await?,
         };
         client.call::<()>(EXPAND, request).await?;
-        progress.size_bytes = Some(bytes(size));
+        progress.size_bytes = Some(quantity_in_bytes(size));
         Ok(())
     }
 
-    async fn write(&self, claim: &PersistentVolumeClaim) -> Result<PersistentVolumeClaim> {
-        in_time(self.claims().replace_status(&self.claim.name, &PostParams::default(), claim)).await
+    async fn write_claim_status(
+        &self,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<PersistentVolumeClaim> {
+        with_api_timeout(self.claims_api().replace_status(
+            &self.claim.name,
+            &PostParams::default(),
+            claim,
+        ))
+        .await
     }
 
-    fn claims(&self) -> Api<PersistentVolumeClaim> {
+    fn claims_api(&self) -> Api<PersistentVolumeClaim> {
         Api::namespaced(self.csi.api.clone(), &self.claim.namespace)
     }
 
-    fn volumes(&self) -> Api<PersistentVolume> {
+    fn volumes_api(&self) -> Api<PersistentVolume> {
         Api::all(self.csi.api.clone())
     }
 }
 
-fn plan(
+fn plan_expansion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-    bytes_here: Option<i64>,
-) -> Option<Step> {
+    bytes_on_node: Option<i64>,
+) -> Option<ExpansionStep> {
     let status = claim.status.as_ref()?;
-    let reported = capacity(claim)?;
+    let reported = reported_capacity(claim)?;
     let spec = volume.spec.as_ref()?;
     let disk = spec.capacity.as_ref()?.get(STORAGE)?;
-    let allocated = status.allocated_resources.as_ref().and_then(|all| all.get(STORAGE));
-    let is_behind = bytes_here.is_some_and(|here| here < bytes(reported))
+    let allocated =
+        status.allocated_resources.as_ref().and_then(|resources| resources.get(STORAGE));
+    let is_behind = bytes_on_node
+        .is_some_and(|node_bytes| node_bytes < quantity_in_bytes(reported))
         && spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteMany")
-        && !claim.annotations().contains_key(NOT_REQUIRED);
-    let phase = status.allocated_resource_statuses.as_ref().and_then(|all| all.get(STORAGE));
-    let has = |kind: &str| status.conditions.iter().flatten().any(|one| one.type_ == kind);
-    let is_handed_over =
-        has("FileSystemResizePending") || (allocated.is_none() && !has("Resizing"));
+        && !claim.annotations().contains_key(NOT_REQUIRED_ANNOTATION);
+    let phase =
+        status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get(STORAGE));
+    let has_condition =
+        |kind: &str| status.conditions.iter().flatten().any(|condition| condition.type_ == kind);
+    let is_handed_over = has_condition("FileSystemResizePending")
+        || (allocated.is_none() && !has_condition("Resizing"));
     match phase.map(String::as_str) {
         Some("NodeResizePending" | IN_PROGRESS) => {
-            Some(Step::Finish(allocated.unwrap_or(disk).clone()))
+            Some(ExpansionStep::Finish(allocated.unwrap_or(disk).clone()))
         }
         Some(_) => None,
         // Older resizers and Longhorn's write no phase.
-        None if is_handed_over && bytes(disk) > bytes(reported) => Some(Step::Finish(disk.clone())),
-        None => is_behind.then(|| Step::CatchUp(reported.clone())),
+        None if is_handed_over && quantity_in_bytes(disk) > quantity_in_bytes(reported) => {
+            Some(ExpansionStep::Finish(disk.clone()))
+        }
+        None => is_behind.then(|| ExpansionStep::CatchUp(reported.clone())),
     }
 }
 
-fn mark_finished(status: &mut PersistentVolumeClaimStatus, size: &Quantity) {
+fn mark_expansion_finished(status: &mut PersistentVolumeClaimStatus, size: &Quantity) {
     status.capacity.get_or_insert_default().insert(STORAGE.to_owned(), size.clone());
-    status.allocated_resource_statuses.take_if(|all| {
-        all.remove(STORAGE);
-        all.is_empty()
+    status.allocated_resource_statuses.take_if(|statuses| {
+        statuses.remove(STORAGE);
+        statuses.is_empty()
     });
-    status.conditions.take_if(|all| {
-        all.retain(|one| !CONDITIONS.contains(&one.type_.as_str()));
-        all.is_empty()
+    status.conditions.take_if(|conditions| {
+        conditions.retain(|condition| !RESIZE_CONDITIONS.contains(&condition.type_.as_str()));
+        conditions.is_empty()
     });
 }
 
-fn mark_failed(status: &mut PersistentVolumeClaimStatus, code: Code, message: String) {
+fn mark_expansion_failed(status: &mut PersistentVolumeClaimStatus, code: Code, message: String) {
     if matches!(code, Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
-        && let Some(phase) = phase(status)
+        && let Some(phase) = resize_phase_mut(status)
     {
         "NodeResizeInfeasible".clone_into(phase);
     }
     let condition = PersistentVolumeClaimCondition {
-        type_: ERROR.to_owned(),
+        type_: ERROR_CONDITION.to_owned(),
         status: "True".to_owned(),
         message: Some(message),
         last_transition_time: Some(Time(skiff_clock::now())),
@@ -234,15 +257,15 @@ fn mark_failed(status: &mut PersistentVolumeClaimStatus, code: Code, message: St
     skiff_api::conditions::set(status.conditions.get_or_insert_default(), condition);
 }
 
-fn phase(status: &mut PersistentVolumeClaimStatus) -> Option<&mut String> {
+fn resize_phase_mut(status: &mut PersistentVolumeClaimStatus) -> Option<&mut String> {
     status.allocated_resource_statuses.as_mut()?.get_mut(STORAGE)
 }
 
-fn capacity(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+fn reported_capacity(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.status.as_ref()?.capacity.as_ref()?.get(STORAGE)
 }
 
-fn bytes(size: &Quantity) -> i64 {
+fn quantity_in_bytes(size: &Quantity) -> i64 {
     size.0.parse().map_or(0, skiff_api::quantity::Quantity::bytes)
 }
 
@@ -252,7 +275,7 @@ mod tests {
 
     use super::*;
 
-    fn claim(capacity: &str, phase: Option<&str>) -> PersistentVolumeClaim {
+    fn claim_with_status(capacity: &str, phase: Option<&str>) -> PersistentVolumeClaim {
         let status = json!({
             "capacity": {STORAGE: capacity},
             "allocatedResources": phase.map(|_| json!({STORAGE: "2Gi"})),
@@ -266,15 +289,24 @@ mod tests {
         let size = |text: &str| Quantity(text.into());
         for (capacity, phase, mode, expected) in [
             ("1Gi", Some("ControllerResizeInProgress"), "ReadWriteOnce", None),
-            ("1Gi", Some("NodeResizePending"), "ReadWriteOnce", Some(Step::Finish(size("2Gi")))),
-            ("1Gi", Some(IN_PROGRESS), "ReadWriteOnce", Some(Step::Finish(size("2Gi")))),
+            (
+                "1Gi",
+                Some("NodeResizePending"),
+                "ReadWriteOnce",
+                Some(ExpansionStep::Finish(size("2Gi"))),
+            ),
+            ("1Gi", Some(IN_PROGRESS), "ReadWriteOnce", Some(ExpansionStep::Finish(size("2Gi")))),
             ("1Gi", Some("NodeResizeInfeasible"), "ReadWriteOnce", None),
-            ("1Gi", None, "ReadWriteOnce", Some(Step::Finish(size("3Gi")))),
+            ("1Gi", None, "ReadWriteOnce", Some(ExpansionStep::Finish(size("3Gi")))),
             ("3072Mi", None, "ReadWriteOnce", None),
-            ("3Gi", None, "ReadWriteMany", Some(Step::CatchUp(size("3Gi")))),
+            ("3Gi", None, "ReadWriteMany", Some(ExpansionStep::CatchUp(size("3Gi")))),
         ] {
             let volume = json!({"spec": {"capacity": {STORAGE: "3Gi"}, "accessModes": [mode]}});
-            let step = plan(&claim(capacity, phase), &from_value(volume).unwrap(), Some(1 << 30));
+            let step = plan_expansion(
+                &claim_with_status(capacity, phase),
+                &from_value(volume).unwrap(),
+                Some(1 << 30),
+            );
             assert_eq!(step, expected, "{capacity} {phase:?} {mode}");
         }
     }
@@ -285,21 +317,24 @@ mod tests {
         for (kind, expands) in [("Resizing", false), ("FileSystemResizePending", true)] {
             let conditions = json!([{"type": kind, "status": "True"}]);
             let claim = json!({"status": {"capacity": {STORAGE: "1Gi"}, "conditions": conditions}});
-            assert_eq!(plan(&from_value(claim).unwrap(), &volume, None).is_some(), expands);
+            assert_eq!(
+                plan_expansion(&from_value(claim).unwrap(), &volume, None).is_some(),
+                expands
+            );
         }
     }
 
     #[test]
     fn a_success_clears_the_failures() {
-        let mut status = claim("1Gi", Some(IN_PROGRESS)).status.unwrap();
+        let mut status = claim_with_status("1Gi", Some(IN_PROGRESS)).status.unwrap();
         for (code, expected) in
             [(Code::Internal, IN_PROGRESS), (Code::OutOfRange, "NodeResizeInfeasible")]
         {
-            mark_failed(&mut status, code, String::new());
-            assert_eq!(phase(&mut status).unwrap().as_str(), expected);
+            mark_expansion_failed(&mut status, code, String::new());
+            assert_eq!(resize_phase_mut(&mut status).unwrap().as_str(), expected);
             assert_eq!(status.conditions.as_ref().unwrap().len(), 1);
         }
-        mark_finished(&mut status, &Quantity("2Gi".into()));
+        mark_expansion_finished(&mut status, &Quantity("2Gi".into()));
         assert_eq!(
             json!(status),
             json!({"capacity": {STORAGE: "2Gi"}, "allocatedResources": {STORAGE: "2Gi"}})

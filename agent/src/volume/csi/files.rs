@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use skiff_files::Access;
 
-use crate::error::tolerate;
+use crate::error::ignore_error_kind;
 use crate::layout::Layout;
-use crate::volume::driver::Place;
-use crate::volume::{blocking, mount_points, mounts};
+use crate::volume::driver::VolumeLocation;
+use crate::volume::{mount_points, mounts, run_blocking};
 
 pub(super) const PLUGIN: &str = "kubernetes.io~csi";
-const RECORD: &str = "vol_data.json";
+const RECORD_FILE: &str = "vol_data.json";
 
 /// The content of `vol_data.json`. Other readers expect only strings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -37,8 +37,8 @@ pub(super) struct Record {
 }
 
 impl Record {
-    pub(super) fn read(place: &Place) -> Result<Option<Self>> {
-        let file = place.dir.join(RECORD);
+    pub(super) fn read(place: &VolumeLocation) -> Result<Option<Self>> {
+        let file = place.dir.join(RECORD_FILE);
         let read = match std::fs::read(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read.and_then(|bytes| Ok(Some(serde_json::from_slice::<Self>(&bytes)?))),
@@ -54,43 +54,46 @@ impl Record {
 
 /// A path that a driver mounts. While its record exists, the driver may have done so.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Point {
+pub(super) struct DriverMountPoint {
     pub(super) path: PathBuf,
-    record: PathBuf,
+    record_file: PathBuf,
 }
 
-impl Point {
+impl DriverMountPoint {
     /// The target of a file system within the pod's directory.
-    pub(super) fn in_pod(place: &Place) -> Self {
-        Self { path: place.dir.join("mount"), record: place.dir.join(RECORD) }
+    pub(super) fn in_pod(place: &VolumeLocation) -> Self {
+        Self { path: place.dir.join("mount"), record_file: place.dir.join(RECORD_FILE) }
     }
 
     /// In doubt, true.
     pub(super) fn is_recorded(&self) -> bool {
-        self.record.try_exists().unwrap_or(true)
+        self.record_file.try_exists().unwrap_or(true)
     }
 
     /// Creates `dir`, and writes the record durably.
-    pub(super) async fn record(&self, record: &Record, dir: Option<&Path>) -> Result<()> {
-        let file = self.record.clone();
+    pub(super) async fn write_record(&self, record: &Record, dir: Option<&Path>) -> Result<()> {
+        let file = self.record_file.clone();
         let dir = dir.map(Path::to_owned);
         let text = serde_json::to_vec(record)?;
         let write = move || {
             for dir in file.parent().into_iter().chain(dir.as_deref()) {
-                create_dir(dir)?;
+                create_dir_without_stat(dir)?;
             }
             skiff_files::ensure(&file, &text, Access::Public)
         };
-        blocking(write).await.with_context(|| format!("cannot write {}", self.record.display()))
+        run_blocking(write)
+            .await
+            .with_context(|| format!("cannot write {}", self.record_file.display()))
     }
 
     /// Removes the record, and the directories that are empty without it.
-    pub(super) fn forget(&self) -> Result<()> {
-        let removed = tolerate(ErrorKind::NotFound, std::fs::remove_file(&self.record));
-        removed.with_context(|| format!("cannot remove {}", self.record.display()))?;
+    pub(super) fn remove_record(&self) -> Result<()> {
+        let removed =
+            ignore_error_kind(ErrorKind::NotFound, std::fs::remove_file(&self.record_file));
+        removed.with_context(|| format!("cannot remove {}", self.record_file.display()))?;
         // Directories that other volumes share stay.
-        let own = self.path.parent().filter(|dir| !dir.ends_with("volumeDevices/staging"));
-        for dir in self.record.parent().into_iter().chain(own) {
+        let volume_dir = self.path.parent().filter(|dir| !dir.ends_with("volumeDevices/staging"));
+        for dir in self.record_file.parent().into_iter().chain(volume_dir) {
             let _ = std::fs::remove_dir(dir);
         }
         Ok(())
@@ -98,31 +101,39 @@ impl Point {
 
     /// Whether there is a mount at the path or, as with Ceph's staging, below it.
     pub(super) async fn is_mounted(&self) -> Result<bool> {
-        self.on_host(|path| Ok(!mount_points::outermost(path)?.is_empty())).await
+        self.run_in_host_namespace(|path| {
+            Ok(!mount_points::outermost_mount_points(path)?.is_empty())
+        })
+        .await
     }
 
     /// Whether the path is a directory of the node's own disk.
     pub(super) async fn is_plain_directory(&self) -> Result<bool> {
-        let is_dir = |path: &Path| Ok(path.symlink_metadata().is_ok_and(|found| found.is_dir()));
-        Ok(!self.is_mounted().await? && self.on_host(is_dir).await?)
+        let is_dir =
+            |path: &Path| Ok(path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()));
+        Ok(!self.is_mounted().await? && self.run_in_host_namespace(is_dir).await?)
     }
 
     pub(super) async fn exists(&self) -> Result<bool> {
-        let found = mounts::may_hang(&self.path, mounts::ANSWER, Path::try_exists).await;
-        found.with_context(|| format!("cannot check {}", self.path.display()))
+        let exists =
+            mounts::run_with_hang_timeout(&self.path, mounts::RESPONSE_TIMEOUT, Path::try_exists)
+                .await;
+        exists.with_context(|| format!("cannot check {}", self.path.display()))
     }
 
     /// Removes the unmounted path unless it holds data. Returns whether it is gone.
     pub(super) async fn remove_if_empty(&self) -> Result<bool> {
-        self.on_host(|path| {
-            let removed = path.symlink_metadata().and_then(|found| match found.is_dir() {
-                true => std::fs::remove_dir(path),
-                false if found.is_file() && found.len() > 0 => {
+        self.run_in_host_namespace(|path| {
+            let removed = path.symlink_metadata().and_then(|metadata| {
+                if metadata.is_dir() {
+                    std::fs::remove_dir(path)
+                } else if metadata.is_file() && metadata.len() > 0 {
                     Err(ErrorKind::DirectoryNotEmpty.into())
+                } else {
+                    std::fs::remove_file(path)
                 }
-                false => std::fs::remove_file(path),
             });
-            match tolerate(ErrorKind::NotFound, removed) {
+            match ignore_error_kind(ErrorKind::NotFound, removed) {
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(false),
                 removed => removed.map(|()| true),
             }
@@ -132,32 +143,36 @@ impl Point {
 
     /// Runs work that asks no server. It must not queue behind a call that hangs in the mount:
     /// such a call outlasts a lazy unmount.
-    async fn on_host(&self, work: fn(&Path) -> io::Result<bool>) -> Result<bool> {
+    async fn run_in_host_namespace(&self, work: fn(&Path) -> io::Result<bool>) -> Result<bool> {
         let path = self.path.clone();
-        let done = blocking(move || mounts::in_host_namespace(|| work(&path))).await;
+        let done = run_blocking(move || mounts::in_host_namespace(|| work(&path))).await;
         done.with_context(|| format!("cannot check {}", self.path.display()))
     }
 }
 
 /// One volume of one pod.
 #[derive(Debug, Clone)]
-pub(super) struct Volume {
+pub(super) struct CsiVolume {
     pub(super) record: Record,
     /// Shared by the pods of this node.
-    pub(super) staging: Point,
-    pub(super) target: Point,
+    pub(super) staging: DriverMountPoint,
+    pub(super) target: DriverMountPoint,
 }
 
-impl Volume {
-    pub(super) fn new(layout: &Layout, place: &Place, record: Record) -> Self {
+impl CsiVolume {
+    pub(super) fn new(layout: &Layout, place: &VolumeLocation, record: Record) -> Self {
         let root = layout.plugins().join("kubernetes.io/csi");
-        let dir = root.join(&record.driver_name).join(sha256(&record.volume_handle));
-        let mut staging = Point { path: dir.join("globalmount"), record: dir.join(RECORD) };
-        let mut target = Point::in_pod(place);
+        let dir = root.join(&record.driver_name).join(sha256_hex(&record.volume_handle));
+        let mut staging =
+            DriverMountPoint { path: dir.join("globalmount"), record_file: dir.join(RECORD_FILE) };
+        let mut target = DriverMountPoint::in_pod(place);
         if record.volume_mode == "Block" {
-            let of_volume = |part: &str| root.join("volumeDevices").join(part).join(&place.name);
-            staging = Point { path: of_volume("staging"), record: of_volume("data").join(RECORD) };
-            target.path = of_volume("publish").join(&place.pod_uid);
+            let device_path = |part: &str| root.join("volumeDevices").join(part).join(&place.name);
+            staging = DriverMountPoint {
+                path: device_path("staging"),
+                record_file: device_path("data").join(RECORD_FILE),
+            };
+            target.path = device_path("publish").join(&place.pod_uid);
         }
         Self { record, staging, target }
     }
@@ -165,45 +180,50 @@ impl Volume {
 
 /// Moves files that a pod wrote to a claim's unmounted target out of the pod's directory, before
 /// that is removed without the driver.
-pub(crate) async fn keep_stray_data(layout: &Layout, pod_uid: &str) -> Result<()> {
-    for place in places(layout) {
-        let target = Point::in_pod(&place);
+pub(crate) async fn rescue_files_outside_volumes(layout: &Layout, pod_uid: &str) -> Result<()> {
+    for place in list_volume_locations(layout) {
+        let target = DriverMountPoint::in_pod(&place);
         let record = Record::read(&place);
         if place.pod_uid == pod_uid
             && !matches!(record, Ok(Some(record)) if record.volume_lifecycle_mode == "Ephemeral")
             && target.is_plain_directory().await?
             && !target.remove_if_empty().await?
         {
-            let kept = layout.kubelet_dir().join("kept").join(&place.name).join(pod_uid);
-            let moved = create_dir(&kept).and_then(|()| std::fs::rename(&target.path, &kept));
+            let rescue_dir = layout.kubelet_dir().join("kept").join(&place.name).join(pod_uid);
+            let moved = create_dir_without_stat(&rescue_dir)
+                .and_then(|()| std::fs::rename(&target.path, &rescue_dir));
             moved
                 .with_context(|| format!("cannot keep {}; move it away", target.path.display()))?;
-            tracing::warn!(path = %kept.display(), "files that never reached their volume are kept");
+            tracing::warn!(path = %rescue_dir.display(), "files that never reached their volume are kept");
         }
     }
     Ok(())
 }
 
 /// The places of all CSI volumes on disk.
-pub(super) fn places(layout: &Layout) -> Vec<Place> {
+pub(super) fn list_volume_locations(layout: &Layout) -> Vec<VolumeLocation> {
     let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let name = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
     let mut places = Vec::new();
     for pod in entries(layout.pods()) {
         for volume in entries(pod.path().join("volumes").join(PLUGIN)) {
-            places.push(Place { pod_uid: name(&pod), name: name(&volume), dir: volume.path() });
+            places.push(VolumeLocation {
+                pod_uid: name(&pod),
+                name: name(&volume),
+                dir: volume.path(),
+            });
         }
     }
     places
 }
 
-pub(super) fn sha256(text: &str) -> String {
+pub(super) fn sha256_hex(text: &str) -> String {
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Does not look at a `dir` that exists: it may be a mount that is stale or hangs.
-fn create_dir(dir: &Path) -> io::Result<()> {
+fn create_dir_without_stat(dir: &Path) -> io::Result<()> {
     dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    let made = rustix::fs::mkdir(dir, rustix::fs::Mode::from_raw_mode(0o750));
-    tolerate(ErrorKind::AlreadyExists, made.map_err(io::Error::from))
+    let created = rustix::fs::mkdir(dir, rustix::fs::Mode::from_raw_mode(0o750));
+    ignore_error_kind(ErrorKind::AlreadyExists, created.map_err(io::Error::from))
 }

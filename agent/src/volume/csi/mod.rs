@@ -42,18 +42,20 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::driver::{Driver, Mounted, Place, Request, Source, Usage};
+use super::driver::{
+    Driver, MountedVolume, SetUpRequest, StorageUsage, VolumeLocation, VolumeSource,
+};
 use crate::error::StepError;
 use crate::events::{About, Recorder, Severity};
 use crate::layout::Layout;
-use client::Client;
-use describe::Description;
+use client::DriverClient;
+use describe::VolumeDescription;
 use expand::Expander;
-use files::{Point, Record, Volume};
-use proto::Feature;
-use state::{Lock, State};
+use files::{CsiVolume, DriverMountPoint, Record};
+use proto::NodeFeature;
+use state::{CsiState, VolumeLock};
 
-pub(super) use files::keep_stray_data;
+pub(super) use files::rescue_files_outside_volumes;
 
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait before a driver counts as missing: after a restart, pods and sockets are found together.
@@ -61,9 +63,9 @@ const DRIVER_WAIT: Duration = Duration::from_secs(1);
 /// Wait before a missing attachment is an error. The controller reports known causes earlier.
 const ATTACH_WAIT: Duration = Duration::from_secs(60);
 /// Time after which the pod is told that its driver is slow.
-const SLOW: Duration = Duration::from_secs(10);
+const SLOW_OPERATION_THRESHOLD: Duration = Duration::from_secs(10);
 /// Interval for `requiresRepublish`. Tokens have at least two minutes left when they are sent.
-const REPUBLISH: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The driver for all `csi` volumes, and the handler of their plug-ins. Clones share their state.
 #[derive(Clone)]
@@ -73,40 +75,44 @@ pub(crate) struct Csi {
     layout: Layout,
     recorder: Recorder,
     /// Makes the pod with this UID try its volumes again.
-    wake: Arc<dyn Fn(&str) + Send + Sync>,
+    wake_pod: Arc<dyn Fn(&str) + Send + Sync>,
     cancel: CancellationToken,
-    state: watch::Sender<State>,
+    state: watch::Sender<CsiState>,
     volumes_changed: Arc<Notify>,
     drivers_changed: Arc<Notify>,
     /// Held while the drivers are written to the API.
-    reporting: Arc<Mutex<()>>,
+    driver_report_lock: Arc<Mutex<()>>,
 }
 
 #[async_trait]
 impl Driver for Csi {
-    fn plugin(&self) -> &'static str {
+    fn plugin_name(&self) -> &'static str {
         files::PLUGIN
     }
 
-    fn handles(&self, source: Source<'_>) -> bool {
+    fn handles(&self, source: VolumeSource<'_>) -> bool {
         match source {
-            Source::Inline(volume) => volume.csi.is_some(),
-            Source::Persistent(_) => source.spec().is_some_and(|spec| spec.csi.is_some()),
+            VolumeSource::Inline(volume) => volume.csi.is_some(),
+            VolumeSource::Persistent(_) => source.spec().is_some_and(|spec| spec.csi.is_some()),
         }
     }
 
-    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, StepError> {
-        Ok(self.mount(request).await?)
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+        Ok(self.stage_and_publish(request).await?)
     }
 
-    async fn tear_down(&self, place: &Place) -> Result<(), StepError> {
-        Ok(self.unmount(place).await?)
+    async fn tear_down(&self, place: &VolumeLocation) -> Result<(), StepError> {
+        Ok(self.unpublish_and_unstage(place).await?)
     }
 
-    async fn usage(&self, place: &Place, path: &Path) -> Result<Option<Usage>, StepError> {
+    async fn usage(
+        &self,
+        place: &VolumeLocation,
+        path: &Path,
+    ) -> Result<Option<StorageUsage>, StepError> {
         let Some(record) = Record::read(place)? else { return Ok(None) };
         let client = self.connect(&record.driver_name).await?;
-        Ok(client.usage(&record.volume_handle, path).await.map_err(anyhow::Error::from)?)
+        Ok(client.volume_usage(&record.volume_handle, path).await.map_err(anyhow::Error::from)?)
     }
 }
 
@@ -124,16 +130,16 @@ impl Csi {
             node: config.node_name.clone(),
             layout: Layout::of(&config.data_dir),
             recorder,
-            wake: Arc::new(wake),
+            wake_pod: Arc::new(wake),
             cancel,
             state: watch::Sender::default(),
             volumes_changed: Arc::default(),
             drivers_changed: Arc::default(),
-            reporting: Arc::default(),
+            driver_report_lock: Arc::default(),
         };
-        for place in files::places(&csi.layout) {
+        for place in files::list_volume_locations(&csi.layout) {
             match Record::read(&place) {
-                Ok(Some(record)) => drop(csi.add_user(&place, record)),
+                Ok(Some(record)) => drop(csi.add_volume_user(&place, record)),
                 Ok(None) => {}
                 Err(error) => warn!(error = format!("{error:#}"), "CSI volume not recovered"),
             }
@@ -141,51 +147,55 @@ impl Csi {
         csi
     }
 
-    async fn mount(&self, request: &Request<'_>) -> Result<Mounted> {
+    async fn stage_and_publish(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume> {
         let place = request.place;
-        let description = Description::of(request).context("the volume has no CSI source")?;
-        let record = description.record(&place.name, &self.node);
-        let (mut volume, lock) = self.add_user(place, record.clone());
+        let description =
+            VolumeDescription::from_request(request).context("the volume has no CSI source")?;
+        let record = description.to_record(&place.name, &self.node);
+        let (mut volume, lock) = self.add_volume_user(place, record.clone());
         // Wait for the driver, its CSIDriver object and the attachment.
         let client = self.connect(&record.driver_name).await?;
-        let listed = timeout(API_TIMEOUT, self.until(|state| state.specs.objects().is_some()));
+        let listed = timeout(API_TIMEOUT, self.wait_until(|state| state.specs.objects().is_some()));
         listed.await.context("the API does not list CSIDrivers")?;
-        description.check_mode(&self.state.borrow().spec(&client.name))?;
+        description.check_lifecycle_mode(&self.state.borrow().driver_spec(&client.name))?;
         if !description.is_inline {
-            volume.record.attachment = self.attachment(place, &record).await?;
+            volume.record.attachment = self.wait_for_attachment(place, &record).await?;
         }
-        let spec = self.state.borrow().spec(&client.name);
-        let requests = description.requests(&self.api, &client, &spec, &volume, request).await?;
+        let spec = self.state.borrow().driver_spec(&client.name);
+        let requests = description
+            .build_stage_and_publish_requests(&self.api, &client, &spec, &volume, request)
+            .await?;
         let republishes = spec.requires_republish == Some(true);
-        let mounted = Mounted {
+        let mounted = MountedVolume {
             path: volume.target.path.clone(),
             read_only: description.read_only,
-            fs_group: description.takes_fs_group(&client, &spec),
+            needs_fs_group: description.agent_applies_fs_group(&client, &spec),
             relabel: !description.read_only && !description.is_block,
-            renew_at: republishes.then(|| skiff_clock::later(skiff_clock::now(), REPUBLISH)),
+            renew_at: republishes
+                .then(|| skiff_clock::later(skiff_clock::now(), REPUBLISH_INTERVAL)),
         };
 
         // Stage, publish, and expand before the containers start.
-        let expander = self.expander(request, &client, &volume, description);
-        let mut progress = self.report_if_slow(request, &record, lock.lock_owned()).await;
+        let expander = self.create_expander(request, &client, &volume, description);
+        let mut progress = self.warn_if_slow(request, &record, lock.lock_owned()).await;
         let csi = self.clone();
-        let own = place.clone();
-        let operation = self.spawn(place, async move {
-            operations::set_up(&client, &volume, &mut progress, requests).await?;
+        let owned_place = place.clone();
+        let operation = self.spawn_operation(place, async move {
+            operations::set_up_volume(&client, &volume, &mut progress, requests).await?;
             if let Some(expander) = expander {
-                expander.attempt(&mut progress).await;
-                csi.keep_expanding(&own, expander);
+                expander.try_expand(&mut progress).await;
+                csi.spawn_expander(&owned_place, expander);
             }
             Ok(())
         });
-        self.report_if_slow(request, &record, operation).await??;
-        self.update(place, |user| user.is_waiting = false);
-        self.report_if_unmounted(request, &Point::in_pod(place)).await;
+        self.warn_if_slow(request, &record, operation).await??;
+        self.update_user(place, |user| user.is_waiting = false);
+        self.warn_if_not_mounted(request, &DriverMountPoint::in_pod(place)).await;
         Ok(mounted)
     }
 
     /// Warns of a persistent volume that is a plain directory. CSI allows that, so the pod starts.
-    async fn report_if_unmounted(&self, request: &Request<'_>, target: &Point) {
+    async fn warn_if_not_mounted(&self, request: &SetUpRequest<'_>, target: &DriverMountPoint) {
         if request.source.spec().is_some() && target.is_plain_directory().await.unwrap_or(false) {
             let message = format!(
                 "the CSI driver has mounted nothing at {}, so the pod writes to the node's disk \
@@ -199,27 +209,36 @@ impl Csi {
         }
     }
 
-    async fn unmount(&self, place: &Place) -> Result<()> {
+    async fn unpublish_and_unstage(&self, place: &VolumeLocation) -> Result<()> {
         // A record can appear until a set-up that was abandoned has ended.
-        let known = self.state.borrow().users.get(&place.dir).map(|user| user.lock.clone());
-        let lock = match (known, Record::read(place)?) {
-            (None, Some(record)) => self.add_user(place, record).1,
-            (known, _) => known.unwrap_or_default(),
+        let known_lock = self.state.borrow().users.get(&place.dir).map(|user| user.lock.clone());
+        let lock = match (known_lock, Record::read(place)?) {
+            (None, Some(record)) => self.add_volume_user(place, record).1,
+            (known_lock, _) => known_lock.unwrap_or_default(),
         };
         let mut progress = lock.lock_owned().await;
-        self.update(place, |user| (user.is_waiting, user.expanding) = (true, None));
+        self.update_user(place, |user| {
+            user.is_waiting = true;
+            user.expanding = None;
+        });
         let csi = self.clone();
-        let own = place.clone();
-        let operation = self.spawn(place, async move {
-            if let Some(record) = Record::read(&own)? {
+        let owned_place = place.clone();
+        let operation = self.spawn_operation(place, async move {
+            if let Some(record) = Record::read(&owned_place)? {
                 let client = csi.connect(&record.driver_name).await?;
-                let volume = Volume::new(&csi.layout, &own, record);
-                operations::tear_down(&client, &volume, &mut progress, csi.is_last(&volume))
-                    .await?;
+                let volume = CsiVolume::new(&csi.layout, &owned_place, record);
+                operations::tear_down_volume(
+                    &client,
+                    &volume,
+                    &mut progress,
+                    csi.is_last_user(&volume),
+                )
+                .await?;
             } else {
-                operations::clear(&Point::in_pod(&own)).await?;
+                operations::remove_mount_point_and_record(&DriverMountPoint::in_pod(&owned_place))
+                    .await?;
             }
-            csi.state.send_modify(|state| drop(state.users.remove(&own.dir)));
+            csi.state.send_modify(|state| drop(state.users.remove(&owned_place.dir)));
             csi.volumes_changed.notify_one();
             Ok(())
         });
@@ -227,9 +246,15 @@ impl Csi {
     }
 
     /// A client for a driver that is registered and answers.
-    async fn connect(&self, driver: &str) -> Result<Client> {
-        let _ = timeout(DRIVER_WAIT, self.until(|state| state.plugin(driver).is_some())).await;
-        let client = self.state.borrow().plugin(driver).map(|one| Client::new(one, &self.layout));
+    async fn connect(&self, driver: &str) -> Result<DriverClient> {
+        let _ =
+            timeout(DRIVER_WAIT, self.wait_until(|state| state.active_plugin(driver).is_some()))
+                .await;
+        let client = self
+            .state
+            .borrow()
+            .active_plugin(driver)
+            .map(|plugin| DriverClient::new(plugin, &self.layout));
         let client = client.with_context(|| {
             format!(
                 "{DRIVER} name {driver} not found in the list of registered CSI drivers; install \
@@ -237,31 +262,32 @@ impl Csi {
                 self.node
             )
         })?;
-        Ok(client.with_features().await?)
+        Ok(client.fetch_features().await?)
     }
 
     /// Reports the volume as in use, and waits until it is attached. Returns the attachment's
     /// name, which is empty if the driver needs none.
-    async fn attachment(&self, place: &Place, record: &Record) -> Result<String> {
+    async fn wait_for_attachment(&self, place: &VolumeLocation, record: &Record) -> Result<String> {
         let Record { driver_name: driver, volume_handle, .. } = record;
-        let is_needed = |state: &State| state.spec(driver).attach_required != Some(false);
+        let is_needed = |state: &CsiState| state.driver_spec(driver).attach_required != Some(false);
         let name = skiff_api::csi::attachment_name(driver, volume_handle, &self.node);
-        let report = || {
+        let record_needed_attachment = || {
             let name = if is_needed(&self.state.borrow()) { name.clone() } else { String::new() };
-            self.update(place, |user| {
+            self.update_user(place, |user| {
                 if std::mem::replace(&mut user.volume.record.attachment, name.clone()) != name {
                     self.volumes_changed.notify_one();
                 }
             });
             name
         };
-        let unique = record.unique_name();
+        let unique_name = record.unique_name();
         // The CSIDriver may arrive meanwhile, and say that nothing is attached.
-        while !report().is_empty() {
-            if self.state.borrow().attached.contains(&unique) {
+        while !record_needed_attachment().is_empty() {
+            if self.state.borrow().attached.contains(&unique_name) {
                 return Ok(name.clone());
             }
-            let done = self.until(|state| state.attached.contains(&unique) || !is_needed(state));
+            let done =
+                self.wait_until(|state| state.attached.contains(&unique_name) || !is_needed(state));
             ensure!(
                 timeout(ATTACH_WAIT, done).await.is_ok(),
                 "the volume is not attached to this node; check VolumeAttachment {name} and the \
@@ -272,12 +298,12 @@ impl Csi {
     }
 
     /// The expander for a claim's volume, if the driver expands and none is running.
-    fn expander(
+    fn create_expander(
         &self,
-        request: &Request<'_>,
-        client: &Client,
-        volume: &Volume,
-        description: Description,
+        request: &SetUpRequest<'_>,
+        client: &DriverClient,
+        volume: &CsiVolume,
+        description: VolumeDescription,
     ) -> Option<Expander> {
         let claim = request.source.spec()?.claim_ref.as_ref()?;
         let claim = Key::new(claim.namespace.as_deref()?, claim.name.as_deref()?);
@@ -285,28 +311,23 @@ impl Csi {
         let csi = self.clone();
         let volume = volume.clone();
         let pod = About::pod(request.pod, None);
-        (client.has(Feature::Expand) && !is_running).then_some(Expander {
-            csi,
-            volume,
-            description,
-            claim,
-            pod,
-        })
+        let is_needed = client.has_feature(NodeFeature::Expand) && !is_running;
+        is_needed.then_some(Expander { csi, volume, description, claim, pod })
     }
 
-    fn keep_expanding(&self, place: &Place, expander: Expander) {
-        self.update(place, |user| {
+    fn spawn_expander(&self, place: &VolumeLocation, expander: Expander) {
+        self.update_user(place, |user| {
             let stop = CancellationToken::new();
-            let following = expander.follow(user.lock.clone(), stop.clone());
+            let following = expander.watch_and_expand(user.lock.clone(), stop.clone());
             user.expanding = Some(stop.drop_guard());
-            self.spawn(place, following.map(Ok));
+            self.spawn_operation(place, following.map(Ok));
         });
     }
 
     /// Runs work that only the agent's stop can cut short.
-    fn spawn(
+    fn spawn_operation(
         &self,
-        place: &Place,
+        place: &VolumeLocation,
         work: impl Future<Output = Result<()>> + Send + 'static,
     ) -> JoinHandle<Result<()>> {
         let name = place.name.clone();
@@ -315,19 +336,19 @@ impl Csi {
         tokio::spawn(subtask(Work::Pod, move || format!("CSI volume {name}"), work).boxed())
     }
 
-    async fn report_if_slow<F: Future>(
+    async fn warn_if_slow<F: Future>(
         &self,
-        request: &Request<'_>,
+        request: &SetUpRequest<'_>,
         record: &Record,
         work: F,
     ) -> F::Output {
         let mut work = std::pin::pin!(work);
-        if let Ok(done) = timeout(SLOW, &mut work).await {
+        if let Ok(done) = timeout(SLOW_OPERATION_THRESHOLD, &mut work).await {
             return done;
         }
         let Record { name, driver_name, .. } = record;
         let message = format!(
-            "CSI {DRIVER} {driver_name} has not answered for volume {name:?} in {SLOW:?}; still \
+            "CSI {DRIVER} {driver_name} has not answered for volume {name:?} in {SLOW_OPERATION_THRESHOLD:?}; still \
              waiting, check its pod on this node"
         );
         self.recorder.pod(request.pod, None, Severity::Warning, reasons::FAILED_MOUNT, message);
@@ -336,13 +357,13 @@ impl Csi {
 }
 
 /// Runs a request to the API with a time-out.
-async fn in_time<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
-    let answer = timeout(API_TIMEOUT, request).await.context("the API does not answer")?;
-    answer.map_err(|error| anyhow!(chain(&error)))
+async fn with_api_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+    let response = timeout(API_TIMEOUT, request).await.context("the API does not answer")?;
+    response.map_err(|error| anyhow!(chain(&error)))
 }
 
 /// Watches one object, which is all that a node may do for most kinds.
-fn watch_one<K>(api: Api<K>, name: &str) -> Reflector<K>
+fn watch_single_object<K>(api: Api<K>, name: &str) -> Reflector<K>
 where
     K: kube::Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {

@@ -22,22 +22,22 @@ use skiff_client::{Api, Reflector};
 use tokio::sync::Notify;
 use tracing::warn;
 
-use super::client::{Client, GET_INFO};
-use super::proto::{NodeInfo, Strings};
-use super::{Csi, State, in_time, watch_one};
+use super::client::{DriverClient, GET_INFO};
+use super::proto::{NodeInfo, StringMap};
+use super::{Csi, CsiState, watch_single_object, with_api_timeout};
 use crate::error::StepError;
 use crate::events::{About, Severity};
-use crate::plugins::{Handler, Plugin};
+use crate::plugins::{Plugin, PluginHandler};
 
 /// Annotation with the node's id for each driver, as JSON.
-const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 /// Time for the drivers of an earlier agent to register again, before their entries go.
-const SETTLE: Duration = Duration::from_secs(10);
+const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
 #[async_trait]
-impl Handler for Csi {
+impl PluginHandler for Csi {
     async fn register(&self, plugin: &Plugin) -> Result<(), StepError> {
         self.add_driver(plugin).await.map_err(|error| {
             let message = format!("CSI driver {} is not registered: {error:#}", plugin.name);
@@ -59,42 +59,53 @@ impl Handler for Csi {
 impl Csi {
     /// Keeps the Node and the CSINode current until cancelled.
     pub(crate) async fn run(self) {
-        self.cancel.run_until_cancelled(skiff_panics::keep_running("CSI", || self.report())).await;
+        self.cancel
+            .run_until_cancelled(skiff_panics::keep_running("CSI", || self.run_reporting_loops()))
+            .await;
     }
 
-    async fn report(&self) {
+    async fn run_reporting_loops(&self) {
         let drivers = || async move {
-            let _alone = self.reporting.lock().await;
+            let _report_guard = self.driver_report_lock.lock().await;
             self.report_drivers().await
         };
-        let volumes = repeat(&self.volumes_changed, || self.report_volumes());
-        tokio::join!(volumes, repeat(&self.drivers_changed, drivers), self.watch(), self.settle());
+        let volumes = run_passes_with_retries(&self.volumes_changed, || self.report_volumes());
+        tokio::join!(
+            volumes,
+            run_passes_with_retries(&self.drivers_changed, drivers),
+            self.watch_api_objects(),
+            self.end_registration_grace_period()
+        );
     }
 
-    async fn settle(&self) {
-        tokio::time::sleep(SETTLE).await;
-        self.state.send_modify(|state| state.is_settled = true);
+    async fn end_registration_grace_period(&self) {
+        tokio::time::sleep(REGISTRATION_GRACE_PERIOD).await;
+        self.state.send_modify(|state| state.is_grace_period_over = true);
         self.drivers_changed.notify_one();
     }
 
-    async fn watch(&self) {
-        self.until(|state| !state.drivers.is_empty() || !state.users.is_empty()).await;
-        let node = watch_one(Api::<Node>::all(self.api.clone()), &self.node).into_stream();
-        let csi_node = watch_one(Api::<CSINode>::all(self.api.clone()), &self.node).into_stream();
-        let mut own = futures::stream::select(node.map(drop), csi_node.map(drop));
+    async fn watch_api_objects(&self) {
+        self.wait_until(|state| !state.drivers.is_empty() || !state.users.is_empty()).await;
+        let node =
+            watch_single_object(Api::<Node>::all(self.api.clone()), &self.node).into_stream();
+        let csi_node =
+            watch_single_object(Api::<CSINode>::all(self.api.clone()), &self.node).into_stream();
+        let mut node_changes = futures::stream::select(node.map(drop), csi_node.map(drop));
         let mut specs =
             Reflector::new(Api::<CSIDriver>::all(self.api.clone()), watcher::Config::default());
         loop {
             tokio::select! {
-                _ = own.next() => {
+                _ = node_changes.next() => {
                     self.volumes_changed.notify_one();
                     self.drivers_changed.notify_one();
                 }
                 change = specs.next() => {
                     let was_synced = self.state.borrow().specs.objects().is_some();
-                    let apply = |state: &mut State| state.specs.apply(change, |one| Some(one.spec));
+                    let apply = |state: &mut CsiState| {
+                        state.specs.apply(change, |driver| Some(driver.spec))
+                    };
                     if self.state.send_if_modified(apply) && was_synced {
-                        self.wake_waiting();
+                        self.wake_waiting_pods();
                     }
                 }
             }
@@ -105,10 +116,10 @@ impl Csi {
         let Plugin { name, versions, .. } = plugin;
         let is_v1 = |text: &String| text.trim_start_matches('v').split('.').next() == Some("1");
         ensure!(versions.iter().any(is_v1), "it offers CSI {versions:?}, and Skiff needs 1.x");
-        let info: NodeInfo = Client::new(plugin, &self.layout).call(GET_INFO, ()).await?;
+        let info: NodeInfo = DriverClient::new(plugin, &self.layout).call(GET_INFO, ()).await?;
         ensure!(!info.node_id.is_empty(), "NodeGetInfo gave no node id");
         let node = self.read_node().await?;
-        for (key, value) in topology(&info) {
+        for (key, value) in topology_labels(&info) {
             if let Some(other) = node.labels().get(&key).filter(|other| **other != value) {
                 bail!(
                     "its topology {key}={value} collides with the node's label {key}={other}; remove the label"
@@ -116,16 +127,16 @@ impl Csi {
             }
         }
         // One at a time, so that a driver which the API refuses does not fail another.
-        let _alone = self.reporting.lock().await;
+        let _report_guard = self.driver_report_lock.lock().await;
         let instance = (plugin.clone(), info);
         self.state
             .send_modify(|state| state.drivers.entry(name.clone()).or_default().push(instance));
-        self.wake_waiting();
+        self.wake_waiting_pods();
         self.report_drivers().await.inspect_err(|_| self.deregister(plugin))
     }
 
     async fn read_node(&self) -> Result<Node> {
-        in_time(Api::<Node>::all(self.api.clone()).get(&self.node)).await
+        with_api_timeout(Api::<Node>::all(self.api.clone()).get(&self.node)).await
     }
 
     /// Writes `volumesInUse`, and notes the volumes that may be staged.
@@ -133,9 +144,8 @@ impl Csi {
         let mut desired = BTreeSet::new();
         self.state.send_modify(|state| {
             let records = state.users.values().map(|user| &user.volume.record);
-            desired.extend(
-                records.filter(|one| !one.attachment.is_empty()).map(|one| one.unique_name()),
-            );
+            let attachable = records.filter(|record| !record.attachment.is_empty());
+            desired.extend(attachable.map(|record| record.unique_name()));
             state.attached.retain(|name| desired.contains(name));
         });
         let mut node = self.read_node().await?;
@@ -147,10 +157,12 @@ impl Csi {
                 "status": {"volumesInUse": (!desired.is_empty()).then_some(&desired)},
             }));
             let nodes = Api::<Node>::all(self.api.clone());
-            node = in_time(nodes.patch_status(&self.node, &PatchParams::default(), &patch)).await?;
+            node =
+                with_api_timeout(nodes.patch_status(&self.node, &PatchParams::default(), &patch))
+                    .await?;
         }
         let attached = node.status.and_then(|status| status.volumes_attached).unwrap_or_default();
-        desired.retain(|name| attached.iter().any(|one| one.name == *name));
+        desired.retain(|name| attached.iter().any(|volume| volume.name == *name));
         self.state.send_modify(|state| state.attached = desired);
         Ok(())
     }
@@ -160,14 +172,18 @@ impl Csi {
         let api = Api::<CSINode>::all(self.api.clone());
         let params = PostParams::default();
         let node = self.read_node().await?;
-        let observed = in_time(api.get_opt(&self.node)).await?;
+        let observed = with_api_timeout(api.get_opt(&self.node)).await?;
         let mut object = observed.clone().unwrap_or_default();
-        let (entries, patch) = plan_drivers(&self.state.borrow(), &node, &object.spec.drivers);
+        let (entries, patch) =
+            plan_driver_entries(&self.state.borrow(), &node, &object.spec.drivers);
         if let Some(patch) = patch {
             let nodes = Api::<Node>::all(self.api.clone());
-            let written =
-                in_time(nodes.patch(&self.node, &PatchParams::default(), &Patch::Merge(patch)))
-                    .await;
+            let written = with_api_timeout(nodes.patch(
+                &self.node,
+                &PatchParams::default(),
+                &Patch::Merge(patch),
+            ))
+            .await;
             written.context("cannot write topology and id to the Node")?;
         }
         object.metadata.name = Some(self.node.clone());
@@ -175,48 +191,51 @@ impl Csi {
         // An entry is immutable, so one that changes is removed first.
         if object.spec.drivers.iter().any(|old| !entries.contains(old)) {
             object.spec.drivers.retain(|old| entries.contains(old));
-            object = in_time(api.replace(&self.node, &params, &object)).await?;
+            object = with_api_timeout(api.replace(&self.node, &params, &object)).await?;
         }
         object.spec.drivers = entries;
         match observed {
             Some(observed) if observed == object => return Ok(()),
-            Some(_) => in_time(api.replace(&self.node, &params, &object)).await?,
-            None => in_time(api.create(&params, &object)).await?,
+            Some(_) => with_api_timeout(api.replace(&self.node, &params, &object)).await?,
+            None => with_api_timeout(api.create(&params, &object)).await?,
         };
         Ok(())
     }
 }
 
 /// Runs a pass at the start, after each wake-up, and until it succeeds.
-async fn repeat<F: Future<Output = Result<()>>>(wake: &Notify, pass: impl Fn() -> F) {
-    let mut pause = RETRY_MIN;
+async fn run_passes_with_retries<F: Future<Output = Result<()>>>(
+    wake: &Notify,
+    pass: impl Fn() -> F,
+) {
+    let mut back_off = RETRY_MIN;
     loop {
         let Err(error) = pass().await else {
-            pause = RETRY_MIN;
+            back_off = RETRY_MIN;
             wake.notified().await;
             continue;
         };
         // Conflicts are usual, and pass sooner.
-        if pause == RETRY_MAX {
+        if back_off == RETRY_MAX {
             warn!(error = format!("{error:#}"), "CSI state not reported, will be tried again");
         }
-        let _ = tokio::time::timeout(pause, wake.notified()).await;
-        pause = pause.saturating_mul(2).min(RETRY_MAX);
+        let _ = tokio::time::timeout(back_off, wake.notified()).await;
+        back_off = back_off.saturating_mul(2).min(RETRY_MAX);
     }
 }
 
 /// The entries of the CSINode, and the patch that the Node needs. Labels outlast their driver,
 /// because PersistentVolumes select by them.
-fn plan_drivers(
-    state: &State,
+fn plan_driver_entries(
+    state: &CsiState,
     node: &Node,
     observed: &[CSINodeDriver],
 ) -> (Vec<CSINodeDriver>, Option<Value>) {
     let mut entries = observed.to_vec();
-    entries.retain(|old| !state.is_settled && !state.drivers.contains_key(&old.name));
-    let mut labels = Strings::new();
+    entries.retain(|old| !state.is_grace_period_over && !state.drivers.contains_key(&old.name));
+    let mut labels = StringMap::new();
     for (plugin, info) in state.drivers.values().filter_map(|instances| instances.last()) {
-        let topology = topology(info);
+        let topology = topology_labels(info);
         let limit = info.max_volumes_per_node;
         let count = Some(i32::try_from(limit).unwrap_or(i32::MAX));
         entries.push(CSINodeDriver {
@@ -227,18 +246,19 @@ fn plan_drivers(
         });
         labels.extend(topology);
     }
-    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    entries.sort_by(|left, right| left.name.cmp(&right.name));
     labels.retain(|key, _| !node.labels().contains_key(key));
-    let ids: BTreeMap<_, _> = entries.iter().map(|one| (&one.name, &one.node_id)).collect();
+    let ids: BTreeMap<_, _> = entries.iter().map(|entry| (&entry.name, &entry.node_id)).collect();
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
-    let differs = !labels.is_empty() || node.annotations().get(NODE_IDS) != ids.as_ref();
-    (
-        entries,
-        differs.then(|| json!({"metadata": {"labels": labels, "annotations": {NODE_IDS: ids}}})),
-    )
+    let needs_patch =
+        !labels.is_empty() || node.annotations().get(NODE_IDS_ANNOTATION) != ids.as_ref();
+    let patch = needs_patch.then(
+        || json!({"metadata": {"labels": labels, "annotations": {NODE_IDS_ANNOTATION: ids}}}),
+    );
+    (entries, patch)
 }
 
-fn topology(info: &NodeInfo) -> Strings {
+fn topology_labels(info: &NodeInfo) -> StringMap {
     info.accessible_topology.clone().unwrap_or_default().segments
 }
 
@@ -253,20 +273,28 @@ mod tests {
             Plugin { name: "d".into(), endpoint: "".into(), versions: vec![], socket: "".into() };
         let accessible_topology = Some(Topology { segments: [("zone".into(), "a".into())].into() });
         let info = NodeInfo { node_id: "n".into(), max_volumes_per_node: 3, accessible_topology };
-        let with =
-            |instances| State { drivers: [("d".into(), instances)].into(), ..State::default() };
-        let registered = with(vec![(plugin, info)]);
-        let (entries, patch) = plan_drivers(&registered, &Node::default(), &[]);
+        let state_with = |instances| CsiState {
+            drivers: [("d".into(), instances)].into(),
+            ..CsiState::default()
+        };
+        let registered = state_with(vec![(plugin, info)]);
+        let (entries, patch) = plan_driver_entries(&registered, &Node::default(), &[]);
         let entry = json!({"name": "d", "nodeID": "n", "topologyKeys": ["zone"], "allocatable": {"count": 3}});
         assert_eq!(json!(entries), json!([entry]));
         let node: Node = serde_json::from_value(patch.unwrap()).unwrap();
-        assert_eq!([&node.labels()["zone"], &node.annotations()[NODE_IDS]], ["a", r#"{"d":"n"}"#]);
-        for state in [registered, State::default()] {
-            assert_eq!(plan_drivers(&state, &node, &entries), (entries.clone(), None));
+        assert_eq!(
+            [&node.labels()["zone"], &node.annotations()[NODE_IDS_ANNOTATION]],
+            ["a", r#"{"d":"n"}"#]
+        );
+        for state in [registered, CsiState::default()] {
+            assert_eq!(plan_driver_entries(&state, &node, &entries), (entries.clone(), None));
         }
-        for state in [with(vec![]), State { is_settled: true, ..State::default() }] {
-            let patch = json!({"metadata": {"labels": {}, "annotations": {NODE_IDS: null}}});
-            assert_eq!(plan_drivers(&state, &node, &entries), (vec![], Some(patch)));
+        for state in
+            [state_with(vec![]), CsiState { is_grace_period_over: true, ..CsiState::default() }]
+        {
+            let patch =
+                json!({"metadata": {"labels": {}, "annotations": {NODE_IDS_ANNOTATION: null}}});
+            assert_eq!(plan_driver_entries(&state, &node, &entries), (vec![], Some(patch)));
         }
     }
 }

@@ -13,13 +13,13 @@ use skiff_api::messages::DRIVER;
 use tonic::Code;
 use tracing::warn;
 
-use super::client::{CallError, Client, PUBLISH, STAGE, UNPUBLISH, UNSTAGE};
-use super::files::{Point, Volume};
-use super::proto::{Feature, Publish, Stage, VolumeAt};
+use super::client::{CallError, DriverClient, PUBLISH, STAGE, UNPUBLISH, UNSTAGE};
+use super::files::{CsiVolume, DriverMountPoint};
+use super::proto::{NodeFeature, PublishVolumeRequest, StageVolumeRequest, VolumePathRequest};
 
 /// This agent's knowledge of one volume. It is empty after a restart.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct KnownVolumeState {
     /// The paths that are certainly staged, and whether that made a mount.
     staged: HashMap<PathBuf, bool>,
     /// The size that the volume has on this node.
@@ -27,16 +27,16 @@ pub(super) struct Progress {
 }
 
 /// Stages the volume unless that is done, and publishes it.
-pub(super) async fn set_up(
-    client: &Client,
-    volume: &Volume,
-    progress: &mut Progress,
-    (stage, publish): (Option<Stage>, Publish),
+pub(super) async fn set_up_volume(
+    client: &DriverClient,
+    volume: &CsiVolume,
+    progress: &mut KnownVolumeState,
+    (stage, publish): (Option<StageVolumeRequest>, PublishVolumeRequest),
 ) -> Result<()> {
-    let Volume { record, staging, target } = volume;
-    let is_first = !target.is_recorded();
+    let CsiVolume { record, staging, target } = volume;
+    let is_first_attempt = !target.is_recorded();
     // The driver creates the target itself.
-    target.record(record, target.path.parent()).await?;
+    target.write_record(record, target.path.parent()).await?;
     let calls = async {
         if let Some(stage) = stage {
             ensure_staged(client, volume, progress, stage).await?;
@@ -44,24 +44,28 @@ pub(super) async fn set_up(
         anyhow::Ok(client.call::<()>(PUBLISH, publish).await?)
     };
     if let Err(error) = calls.await {
-        let call = error.downcast_ref::<CallError>();
-        if let Some(call) = call.filter(|call| !call.is_uncertain()) {
+        let call_error = error.downcast_ref::<CallError>();
+        if let Some(call_error) = call_error.filter(|call_error| !call_error.has_unknown_outcome())
+        {
             // The driver may have lost track of the staging, or never have done it.
             progress
                 .staged
-                .retain(|_, mounted| *mounted && call.code() != Code::FailedPrecondition);
+                .retain(|_, mounted| *mounted && call_error.code() != Code::FailedPrecondition);
         }
         // With nothing to undo, the pod can be deleted without its driver.
-        if is_first && !call.is_some_and(CallError::is_uncertain) && !staging.is_recorded() {
-            let _ = clear(target).await;
+        if is_first_attempt
+            && !call_error.is_some_and(CallError::has_unknown_outcome)
+            && !staging.is_recorded()
+        {
+            let _ = remove_mount_point_and_record(target).await;
         }
         return Err(error);
     }
     // A plain directory cannot lead to a staged mount.
     let needs_mount = progress.staged.get(&staging.path) == Some(&true);
-    let is_bare = needs_mount && target.is_plain_directory().await?;
+    let is_mount_missing = needs_mount && target.is_plain_directory().await?;
     ensure!(
-        !is_bare && target.exists().await?,
+        !is_mount_missing && target.exists().await?,
         "CSI {DRIVER} {} reported success, but a mount at {} does not exist; the driver's pod must mount \
          /var/lib/kubelet/pods with mountPropagation: Bidirectional",
         client.name,
@@ -71,41 +75,41 @@ pub(super) async fn set_up(
 }
 
 /// Unpublishes the volume, and unstages it for the last pod.
-pub(super) async fn tear_down(
-    client: &Client,
-    volume: &Volume,
-    progress: &mut Progress,
+pub(super) async fn tear_down_volume(
+    client: &DriverClient,
+    volume: &CsiVolume,
+    progress: &mut KnownVolumeState,
     is_last: bool,
 ) -> Result<()> {
-    let Volume { staging, target, .. } = volume;
-    undo(client, UNPUBLISH, volume, target).await?;
-    ensure_gone(target).await?;
+    let CsiVolume { staging, target, .. } = volume;
+    unpublish_or_unstage(client, UNPUBLISH, volume, target).await?;
+    ensure_mount_point_removed(target).await?;
     if is_last && staging.is_recorded() {
         progress.staged.remove(&staging.path);
-        if client.has(Feature::Stage) {
-            undo(client, UNSTAGE, volume, staging).await?;
+        if client.has_feature(NodeFeature::Stage) {
+            unpublish_or_unstage(client, UNSTAGE, volume, staging).await?;
         }
         ensure_unmounted(staging).await?;
         if !staging.remove_if_empty().await? {
             warn!(path = %staging.path.display(), "the CSI driver left files behind; they are kept");
         }
-        staging.forget()?;
+        staging.remove_record()?;
     }
     // Last, because this record keeps the volume in `volumesInUse`.
-    target.forget()
+    target.remove_record()
 }
 
 /// Removes a point and its record, unless it has a mount or data.
-pub(super) async fn clear(point: &Point) -> Result<()> {
-    ensure_gone(point).await?;
-    point.forget()
+pub(super) async fn remove_mount_point_and_record(point: &DriverMountPoint) -> Result<()> {
+    ensure_mount_point_removed(point).await?;
+    point.remove_record()
 }
 
 async fn ensure_staged(
-    client: &Client,
-    Volume { record, staging, .. }: &Volume,
-    progress: &mut Progress,
-    request: Stage,
+    client: &DriverClient,
+    CsiVolume { record, staging, .. }: &CsiVolume,
+    progress: &mut KnownVolumeState,
+    request: StageVolumeRequest,
 ) -> Result<()> {
     // Publishing from a lost mount would give the pod an empty directory of the node.
     if let Some(&was_mounted) = progress.staged.get(&staging.path)
@@ -115,11 +119,11 @@ async fn ensure_staged(
         return Ok(());
     }
     progress.staged.remove(&staging.path);
-    let is_first = !staging.is_recorded();
-    staging.record(record, Some(&staging.path)).await?;
+    let is_first_attempt = !staging.is_recorded();
+    staging.write_record(record, Some(&staging.path)).await?;
     if let Err(error) = client.call::<()>(STAGE, request).await {
-        if is_first && !error.is_uncertain() {
-            let _ = clear(staging).await;
+        if is_first_attempt && !error.has_unknown_outcome() {
+            let _ = remove_mount_point_and_record(staging).await;
         }
         return Err(error.into());
     }
@@ -127,16 +131,27 @@ async fn ensure_staged(
     Ok(())
 }
 
-async fn undo(client: &Client, method: &'static str, volume: &Volume, point: &Point) -> Result<()> {
+async fn unpublish_or_unstage(
+    client: &DriverClient,
+    method: &'static str,
+    volume: &CsiVolume,
+    point: &DriverMountPoint,
+) -> Result<()> {
     let volume_id = volume.record.volume_handle.clone();
-    match client.call::<()>(method, VolumeAt { volume_id, path: client.path(&point.path) }).await {
+    match client
+        .call::<()>(
+            method,
+            VolumePathRequest { volume_id, path: client.path_for_driver(&point.path) },
+        )
+        .await
+    {
         // Drivers say this of an inline volume that an earlier call has deleted.
         Err(error) if error.code() == Code::NotFound && !point.is_mounted().await? => Ok(()),
         done => Ok(done?),
     }
 }
 
-async fn ensure_unmounted(point: &Point) -> Result<()> {
+async fn ensure_unmounted(point: &DriverMountPoint) -> Result<()> {
     ensure!(
         !point.is_mounted().await?,
         "{} is still mounted, although the CSI driver should have unmounted it; \
@@ -146,7 +161,7 @@ async fn ensure_unmounted(point: &Point) -> Result<()> {
     Ok(())
 }
 
-async fn ensure_gone(point: &Point) -> Result<()> {
+async fn ensure_mount_point_removed(point: &DriverMountPoint) -> Result<()> {
     ensure_unmounted(point).await?;
     ensure!(
         point.remove_if_empty().await?,
@@ -166,93 +181,103 @@ mod tests {
     use super::*;
     use crate::layout::Layout;
     use crate::plugins::grpc;
-    use crate::volume::driver::Place;
-    use crate::volume::mounts::may_hang;
+    use crate::volume::driver::VolumeLocation;
+    use crate::volume::mounts::run_with_hang_timeout;
 
     /// A driver that does nothing, and answers one method with a code.
     #[derive(Default)]
-    struct Script {
+    struct FakeDriverState {
         fault: Option<(&'static str, Code)>,
         calls: Vec<String>,
     }
 
-    struct Node {
+    struct TestNode {
         dir: tempfile::TempDir,
-        client: Client,
-        script: Arc<Mutex<Script>>,
-        progress: Progress,
+        client: DriverClient,
+        script: Arc<Mutex<FakeDriverState>>,
+        progress: KnownVolumeState,
     }
 
-    impl Node {
+    impl TestNode {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let socket = dir.path().join("csi.sock");
-            let script = Arc::<Mutex<Script>>::default();
+            let script = Arc::<Mutex<FakeDriverState>>::default();
             let shared = script.clone();
             tokio::spawn(grpc::serve(grpc::listen(&socket).unwrap(), move |request| {
                 let mut script = shared.lock().unwrap();
                 script.calls.push(request.uri().path().to_owned());
                 let fault = script.fault.filter(|(method, _)| *method == request.uri().path());
-                let answer = fault.map_or(Ok(()), |(_, code)| Err(tonic::Status::new(code, "")));
-                grpc::answer(request, move |(): ()| std::future::ready(answer.clone()))
+                let response = fault.map_or(Ok(()), |(_, code)| Err(tonic::Status::new(code, "")));
+                grpc::handle_unary_request(request, move |(): ()| {
+                    std::future::ready(response.clone())
+                })
             }));
-            let client =
-                Client { socket, features: vec![Feature::Stage as i32], ..Client::default() };
-            Self { dir, client, script, progress: Progress::default() }
+            let client = DriverClient {
+                socket,
+                features: vec![NodeFeature::Stage as i32],
+                ..DriverClient::default()
+            };
+            Self { dir, client, script, progress: KnownVolumeState::default() }
         }
 
-        fn volume(&self, pod: &str) -> Volume {
+        fn volume_for_pod(&self, pod: &str) -> CsiVolume {
             let layout = Layout::of(self.dir.path());
             let dir = layout.pod_dir(pod).join("volumes/kubernetes.io~csi/pv");
-            let place = Place { pod_uid: pod.into(), name: "pv".into(), dir };
-            Volume::new(&layout, &place, Record { driver_name: "d".into(), ..Record::default() })
+            let place = VolumeLocation { pod_uid: pod.into(), name: "pv".into(), dir };
+            CsiVolume::new(&layout, &place, Record { driver_name: "d".into(), ..Record::default() })
         }
 
         /// Sets the next fault, and returns the calls since the last one.
-        fn fail(&self, fault: Option<(&'static str, Code)>) -> Vec<String> {
+        fn set_fault_and_take_calls(&self, fault: Option<(&'static str, Code)>) -> Vec<String> {
             std::mem::replace(
                 &mut *self.script.lock().unwrap(),
-                Script { fault, calls: Vec::new() },
+                FakeDriverState { fault, calls: Vec::new() },
             )
             .calls
         }
 
-        async fn up(&mut self, pod: &str) -> Result<()> {
-            let requests = (Some(Stage::default()), Publish::default());
-            set_up(&self.client, &self.volume(pod), &mut self.progress, requests).await
+        async fn set_up_pod(&mut self, pod: &str) -> Result<()> {
+            let requests = (Some(StageVolumeRequest::default()), PublishVolumeRequest::default());
+            set_up_volume(&self.client, &self.volume_for_pod(pod), &mut self.progress, requests)
+                .await
         }
 
-        async fn down(&mut self, pod: &str, is_last: bool) -> Result<()> {
-            tear_down(&self.client, &self.volume(pod), &mut self.progress, is_last).await
+        async fn tear_down_pod(&mut self, pod: &str, is_last: bool) -> Result<()> {
+            tear_down_volume(&self.client, &self.volume_for_pod(pod), &mut self.progress, is_last)
+                .await
         }
 
-        fn records(&self) -> usize {
-            let places = files::places(&Layout::of(self.dir.path()));
+        fn count_records(&self) -> usize {
+            let places = files::list_volume_locations(&Layout::of(self.dir.path()));
             places.iter().filter_map(|place| Record::read(place).unwrap()).count()
         }
     }
 
     #[tokio::test]
     async fn pods_share_a_staging_until_an_unstage_may_have_run() {
-        let mut node = Node::new();
+        let mut node = TestNode::new();
         for pod in ["a", "b", "c"] {
-            std::fs::create_dir_all(node.volume(pod).target.path).unwrap();
+            std::fs::create_dir_all(node.volume_for_pod(pod).target.path).unwrap();
         }
-        node.up("a").await.unwrap();
-        node.up("b").await.unwrap();
-        node.down("a", false).await.unwrap();
-        assert_eq!(node.fail(Some((UNSTAGE, Code::Aborted))), [STAGE, PUBLISH, PUBLISH, UNPUBLISH]);
-        node.down("b", true).await.unwrap_err();
-        assert_eq!(node.records(), 1);
-        node.up("c").await.unwrap();
+        node.set_up_pod("a").await.unwrap();
+        node.set_up_pod("b").await.unwrap();
+        node.tear_down_pod("a", false).await.unwrap();
         assert_eq!(
-            node.fail(Some((UNPUBLISH, Code::NotFound))),
+            node.set_fault_and_take_calls(Some((UNSTAGE, Code::Aborted))),
+            [STAGE, PUBLISH, PUBLISH, UNPUBLISH]
+        );
+        node.tear_down_pod("b", true).await.unwrap_err();
+        assert_eq!(node.count_records(), 1);
+        node.set_up_pod("c").await.unwrap();
+        assert_eq!(
+            node.set_fault_and_take_calls(Some((UNPUBLISH, Code::NotFound))),
             [UNPUBLISH, UNSTAGE, STAGE, PUBLISH]
         );
-        node.down("b", false).await.unwrap();
-        node.down("c", true).await.unwrap();
-        assert_eq!(node.records(), 0);
-        assert!(!node.volume("c").staging.path.parent().unwrap().exists());
+        node.tear_down_pod("b", false).await.unwrap();
+        node.tear_down_pod("c", true).await.unwrap();
+        assert_eq!(node.count_records(), 0);
+        assert!(!node.volume_for_pod("c").staging.path.parent().unwrap().exists());
     }
 
     #[tokio::test]
@@ -263,35 +288,39 @@ mod tests {
             (&[(STAGE, Code::Unavailable), (STAGE, Code::InvalidArgument)], 1),
             (&[(PUBLISH, Code::InvalidArgument)], 1),
         ] {
-            let mut node = Node::new();
+            let mut node = TestNode::new();
             for fault in faults {
-                node.fail(Some(*fault));
-                node.up("a").await.unwrap_err();
+                node.set_fault_and_take_calls(Some(*fault));
+                node.set_up_pod("a").await.unwrap_err();
             }
-            assert_eq!(node.records(), records, "{faults:?}");
-            assert_eq!(node.volume("a").staging.is_recorded(), records > 0, "{faults:?}");
+            assert_eq!(node.count_records(), records, "{faults:?}");
+            assert_eq!(node.volume_for_pod("a").staging.is_recorded(), records > 0, "{faults:?}");
         }
     }
 
     #[tokio::test]
     async fn a_call_that_hangs_in_the_mount_does_not_block_the_teardown() {
-        let mut node = Node::new();
-        let path = node.volume("a").target.path;
+        let mut node = TestNode::new();
+        let path = node.volume_for_pod("a").target.path;
         let (_go_tx, go_rx) = mpsc::channel::<()>();
-        may_hang(&path, Duration::ZERO, move |_| Ok(go_rx.recv().is_ok())).await.unwrap_err();
-        node.down("a", true).await.unwrap();
+        run_with_hang_timeout(&path, Duration::ZERO, move |_| Ok(go_rx.recv().is_ok()))
+            .await
+            .unwrap_err();
+        node.tear_down_pod("a", true).await.unwrap();
     }
 
     #[tokio::test]
     async fn a_false_success_starts_no_pod_and_deletes_no_data() {
-        let mut node = Node::new();
-        assert!(node.up("a").await.unwrap_err().to_string().contains("does not exist"));
-        let Volume { staging, target, .. } = node.volume("a");
+        let mut node = TestNode::new();
+        assert!(node.set_up_pod("a").await.unwrap_err().to_string().contains("does not exist"));
+        let CsiVolume { staging, target, .. } = node.volume_for_pod("a");
         std::fs::create_dir_all(target.path.join("data")).unwrap();
-        assert!(node.down("a", true).await.unwrap_err().to_string().contains("holds data"));
-        assert_eq!(node.fail(None), [STAGE, PUBLISH, UNPUBLISH]);
+        assert!(
+            node.tear_down_pod("a", true).await.unwrap_err().to_string().contains("holds data")
+        );
+        assert_eq!(node.set_fault_and_take_calls(None), [STAGE, PUBLISH, UNPUBLISH]);
         std::fs::rename(target.path.join("data"), staging.path.join("data")).unwrap();
-        node.down("a", true).await.unwrap();
+        node.tear_down_pod("a", true).await.unwrap();
         assert!(staging.path.join("data").exists());
 
         // `skiff down` removes a pod without its driver.

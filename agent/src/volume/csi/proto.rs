@@ -1,11 +1,11 @@
 //! The messages of `csi.v1.Node`, with the fields that the agent uses. Fields are numbered in
 //! their order, from 1.
 
-pub(super) type Strings = std::collections::BTreeMap<String, String>;
+pub(super) type StringMap = std::collections::BTreeMap<String, String>;
 
 /// Optional parts of a driver: `NodeServiceCapability.RPC.Type`.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Feature {
+pub(super) enum NodeFeature {
     Stage = 1,
     Stats = 2,
     Expand = 3,
@@ -23,7 +23,7 @@ pub(super) enum AccessMode {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Unit {
+pub(super) enum UsageUnit {
     Bytes = 1,
     Inodes = 2,
 }
@@ -42,25 +42,25 @@ pub(super) struct NodeInfo {
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Topology {
     #[prost(btree_map = "string, string")]
-    pub(super) segments: Strings,
+    pub(super) segments: StringMap,
 }
 
 /// `NodeGetCapabilitiesResponse`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Capabilities {
+pub(super) struct CapabilitiesResponse {
     #[prost(message, repeated)]
-    pub(super) capabilities: Vec<Capability>,
+    pub(super) capabilities: Vec<NodeServiceCapability>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Capability {
+pub(super) struct NodeServiceCapability {
     #[prost(message, optional)]
-    pub(super) rpc: Option<Choice>,
+    pub(super) rpc: Option<EnumMessage>,
 }
 
 /// A message with one enum: `NodeServiceCapability.RPC` or `VolumeCapability.AccessMode`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Choice {
+pub(super) struct EnumMessage {
     #[prost(int32)]
     pub(super) value: i32,
 }
@@ -73,7 +73,7 @@ pub(super) struct VolumeCapability {
     #[prost(message, optional)]
     pub(super) mount: Option<MountVolume>,
     #[prost(message, optional)]
-    pub(super) access_mode: Option<Choice>,
+    pub(super) access_mode: Option<EnumMessage>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -88,28 +88,28 @@ pub(super) struct MountVolume {
 
 /// `NodeStageVolumeRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Stage {
+pub(super) struct StageVolumeRequest {
     #[prost(string)]
     pub(super) volume_id: String,
     #[prost(btree_map = "string, string")]
-    pub(super) publish_context: Strings,
+    pub(super) publish_context: StringMap,
     #[prost(string)]
     pub(super) staging_target_path: String,
     #[prost(message, optional)]
     pub(super) volume_capability: Option<VolumeCapability>,
     #[prost(btree_map = "string, string")]
-    pub(super) secrets: Strings,
+    pub(super) secrets: StringMap,
     #[prost(btree_map = "string, string")]
-    pub(super) volume_context: Strings,
+    pub(super) volume_context: StringMap,
 }
 
 /// `NodePublishVolumeRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Publish {
+pub(super) struct PublishVolumeRequest {
     #[prost(string)]
     pub(super) volume_id: String,
     #[prost(btree_map = "string, string")]
-    pub(super) publish_context: Strings,
+    pub(super) publish_context: StringMap,
     #[prost(string)]
     pub(super) staging_target_path: String,
     #[prost(string)]
@@ -119,14 +119,14 @@ pub(super) struct Publish {
     #[prost(bool)]
     pub(super) readonly: bool,
     #[prost(btree_map = "string, string")]
-    pub(super) secrets: Strings,
+    pub(super) secrets: StringMap,
     #[prost(btree_map = "string, string")]
-    pub(super) volume_context: Strings,
+    pub(super) volume_context: StringMap,
 }
 
 /// The request of `NodeUnpublishVolume`, `NodeUnstageVolume` and `NodeGetVolumeStats`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct VolumeAt {
+pub(super) struct VolumePathRequest {
     #[prost(string)]
     pub(super) volume_id: String,
     #[prost(string)]
@@ -135,7 +135,7 @@ pub(super) struct VolumeAt {
 
 /// `NodeExpandVolumeRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Expand {
+pub(super) struct ExpandVolumeRequest {
     #[prost(string)]
     pub(super) volume_id: String,
     #[prost(string)]
@@ -147,7 +147,7 @@ pub(super) struct Expand {
     #[prost(message, optional)]
     pub(super) volume_capability: Option<VolumeCapability>,
     #[prost(btree_map = "string, string")]
-    pub(super) secrets: Strings,
+    pub(super) secrets: StringMap,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -158,7 +158,7 @@ pub(super) struct CapacityRange {
 
 /// `NodeGetVolumeStatsResponse`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Stats {
+pub(super) struct VolumeStatsResponse {
     #[prost(message, repeated)]
     pub(super) usage: Vec<VolumeUsage>,
 }

@@ -10,62 +10,67 @@ use tokio::sync::Mutex;
 use tokio_util::sync::DropGuard;
 
 use super::Csi;
-use super::files::{Record, Volume};
-use super::operations::Progress;
+use super::files::{CsiVolume, Record};
+use super::operations::KnownVolumeState;
 use super::proto::NodeInfo;
 use crate::plugins::Plugin;
-use crate::volume::driver::Place;
+use crate::volume::driver::VolumeLocation;
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct CsiState {
     /// The registered instances of each driver that this agent has seen. The last one serves.
     pub(super) drivers: BTreeMap<String, Vec<(Plugin, NodeInfo)>>,
     /// Whether the drivers have had time to register with this agent.
-    pub(super) is_settled: bool,
+    pub(super) is_grace_period_over: bool,
     pub(super) specs: Cache<CSIDriverSpec>,
     /// Pods' volumes from the first attempt to the end of the teardown, by directory.
-    pub(super) users: BTreeMap<PathBuf, User>,
+    pub(super) users: BTreeMap<PathBuf, VolumeUser>,
     /// Volumes that the Node lists as both in use and attached.
     pub(super) attached: BTreeSet<String>,
 }
 
-pub(super) struct User {
+pub(super) struct VolumeUser {
     pub(super) pod_uid: String,
-    pub(super) volume: Volume,
+    pub(super) volume: CsiVolume,
     /// The same for all users of a volume.
-    pub(super) lock: Lock,
+    pub(super) lock: VolumeLock,
     /// Whether a set-up or teardown has begun and not succeeded.
     pub(super) is_waiting: bool,
     /// Stops the task that expands the volume.
     pub(super) expanding: Option<DropGuard>,
 }
 
-pub(super) type Lock = Arc<Mutex<Progress>>;
+pub(super) type VolumeLock = Arc<Mutex<KnownVolumeState>>;
 
-impl State {
-    pub(super) fn plugin(&self, driver: &str) -> Option<&Plugin> {
+impl CsiState {
+    pub(super) fn active_plugin(&self, driver: &str) -> Option<&Plugin> {
         self.drivers.get(driver)?.last().map(|(plugin, _)| plugin)
     }
 
     /// The spec of a CSIDriver, or the defaults if there is none.
-    pub(super) fn spec(&self, driver: &str) -> CSIDriverSpec {
-        let found = self.specs.objects().and_then(|all| all.get(&Key::new("", driver)));
-        found.cloned().unwrap_or_default()
+    pub(super) fn driver_spec(&self, driver: &str) -> CSIDriverSpec {
+        let spec = self.specs.objects().and_then(|specs| specs.get(&Key::new("", driver)));
+        spec.cloned().unwrap_or_default()
     }
 }
 
 impl Csi {
     /// Marks a pod's volume as waiting. A known one keeps its record.
-    pub(super) fn add_user(&self, place: &Place, record: Record) -> (Volume, Lock) {
+    pub(super) fn add_volume_user(
+        &self,
+        place: &VolumeLocation,
+        record: Record,
+    ) -> (CsiVolume, VolumeLock) {
         let name = record.unique_name();
-        let mut volume = Volume::new(&self.layout, place, record);
-        let mut lock = Lock::default();
-        self.state.send_modify(|State { users, .. }| {
-            if let Some(other) = users.values().find(|one| one.volume.record.unique_name() == name)
+        let mut volume = CsiVolume::new(&self.layout, place, record);
+        let mut lock = VolumeLock::default();
+        self.state.send_modify(|CsiState { users, .. }| {
+            if let Some(other) =
+                users.values().find(|user| user.volume.record.unique_name() == name)
             {
                 lock = other.lock.clone();
             }
-            let user = users.entry(place.dir.clone()).or_insert_with(|| User {
+            let user = users.entry(place.dir.clone()).or_insert_with(|| VolumeUser {
                 pod_uid: place.pod_uid.clone(),
                 volume: volume.clone(),
                 lock: lock.clone(),
@@ -78,24 +83,24 @@ impl Csi {
         (volume, lock)
     }
 
-    pub(super) fn update(&self, place: &Place, change: impl FnOnce(&mut User)) {
+    pub(super) fn update_user(&self, place: &VolumeLocation, change: impl FnOnce(&mut VolumeUser)) {
         self.state.send_if_modified(|state| state.users.get_mut(&place.dir).map(change).is_some());
     }
 
-    pub(super) fn wake_waiting(&self) {
-        let waiting = |user: &User| user.is_waiting.then(|| user.pod_uid.clone());
+    pub(super) fn wake_waiting_pods(&self) {
+        let waiting = |user: &VolumeUser| user.is_waiting.then(|| user.pod_uid.clone());
         let pods: BTreeSet<_> = self.state.borrow().users.values().filter_map(waiting).collect();
-        pods.iter().for_each(|uid| (self.wake)(uid));
+        pods.iter().for_each(|uid| (self.wake_pod)(uid));
     }
 
-    pub(super) async fn until(&self, holds: impl FnMut(&State) -> bool) {
+    pub(super) async fn wait_until(&self, condition: impl FnMut(&CsiState) -> bool) {
         // It fails only without a sender, and `self` is one.
-        let _ = self.state.subscribe().wait_for(holds).await;
+        let _ = self.state.subscribe().wait_for(condition).await;
     }
 
     /// Whether no other pod may have published the volume from its staging path.
-    pub(super) fn is_last(&self, volume: &Volume) -> bool {
-        !self.state.borrow().users.values().any(|User { volume: other, .. }| {
+    pub(super) fn is_last_user(&self, volume: &CsiVolume) -> bool {
+        !self.state.borrow().users.values().any(|VolumeUser { volume: other, .. }| {
             other.staging == volume.staging
                 && other.target != volume.target
                 && other.target.is_recorded()

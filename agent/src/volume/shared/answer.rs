@@ -11,59 +11,63 @@ use nix::sys::stat::Mode;
 use skiff_api::shared_volume::{Access, Used};
 
 use super::state::{LOOPBACK, State};
-use crate::volume::mounts::ensure_bind;
+use crate::volume::mounts::ensure_bind_mount;
 use crate::volume::persistent::volumes_dir;
 
 /// The answers for the pods of `node`. An export has to be on the home, and have the volume's name.
 /// Only the node's own may have another, as the target of a link.
-pub(super) fn checked(state: &State, node: &str) -> BTreeMap<String, Used> {
-    let mut all = state.used.clone();
-    for (name, Used { home, access }) in &mut all {
-        let expected =
-            if home == node { Some(&LOOPBACK) } else { state.servers.get(home.as_str()) };
-        let own = state.exports.get(name).filter(|_| home == node).map(|export| &export.path);
-        if let Access::Nfs(server, path) = &*access
-            && !(Some(server) == expected && (Path::new(path).ends_with(name) || own == Some(path)))
-        {
-            *access = Access::Refused(refusal(home, name, &format!("{server}:{path}")));
+pub(super) fn verified_volume_access(state: &State, node: &str) -> BTreeMap<String, Used> {
+    let mut volumes = state.used.clone();
+    for (name, Used { home, access }) in &mut volumes {
+        let Access::Nfs(server, path) = &*access else { continue };
+        let is_home_node = home == node;
+        let expected_server =
+            if is_home_node { Some(&LOOPBACK) } else { state.servers.get(home.as_str()) };
+        let is_local_export =
+            is_home_node && state.exports.get(name).is_some_and(|export| export.path == *path);
+        let is_expected_path = Path::new(path).ends_with(name) || is_local_export;
+        if Some(server) != expected_server || !is_expected_path {
+            *access =
+                Access::Refused(wrong_source_message(home, name, &format!("{server}:{path}")));
         }
     }
-    all
+    volumes
 }
 
 /// Fails unless `path` is the volume in the data directory of its home. That is this node's own,
 /// the one above `path`, or one beside its own as in a lab. Blocks.
-pub(super) fn check_directory(
+pub(super) fn check_volume_directory(
     data_dir: &Path,
     home: &str,
     name: &str,
     path: &Path,
 ) -> io::Result<()> {
-    let holds =
+    let contains_volume =
         |dir: &Path| volumes_dir(dir).join(name).canonicalize().is_ok_and(|real| real == path);
     let is_home = |dir: &PathBuf| crate::name::read(dir).ok().flatten().as_deref() == Some(home);
-    if holds(data_dir) {
+    if contains_volume(data_dir) {
         return Ok(());
     }
-    let beside = fs::read_dir(data_dir.join(".."))?.flatten().map(|entry| entry.path());
-    let above = path.ancestors().nth(2).map(Path::to_path_buf);
-    if above.into_iter().chain(beside).filter(is_home).any(|dir| holds(&dir)) {
+    let sibling_dirs = fs::read_dir(data_dir.join(".."))?.flatten().map(|entry| entry.path());
+    let ancestor_dir = path.ancestors().nth(2).map(Path::to_path_buf);
+    if ancestor_dir.into_iter().chain(sibling_dirs).filter(is_home).any(|dir| contains_volume(&dir))
+    {
         return Ok(());
     }
-    Err(io::Error::other(refusal(home, name, &path.to_string_lossy())))
+    Err(io::Error::other(wrong_source_message(home, name, &path.to_string_lossy())))
 }
 
 /// Mounts a checked directory, unless a link has got into its path since the check. Blocks.
-pub(super) fn bind_directory(path: &Path, target: &Path) -> io::Result<()> {
-    let held = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-    let source = PathBuf::from(format!("/proc/thread-self/fd/{}", held.as_raw_fd()));
+pub(super) fn bind_checked_directory(path: &Path, target: &Path) -> io::Result<()> {
+    let handle = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    let source = PathBuf::from(format!("/proc/thread-self/fd/{}", handle.as_raw_fd()));
     if fs::read_link(&source)? != path {
         return Err(io::Error::other("its path leads through a link; check that node"));
     }
-    ensure_bind(&source, target)
+    ensure_bind_mount(&source, target)
 }
 
-fn refusal(home: &str, name: &str, source: &str) -> String {
+fn wrong_source_message(home: &str, name: &str, source: &str) -> String {
     format!(
         "{source} is not the place of volume {name} on node {home}; check that node and its \
          disk, and replace a link to the volume's files by a bind mount"
@@ -75,7 +79,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[test]
     fn an_export_is_the_volume_on_its_home() {
@@ -88,12 +92,16 @@ mod tests {
             ("home", "127.0.0.1", "/linked", true),
             ("client", "192.0.2.1", "/linked", false),
         ] {
-            let state: State = typed(json!({
+            let state: State = from_json(json!({
                 "servers": {"home": "192.0.2.1", "other": "192.0.2.2"},
                 "exports": {"v": {"path": "/linked", "is_file_system": false, "clients": {}}},
                 "used": {"v": {"home": "home", "access": {"Nfs": [server, path]}}},
             }));
-            assert_eq!(checked(&state, node) == state.used, is_kept, "{node} {server}:{path}");
+            assert_eq!(
+                verified_volume_access(&state, node) == state.used,
+                is_kept,
+                "{node} {server}:{path}"
+            );
         }
     }
 
@@ -114,10 +122,10 @@ mod tests {
             ("b", "v", false),
             ("far", "b/volumes/v", false),
         ] {
-            let checked = check_directory(&lab.join("a"), home, "v", &lab.join(path));
+            let checked = check_volume_directory(&lab.join("a"), home, "v", &lab.join(path));
             assert_eq!(checked.is_ok(), is_accepted, "{home} {path}");
         }
-        let refused = bind_directory(&lab.join("v"), &lab.join("pod")).unwrap_err();
+        let refused = bind_checked_directory(&lab.join("v"), &lab.join("pod")).unwrap_err();
         assert!(refused.to_string().contains("through a link"), "{refused}");
     }
 }

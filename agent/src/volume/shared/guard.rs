@@ -30,36 +30,51 @@ use skiff_ip::Family;
 
 use super::state::State;
 
-pub(super) const TABLE: &str = "skiff-shared";
+pub(super) const TABLE_NAME: &str = "skiff-shared";
 
-/// Commands that replace the table of `node`, whose address is `own`. None if it needs no table.
-pub(super) fn plan_table(state: &State, node: &str, own: IpAddr) -> Vec<Value> {
-    let family = Family::of(own);
-    let is_near = |address: &IpAddr| Family::of(*address) == family;
-    let to = |op: &str, address: &IpAddr| matches(ip(family, "daddr"), op, address.to_string());
+/// Commands that replace the table of `node`, whose address is `node_address`. None if it needs no table.
+pub(super) fn plan_firewall_table(state: &State, node: &str, node_address: IpAddr) -> Vec<Value> {
+    let family = Family::of(node_address);
+    let is_same_family = |address: &IpAddr| Family::of(*address) == family;
+    let destination =
+        |op: &str, address: &IpAddr| matches(ip(family, "daddr"), op, address.to_string());
     let mut rules = Vec::new();
-    for (name, server) in state.servers.iter().filter(|one| one.0 != node && is_near(one.1)) {
-        rules.push(("forward", vec![to("==", server), verdict("drop")]));
-        rules.push(("postrouting", vec![to("==", server), json!({"snat": {"addr": own}})]));
-        for (former, _) in state.former.iter().filter(|one| one.1 == name && is_near(one.0)) {
-            rules.push(("output", vec![to("==", former), dnat((*server, NFS_PORT).into())]));
+    for (name, server) in &state.servers {
+        if name == node || !is_same_family(server) {
+            continue;
+        }
+        rules.push(("forward", vec![destination("==", server), verdict("drop")]));
+        rules.push((
+            "postrouting",
+            vec![destination("==", server), json!({"snat": {"addr": node_address}})],
+        ));
+        let former_addresses = state
+            .former
+            .iter()
+            .filter(|(address, server_name)| *server_name == name && is_same_family(address));
+        for (former, _) in former_addresses {
+            rules.push((
+                "output",
+                vec![destination("==", former), dnat((*server, NFS_PORT).into())],
+            ));
         }
     }
-    for server in state.retired.iter().copied().filter(|one| *one != own && is_near(one)) {
-        rules.push(("forward", vec![to("==", &server), verdict("drop")]));
+    let retired = state.retired.iter().copied();
+    for server in retired.filter(|address| *address != node_address && is_same_family(address)) {
+        rules.push(("forward", vec![destination("==", &server), verdict("drop")]));
     }
     if state.servers.contains_key(node) || !state.exports.is_empty() {
         rules.push(("input", vec![matches(meta("iifname"), "==", "skiff*"), verdict("drop")]));
     }
     let clients = state.exports.values().flat_map(|export| export.clients.values().copied());
-    for client in clients.filter(is_near).collect::<BTreeSet<_>>() {
-        let from = matches(ip(family, "saddr"), "==", client.to_string());
-        rules.push(("input", vec![from, to("!=", &own), verdict("drop")]));
+    for client in clients.filter(is_same_family).collect::<BTreeSet<_>>() {
+        let source = matches(ip(family, "saddr"), "==", client.to_string());
+        rules.push(("input", vec![source, destination("!=", &node_address), verdict("drop")]));
     }
     if rules.is_empty() {
         return Vec::new();
     }
-    let table = Table::of(family, TABLE);
+    let table = Table::of(family, TABLE_NAME);
     let mut commands = table.renew();
     let chains = [
         ("filter", "forward", 0),
@@ -78,23 +93,25 @@ pub(super) fn plan_table(state: &State, node: &str, own: IpAddr) -> Vec<Value> {
 }
 
 /// Commands that remove the table of this address's family, if there is one.
-pub(super) fn plan_removal(address: IpAddr) -> Vec<Value> {
-    ["add", "delete"].map(|verb| Table::of(Family::of(address), TABLE).itself(verb)).into()
+pub(super) fn plan_table_removal(address: IpAddr) -> Vec<Value> {
+    ["add", "delete"].map(|verb| Table::of(Family::of(address), TABLE_NAME).itself(verb)).into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[test]
     fn a_server_that_may_still_export_stays_guarded() {
         let servers = json!({"home": "192.0.2.1", "unused": "192.0.2.3"});
         let used = json!({"v": {"home": "home", "access": {"Nfs": ["192.0.2.1", "/v"]}}});
-        let mut state = State::default().plan(&typed(json!({"servers": servers, "used": used})));
+        let mut state =
+            State::default().plan_next_state(&from_json(json!({"servers": servers, "used": used})));
         for desired in [json!({}), json!({"servers": {"home": "192.0.2.1"}}), json!({})] {
-            state = state.plan(&typed(desired));
-            let table = Value::from(plan_table(&state, "n", [192, 0, 2, 2].into())).to_string();
+            state = state.plan_next_state(&from_json(desired));
+            let table =
+                Value::from(plan_firewall_table(&state, "n", [192, 0, 2, 2].into())).to_string();
             assert!(table.contains("192.0.2.1") && !table.contains("192.0.2.3"), "{table}");
         }
     }

@@ -25,57 +25,69 @@ use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_client::Api;
 
 use crate::error::StepError;
-use crate::volume::driver::{Driver, Mounted, Request, Source};
-use crate::volume::mount_points::nfs_below;
+use crate::volume::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
+use crate::volume::mount_points::nfs_mounts_below;
 use crate::volume::mounts;
-use crate::volume::nfs::Nfs;
+use crate::volume::nfs::NfsDriver;
 
 /// The driver of inline `nfs` volumes.
-pub(crate) struct InlineNfs(pub(crate) Client);
+pub(crate) struct InlineNfsDriver(pub(crate) Client);
 
 #[async_trait]
-impl Driver for InlineNfs {
-    fn plugin(&self) -> &'static str {
-        Nfs.plugin()
+impl Driver for InlineNfsDriver {
+    fn plugin_name(&self) -> &'static str {
+        NfsDriver.plugin_name()
     }
 
-    fn handles(&self, source: Source<'_>) -> bool {
-        matches!(source, Source::Inline(_)) && Nfs.handles(source)
+    fn handles(&self, source: VolumeSource<'_>) -> bool {
+        matches!(source, VolumeSource::Inline(_)) && NfsDriver.handles(source)
     }
 
-    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, StepError> {
-        let closed = Closed::read(&self.0, request.pod, request.data_dir).await;
-        let closed =
-            closed.map_err(|error| StepError::during("cannot check the server".into(), error))?;
-        let (Some(closed), Source::Inline(Volume { nfs: Some(asked), .. })) =
-            (closed, request.source)
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+        let forbidden =
+            ForbiddenExports::read_for_pod(&self.0, request.pod, request.data_dir).await;
+        let forbidden = forbidden
+            .map_err(|error| StepError::during("cannot check the server".into(), error))?;
+        let (Some(forbidden), VolumeSource::Inline(Volume { nfs: Some(requested), .. })) =
+            (forbidden, request.source)
         else {
-            return Nfs.set_up(request).await;
+            return NfsDriver.set_up(request).await;
         };
         let refusal = format!(
             "{}:{} may lead to the shared volumes of a node, and the namespace has a Pod Security \
              level; use a claim, for which an administrator can create a PersistentVolume",
-            asked.server, asked.path
+            requested.server, requested.path
         );
-        let found =
-            tokio::net::lookup_host((asked.server.trim_matches(['[', ']']), NFS_PORT)).await;
-        let path = Some(Path::new(&asked.path));
-        if found.into_iter().flatten().any(|server| closed.covers(Some(server.ip()), path)) {
+        let addresses =
+            tokio::net::lookup_host((requested.server.trim_matches(['[', ']']), NFS_PORT)).await;
+        let path = Some(Path::new(&requested.path));
+        if addresses
+            .into_iter()
+            .flatten()
+            .any(|server| forbidden.is_forbidden(Some(server.ip()), path))
+        {
             return Err(refusal.into());
         }
         // A mount from before the namespace's level stays with its running pod.
         let is_new = !mounts::is_mounted(&request.place.dir).await.unwrap_or_default();
-        let mounted = Nfs.set_up(request).await?;
-        let made = mounts::may_hang(&mounted.path, mounts::ANSWER, nfs_below).await;
-        let mut made = made?;
+        let mounted = NfsDriver.set_up(request).await?;
+        let mut kernel_mounts = mounts::run_with_hang_timeout(
+            &mounted.path,
+            mounts::RESPONSE_TIMEOUT,
+            nfs_mounts_below,
+        )
+        .await?;
         // NFS 3 hides the target of a link, but reaches only an export that exists by now.
-        let state = super::keeper::load(request.data_dir);
+        let state = super::keeper::load_state(request.data_dir);
         if state.servers.is_empty() && state.retired.is_empty() && state.exports.is_empty() {
-            made.retain(|mount| mount.path.is_some());
+            kernel_mounts.retain(|mount| mount.path.is_some());
         }
-        if made.iter().any(|mount| closed.covers(mount.server, mount.path.as_deref())) {
+        if kernel_mounts
+            .iter()
+            .any(|mount| forbidden.is_forbidden(mount.server, mount.path.as_deref()))
+        {
             if is_new {
-                mounts::detach_tree(&mounted.path).await?;
+                mounts::detach_and_remove_tree(&mounted.path).await?;
             }
             return Err(refusal.into());
         }
@@ -84,16 +96,20 @@ impl Driver for InlineNfs {
 }
 
 /// The exports that a pod may not name.
-struct Closed {
+struct ForbiddenExports {
     /// The addresses that lead to a node's NFS server, besides the loopback.
     servers: BTreeSet<IpAddr>,
     /// The nodes' directories of volumes.
     dirs: BTreeSet<PathBuf>,
 }
 
-impl Closed {
+impl ForbiddenExports {
     /// `None` if the pod may mount all that its node may.
-    async fn read(client: &Client, pod: &Pod, data_dir: &Path) -> kube::Result<Option<Self>> {
+    async fn read_for_pod(
+        client: &Client,
+        pod: &Pod,
+        data_dir: &Path,
+    ) -> kube::Result<Option<Self>> {
         if is_static(pod) {
             return Ok(None);
         }
@@ -102,26 +118,27 @@ impl Closed {
         if Policies::of(&json!(namespace)).0.enforce.level == Level::Privileged {
             return Ok(None);
         }
-        let state = super::keeper::load(data_dir);
-        let mut closed = Self { servers: state.retired, dirs: BTreeSet::new() };
-        closed.servers.extend(state.former.keys().chain(state.servers.values()));
+        let state = super::keeper::load_state(data_dir);
+        let mut forbidden = Self { servers: state.retired, dirs: BTreeSet::new() };
+        forbidden.servers.extend(state.former.keys().chain(state.servers.values()));
         for node in Api::<Node>::all(client.clone()).list(&ListParams::default()).await? {
             let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-            closed.servers.extend(parsed(addresses.map(|one| &one.address)));
+            forbidden.servers.extend(parse_ip_addresses(addresses.map(|entry| &entry.address)));
             let dirs = [LOCAL_VOLUMES_DIR, EXPORTED_DIR].map(|name| node.annotations().get(name));
-            closed.dirs.extend(dirs.into_iter().flatten().map(PathBuf::from));
+            forbidden.dirs.extend(dirs.into_iter().flatten().map(PathBuf::from));
         }
-        closed.add_services(client).await?;
-        Ok(Some(closed))
+        forbidden.add_service_addresses(client).await?;
+        Ok(Some(forbidden))
     }
 
     /// Adds the addresses of Services that have a node's NFS server as an endpoint.
-    async fn add_services(&mut self, client: &Client) -> kube::Result<()> {
+    async fn add_service_addresses(&mut self, client: &Client) -> kube::Result<()> {
         let mut slices =
             Api::<EndpointSlice>::all(client.clone()).list(&ListParams::default()).await?;
         slices.retain(|slice| {
-            let mut endpoints = parsed(slice.endpoints.iter().flat_map(|one| &one.addresses));
-            slice.ports.iter().flatten().any(|one| one.port == Some(NFS_PORT.into()))
+            let mut endpoints =
+                parse_ip_addresses(slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses));
+            slice.ports.iter().flatten().any(|port| port.port == Some(NFS_PORT.into()))
                 && endpoints.any(|endpoint| self.servers.contains(&endpoint))
         });
         for slice in slices {
@@ -131,15 +148,16 @@ impl Closed {
             let service = services.get_opt(name).await?.unwrap_or_default();
             let spec = service.spec.unwrap_or_default();
             let ingress = service.status.and_then(|status| status.load_balancer?.ingress);
-            let balanced = ingress.iter().flatten().filter_map(|one| one.ip.as_ref());
-            let own = spec.cluster_ips.iter().chain(&spec.external_ips).flatten();
-            self.servers.extend(parsed(own.chain(balanced)));
+            let load_balancer_ips =
+                ingress.iter().flatten().filter_map(|ingress| ingress.ip.as_ref());
+            let service_ips = spec.cluster_ips.iter().chain(&spec.external_ips).flatten();
+            self.servers.extend(parse_ip_addresses(service_ips.chain(load_balancer_ips)));
         }
         Ok(())
     }
 
     /// Whether a mount is closed. An unknown server or path may be any.
-    fn covers(&self, server: Option<IpAddr>, path: Option<&Path>) -> bool {
+    fn is_forbidden(&self, server: Option<IpAddr>, path: Option<&Path>) -> bool {
         let is_node =
             |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || self.servers.contains(&ip);
         let has_volumes = |path: &Path| {
@@ -150,7 +168,7 @@ impl Closed {
     }
 }
 
-fn parsed<'a>(texts: impl Iterator<Item = &'a String>) -> impl Iterator<Item = IpAddr> {
+fn parse_ip_addresses<'a>(texts: impl Iterator<Item = &'a String>) -> impl Iterator<Item = IpAddr> {
     texts.filter_map(|text| text.parse().ok())
 }
 
@@ -158,10 +176,10 @@ fn parsed<'a>(texts: impl Iterator<Item = &'a String>) -> impl Iterator<Item = I
 mod tests {
     use super::*;
     use crate::pod::fake_api::FakeApi;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[tokio::test]
-    async fn a_level_closes_only_the_volumes_of_nodes() {
+    async fn a_pod_security_level_forbids_only_the_volumes_of_nodes() {
         let api = FakeApi::new();
         let dir = tempfile::tempdir().unwrap();
         let dirs = json!({LOCAL_VOLUMES_DIR: "/skiff/volumes", EXPORTED_DIR: "/disk/volumes"});
@@ -184,14 +202,14 @@ mod tests {
             );
         }
         let client = api.client();
-        let pod: Pod = typed(json!({"metadata": {"namespace": "a"}}));
-        let read = || Closed::read(&client, &pod, dir.path());
+        let pod: Pod = from_json(json!({"metadata": {"namespace": "a"}}));
+        let read = || ForbiddenExports::read_for_pod(&client, &pod, dir.path());
         assert!(read().await.is_err(), "the level is unknown");
         api.put("/api/v1/namespaces/a", json!({}));
         assert!(read().await.unwrap().is_none());
         let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
         api.put("/api/v1/namespaces/a", json!({"metadata": {"labels": labels}}));
-        let closed = read().await.unwrap().unwrap();
+        let forbidden = read().await.unwrap().unwrap();
         for (server, path, expected) in [
             ("192.0.2.1", Some("/"), true),
             ("192.0.2.1", Some("//skiff/./volumes/v/a"), true),
@@ -205,8 +223,8 @@ mod tests {
             ("10.96.0.3", Some("/"), false),
             ("192.0.2.9", None, false),
         ] {
-            let covered = closed.covers(server.parse().ok(), path.map(Path::new));
-            assert_eq!(covered, expected, "{server} {path:?}");
+            let is_forbidden = forbidden.is_forbidden(server.parse().ok(), path.map(Path::new));
+            assert_eq!(is_forbidden, expected, "{server} {path:?}");
         }
     }
 }

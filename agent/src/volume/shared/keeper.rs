@@ -24,81 +24,83 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 
 use super::state::{Export, LOOPBACK, State};
-use super::{DIR, PLUGIN, answer, guard, nas, server};
-use crate::volume::local::Stored;
-use crate::volume::mount_points::{NfsMount, is_mount_point, nfs_below};
+use super::{PLUGIN, SHARED_STATE_DIR, answer, guard, nas, server};
+use crate::volume::local::StoredVolume;
+use crate::volume::mount_points::{NfsMount, is_mount_point, nfs_mounts_below};
 use crate::volume::mounts::{ensure_dir, in_host_namespace};
-use crate::volume::{blocking, persistent};
+use crate::volume::{persistent, run_blocking};
 
 const STATE_FILE: &str = "state.json";
 /// Pause after a failure to restore the guard or the exports.
-const RETRY: Duration = Duration::from_secs(5);
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// An assignment, and the channel for its result.
-pub(super) type Job = (Assignment, oneshot::Sender<anyhow::Result<Report>>);
+pub(super) type AssignmentJob = (Assignment, oneshot::Sender<anyhow::Result<Report>>);
 
-pub(super) struct Keeper {
+pub(super) struct SharedVolumeManager {
     data_dir: PathBuf,
     node: String,
     address: IpAddr,
     state: State,
     used_tx: watch::Sender<BTreeMap<String, Used>>,
     /// The exports that this process has given to the server.
-    granted: BTreeMap<String, Export>,
+    active_exports: BTreeMap<String, Export>,
     /// The guard as it is loaded, and the notices of its removal.
-    guard: Option<(Vec<Value>, TableNotices)>,
+    firewall: Option<(Vec<Value>, TableNotices)>,
 }
 
-impl Keeper {
+impl SharedVolumeManager {
     /// Reads the state, and loads its guard.
     pub(super) async fn open(data_dir: &Path, node: &str, address: IpAddr) -> anyhow::Result<Self> {
-        let state = load(data_dir);
-        let mut keeper = Self {
+        let state = load_state(data_dir);
+        let mut manager = Self {
             data_dir: data_dir.to_owned(),
             node: node.to_owned(),
             address,
-            used_tx: watch::Sender::new(answer::checked(&state, node)),
+            used_tx: watch::Sender::new(answer::verified_volume_access(&state, node)),
             state,
-            granted: BTreeMap::new(),
-            guard: None,
+            active_exports: BTreeMap::new(),
+            firewall: None,
         };
-        keeper.ensure_guard().await?;
-        if keeper.guard.is_none() && data_dir.join(DIR).join(STATE_FILE).exists() {
+        manager.ensure_firewall_table().await?;
+        if manager.firewall.is_none() && data_dir.join(SHARED_STATE_DIR).join(STATE_FILE).exists() {
             // A saved ruleset may have brought an old guard back.
-            let _ = nft::apply(guard::plan_removal(address)).await;
+            let _ = nft::apply(guard::plan_table_removal(address)).await;
         }
-        Ok(keeper)
+        Ok(manager)
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<String, Used>> {
         self.used_tx.subscribe()
     }
 
-    pub(super) async fn run(mut self, mut jobs_rx: mpsc::Receiver<Job>) {
+    pub(super) async fn run(mut self, mut jobs_rx: mpsc::Receiver<AssignmentJob>) {
         loop {
-            let restored = self.restore().await;
+            let restored = self.restore_firewall_and_exports().await;
             if let Err(error) = &restored {
                 warn!(error = format!("{error:#}"), "shared volumes are not served");
             }
             tokio::select! {
                 job = jobs_rx.recv() => {
                     let Some((desired, report_tx)) = job else { return };
-                    let _ = report_tx.send(self.apply(&desired).await);
+                    let _ = report_tx.send(self.apply_assignment(&desired).await);
                 }
-                () = self.guard_removed() => self.guard = None,
-                () = tokio::time::sleep(RETRY), if restored.is_err() => {}
+                () = self.wait_for_firewall_removal() => self.firewall = None,
+                () = tokio::time::sleep(RESTORE_RETRY_DELAY), if restored.is_err() => {}
             }
         }
     }
 
-    async fn restore(&mut self) -> anyhow::Result<()> {
-        self.ensure_guard().await?;
-        let failure = self.ensure_exports().await.pop_first();
-        failure.map_or(Ok(()), |(name, why)| Err(anyhow::anyhow!("volume {name}: {why}")))
+    async fn restore_firewall_and_exports(&mut self) -> anyhow::Result<()> {
+        self.ensure_firewall_table().await?;
+        match self.ensure_exports().await.pop_first() {
+            Some((name, reason)) => Err(anyhow::anyhow!("volume {name}: {reason}")),
+            None => Ok(()),
+        }
     }
 
-    async fn apply(&mut self, desired: &Assignment) -> anyhow::Result<Report> {
-        let mut next = self.state.plan(desired);
+    async fn apply_assignment(&mut self, desired: &Assignment) -> anyhow::Result<Report> {
+        let mut next = self.state.plan_next_state(desired);
         drop_unused_addresses(&mut next).await?;
         let mut paths = BTreeMap::new();
         let mut failures = BTreeMap::new();
@@ -111,29 +113,32 @@ impl Keeper {
                 }
             };
             paths.insert(name, export.path.clone());
-            if next.lacks_export(&self.node, name, held) {
-                if let Some(why) = server::obstacle().await {
-                    failures.insert(name.clone(), why.to_owned());
+            if next.needs_new_export(&self.node, name, held) {
+                if let Some(reason) = server::reason_export_is_impossible().await {
+                    failures.insert(name.clone(), reason.to_owned());
                 } else {
-                    next.exports.insert(name.clone(), export.admit(held, next.owners.get(name)));
+                    next.exports.insert(
+                        name.clone(),
+                        export.with_allowed_clients(held, next.owners.get(name)),
+                    );
                 }
             }
             if !next.exports.contains_key(name) {
                 next.direct.insert(name.clone());
             }
         }
-        self.change_to(next).await?;
-        self.ensure_guard().await?;
+        self.switch_to_state(next).await?;
+        self.ensure_firewall_table().await?;
         failures.extend(self.ensure_exports().await);
-        self.used_tx.send_replace(answer::checked(&self.state, &self.node));
+        self.used_tx.send_replace(answer::verified_volume_access(&self.state, &self.node));
         let report = desired.held.iter().map(|(name, held)| {
-            (name.clone(), self.answer(name, held, paths.get(name), failures.get(name)))
+            (name.clone(), self.access_by_client(name, held, paths.get(name), failures.get(name)))
         });
         Ok(report.collect())
     }
 
     /// The access of each client of a volume. Those that have to wait are left out.
-    fn answer(
+    fn access_by_client(
         &self,
         name: &str,
         held: &Held,
@@ -153,36 +158,34 @@ impl Keeper {
             if let Some(path) = path.filter(|_| is_direct) {
                 return Some(Access::Directory(path.clone()));
             }
-            if let Some(why) = failure {
+            if let Some(reason) = failure {
                 return Some(Access::Refused(format!(
-                    "node {home} cannot share volume {name}: {why}"
+                    "node {home} cannot share volume {name}: {reason}"
                 )));
             }
             let export =
                 export.filter(|export| node == home || export.clients.contains_key(node))?;
-            Some(Access::Nfs(
-                if node == home { LOOPBACK } else { self.address },
-                export.path.clone(),
-            ))
+            let server = if node == home { LOOPBACK } else { self.address };
+            Some(Access::Nfs(server, export.path.clone()))
         };
         let clients = held.clients.iter();
         clients.filter_map(|(node, client)| Some((node.clone(), access(node, *client)?))).collect()
     }
 
     /// Ends the exports that `next` lacks, and stores it.
-    async fn change_to(&mut self, next: State) -> anyhow::Result<()> {
+    async fn switch_to_state(&mut self, next: State) -> anyhow::Result<()> {
         if next == self.state {
             return Ok(());
         }
-        self.granted.retain(|name, export| next.exports.get(name) == Some(&*export));
-        end_exports(&self.state, &next).await?;
-        let dir = self.data_dir.join(DIR);
+        self.active_exports.retain(|name, export| next.exports.get(name) == Some(&*export));
+        remove_outdated_exports(&self.state, &next).await?;
+        let dir = self.data_dir.join(SHARED_STATE_DIR);
         let json = serde_json::to_vec(&next)?;
         let write = move || {
             ensure_dir(&dir, 0o700)?;
             skiff_files::replace(&dir.join(STATE_FILE), &json, skiff_files::Access::Private)
         };
-        blocking(write).await.context("cannot store the state of shared volumes")?;
+        run_blocking(write).await.context("cannot store the state of shared volumes")?;
         self.state = next;
         Ok(())
     }
@@ -194,41 +197,48 @@ impl Keeper {
         if exports.is_empty() {
             return failures;
         }
-        if let Err(why) = server::store(exports).and_then(|()| server::ensure_running()).await {
-            return exports.keys().map(|name| (name.clone(), why.to_string())).collect();
+        if let Err(error) =
+            server::write_exports_file(exports).and_then(|()| server::ensure_running()).await
+        {
+            return exports.keys().map(|name| (name.clone(), error.to_string())).collect();
         }
-        if self.granted.is_empty() {
-            server::order_shutdown().await;
+        if self.active_exports.is_empty() {
+            server::ensure_shutdown_order().await;
         }
         for (name, export) in exports {
-            if self.granted.contains_key(name) {
+            if self.active_exports.contains_key(name) {
                 continue;
             }
-            if let Err(error) = server::grant(name, export).await {
+            if let Err(error) = server::add_export(name, export).await {
                 failures.insert(name.clone(), error.to_string());
             } else {
-                self.granted.insert(name.clone(), export.clone());
+                self.active_exports.insert(name.clone(), export.clone());
             }
         }
         failures
     }
 
-    async fn ensure_guard(&mut self) -> anyhow::Result<()> {
-        let table = guard::plan_table(&self.state, &self.node, self.address);
-        if self.guard.as_ref().map_or(table.is_empty(), |loaded| loaded.0 == table) {
+    async fn ensure_firewall_table(&mut self) -> anyhow::Result<()> {
+        let table = guard::plan_firewall_table(&self.state, &self.node, self.address);
+        let is_up_to_date = match &self.firewall {
+            Some((loaded_table, _)) => *loaded_table == table,
+            None => table.is_empty(),
+        };
+        if is_up_to_date {
             return Ok(());
         }
-        let notices = TableNotices::subscribe(guard::TABLE).context("cannot watch nftables")?;
+        let notices =
+            TableNotices::subscribe(guard::TABLE_NAME).context("cannot watch nftables")?;
         let commands =
-            if table.is_empty() { guard::plan_removal(self.address) } else { table.clone() };
+            if table.is_empty() { guard::plan_table_removal(self.address) } else { table.clone() };
         nft::apply(commands).await.context("cannot keep pods from the NFS servers")?;
-        self.guard = (!table.is_empty()).then_some((table, notices));
+        self.firewall = (!table.is_empty()).then_some((table, notices));
         Ok(())
     }
 
     /// Waits until another program has removed something of the guard.
-    async fn guard_removed(&mut self) {
-        let Some((_, notices)) = &mut self.guard else { return std::future::pending().await };
+    async fn wait_for_firewall_removal(&mut self) {
+        let Some((_, notices)) = &mut self.firewall else { return std::future::pending().await };
         while notices.changed().await.is_ok_and(|touched| !touched.own) {}
     }
 }
@@ -236,11 +246,11 @@ impl Keeper {
 /// Removes exports, guard and mounts of the node in `data_dir`. The state stays for the node's
 /// next start, and the NFS server keeps running: it may have other exports.
 pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
-    let state = load(data_dir);
-    end_exports(&state, &State::default()).await?;
+    let state = load_state(data_dir);
+    remove_outdated_exports(&state, &State::default()).await?;
     let exported = (!state.exports.is_empty()).then_some(&LOOPBACK);
     if let Some(address) = state.servers.values().chain(&state.retired).next().or(exported) {
-        nft::apply(guard::plan_removal(*address)).await?;
+        nft::apply(guard::plan_table_removal(*address)).await?;
     }
     Ok(nas::unmount_all(data_dir).await?)
 }
@@ -249,7 +259,8 @@ pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
 /// belong to another NFS server, whose connections the home must not get.
 async fn drop_unused_addresses(state: &mut State) -> io::Result<()> {
     if !state.former.is_empty() {
-        let mounts = blocking(|| in_host_namespace(|| nfs_below(Path::new("/")))).await?;
+        let mounts =
+            run_blocking(|| in_host_namespace(|| nfs_mounts_below(Path::new("/")))).await?;
         let is_shared = |mount: &&NfsMount| mount.point.iter().any(|part| part == PLUGIN);
         let used = Vec::from_iter(mounts.iter().filter(is_shared).filter_map(|mount| mount.server));
         state.former.retain(|address, _| used.contains(address));
@@ -257,18 +268,18 @@ async fn drop_unused_addresses(state: &mut State) -> io::Result<()> {
     Ok(())
 }
 
-async fn end_exports(observed: &State, desired: &State) -> io::Result<()> {
-    server::revoke(&observed.exports, &desired.exports).await?;
+async fn remove_outdated_exports(observed: &State, desired: &State) -> io::Result<()> {
+    server::revoke_exports(&observed.exports, &desired.exports).await?;
     if desired.exports.is_empty() && !observed.exports.is_empty() {
-        server::store(&desired.exports).await?;
-        server::forget_order().await;
+        server::write_exports_file(&desired.exports).await?;
+        server::remove_shutdown_order().await;
     }
     Ok(())
 }
 
 /// The stored state. The next assignment replaces one that is damaged.
-pub(super) fn load(data_dir: &Path) -> State {
-    let file = data_dir.join(DIR).join(STATE_FILE);
+pub(super) fn load_state(data_dir: &Path) -> State {
+    let file = data_dir.join(SHARED_STATE_DIR).join(STATE_FILE);
     let Ok(json) = std::fs::read(&file) else { return State::default() };
     let state = serde_json::from_slice(&json);
     state.inspect_err(|error| warn!(file = %file.display(), %error, "ignored")).unwrap_or_default()
@@ -276,15 +287,15 @@ pub(super) fn load(data_dir: &Path) -> State {
 
 /// Creates or mounts the volume. Returns an export of it without clients.
 async fn open_volume(data_dir: &Path, held: &Held) -> io::Result<Export> {
-    let stored = Stored::of(&held.volume, &persistent::volumes_dir(data_dir))?;
+    let stored = StoredVolume::from_object(&held.volume, &persistent::volumes_dir(data_dir))?;
     // Its content is on the way, and an empty volume with a limit would take the space twice.
     if matches!(Transfer::of(&held.volume), Some(Transfer::Restore)) && !stored.path().exists() {
         return Err(io::Error::other(blocked(&held.volume).unwrap_or_default()));
     }
     let limit = size_limit(&held.volume);
-    blocking(move || {
+    run_blocking(move || {
         // The server knows a directory by its path without links.
-        let path = stored.open(limit)?.canonicalize()?;
+        let path = stored.open_or_create(limit)?.canonicalize()?;
         let is_file_system = in_host_namespace(|| is_mount_point(&path))?;
         Ok(Export {
             path: path.to_string_lossy().into_owned(),
@@ -302,29 +313,29 @@ mod tests {
     use skiff_api::volume_transfer::TRANSFER;
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[tokio::test]
     async fn only_a_new_volume_is_created() {
         let dir = tempfile::tempdir().unwrap();
-        for (notes, is_new) in [
+        for (annotations, is_new) in [
             (json!({CREATED: "true"}), false),
             (json!({TRANSFER: Transfer::Restore.to_string()}), false),
             (json!({}), true),
         ] {
-            let volume = typed(json!({"metadata": {"name": "v", "annotations": notes}}));
+            let volume = from_json(json!({"metadata": {"name": "v", "annotations": annotations}}));
             let opened = open_volume(dir.path(), &Held { volume, ..Held::default() }).await;
             assert_eq!(
                 [opened.is_ok(), dir.path().join("volumes/v").exists()],
                 [is_new; 2],
-                "{notes}"
+                "{annotations}"
             );
         }
     }
 
     #[tokio::test]
     async fn a_former_address_without_a_mount_is_not_translated() {
-        let mut state: State = typed(json!({"former": {"192.0.2.9": "home"}}));
+        let mut state: State = from_json(json!({"former": {"192.0.2.9": "home"}}));
         drop_unused_addresses(&mut state).await.unwrap();
         assert_eq!(state, State::default());
     }

@@ -14,33 +14,37 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use skiff_api::shared_volume::NasDirectory;
 
 use crate::error::StepError;
-use crate::volume::driver::Source;
+use crate::volume::driver::VolumeSource;
 use crate::volume::mount_points::is_mount_point;
 use crate::volume::{mounts, nfs};
 
 /// Time after which a request fails. A long deletion goes on, and a later request finds it done.
-const DEADLINE: Duration = Duration::from_secs(25);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Creates or deletes the directory. Safe to repeat.
-pub(crate) async fn ensure(data_dir: &Path, desired: &NasDirectory) -> Result<(), StepError> {
-    let (server, parent, name) = locate(&desired.volume).ok_or(
+pub(crate) async fn ensure_nas_directory(
+    data_dir: &Path,
+    desired: &NasDirectory,
+) -> Result<(), StepError> {
+    let (server, parent, name) = split_nas_path(&desired.volume).ok_or(
         "Skiff did not create this directory: spec.nfs.path must end in the volume's name",
     )?;
     let point = mounts_dir(data_dir).join(name);
-    let options = Source::Persistent(&desired.volume).mount_options().iter();
+    let options = VolumeSource::Persistent(&desired.volume).mount_options().iter();
     let options = options.flat_map(|list| list.split(',')).filter(|option| *option != "ro");
     let options: Vec<String> = options.map(str::to_owned).collect();
-    nfs::mount(server, parent, &options, &point).await?;
+    nfs::mount_export(server, parent, &options, &point).await?;
     let dir = point.join(name);
     let exists = desired.exists;
     let work = move |point: &Path| {
         if !is_mount_point(point)? {
             return Err(io::Error::other("an earlier request has just ended"));
         }
-        let done = if exists { create(&dir) } else { skiff_files::remove_tree(&dir) };
-        done.and(release(point))
+        let done =
+            if exists { create_world_writable_dir(&dir) } else { skiff_files::remove_tree(&dir) };
+        done.and(unmount_and_remove_mount_point(point))
     };
-    mounts::may_hang(&point, DEADLINE, work).await.map_err(|error| {
+    mounts::run_with_hang_timeout(&point, REQUEST_TIMEOUT, work).await.map_err(|error| {
         let verb = if exists { "create" } else { "delete" };
         let advice = match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
@@ -55,28 +59,30 @@ pub(crate) async fn ensure(data_dir: &Path, desired: &NasDirectory) -> Result<()
 /// Removes the mounts and mount points of failed or interrupted requests.
 pub(super) async fn unmount_all(data_dir: &Path) -> io::Result<()> {
     let dir = mounts_dir(data_dir);
-    if dir.exists() { mounts::detach_tree(&dir).await } else { Ok(()) }
+    if dir.exists() { mounts::detach_and_remove_tree(&dir).await } else { Ok(()) }
 }
 
 fn mounts_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(super::DIR).join("nas")
+    data_dir.join(super::SHARED_STATE_DIR).join("nas")
 }
 
-fn release(point: &Path) -> io::Result<()> {
+fn unmount_and_remove_mount_point(point: &Path) -> io::Result<()> {
     mounts::unmount(point)?;
     fs::remove_dir(point)
 }
 
 /// Server, parent and name of the directory, if it has the form that Skiff gives it.
-fn locate(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
+fn split_nas_path(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
     let source = volume.spec.as_ref()?.nfs.as_ref()?;
     let (parent, name) = source.path.rsplit_once('/')?;
-    let is_ours = name.starts_with("pvc-") && volume.metadata.name.as_deref() == Some(name);
-    is_ours.then_some((source.server.as_str(), if parent.is_empty() { "/" } else { parent }, name))
+    let is_created_by_skiff =
+        name.starts_with("pvc-") && volume.metadata.name.as_deref() == Some(name);
+    let parent = if parent.is_empty() { "/" } else { parent };
+    is_created_by_skiff.then_some((source.server.as_str(), parent, name))
 }
 
 /// Creates a directory for every user, since the pod's user is unknown.
-fn create(dir: &Path) -> io::Result<()> {
+fn create_world_writable_dir(dir: &Path) -> io::Result<()> {
     match fs::create_dir(dir) {
         // A link would lead to a directory of this machine.
         Err(error) if error.kind() != ErrorKind::AlreadyExists || dir.is_symlink() => Err(error),
@@ -111,8 +117,12 @@ mod tests {
         for (name, path, parent) in cases {
             let spec = json!({"nfs": {"server": "nas", "path": path}});
             let volume =
-                crate::pod::testing::typed(json!({"metadata": {"name": name}, "spec": spec}));
-            assert_eq!(locate(&volume), parent.map(|parent| ("nas", parent, name)), "{path}");
+                crate::pod::testing::from_json(json!({"metadata": {"name": name}, "spec": spec}));
+            assert_eq!(
+                split_nas_path(&volume),
+                parent.map(|parent| ("nas", parent, name)),
+                "{path}"
+            );
         }
     }
 }

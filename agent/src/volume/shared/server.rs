@@ -15,13 +15,13 @@ use skiff_api::shared_volume::EXPORTS_FILE;
 use tracing::debug;
 
 use super::state::Export;
-use crate::volume::blocking;
 use crate::volume::mount_points::is_mount_point;
 use crate::volume::mounts::{ensure_dir, in_host_namespace, run_on_host};
+use crate::volume::run_blocking;
 
-const DEADLINE: Duration = Duration::from_secs(45);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
 /// Commands that start the server, for systemd, Debian's init scripts and OpenRC.
-const STARTS: [(&str, [&str; 2]); 3] = [
+const START_COMMANDS: [(&str, [&str; 2]); 3] = [
     ("systemctl", ["start", "nfs-server.service"]),
     ("service", ["nfs-kernel-server", "start"]),
     ("rc-service", ["nfs", "start"]),
@@ -29,11 +29,11 @@ const STARTS: [(&str, [&str; 2]); 3] = [
 /// Words of `exportfs -u` for an export that is gone. Its exit code does not tell.
 const NOT_EXPORTED: &str = "Could not find";
 /// A transient unit without a process; see [`order_shutdown`].
-const ORDER_UNIT: &str = "nfs-server-for-skiff.service";
+const SHUTDOWN_ORDER_UNIT: &str = "nfs-server-for-skiff.service";
 
 /// The reason why this machine cannot export until the user acts.
-pub(super) async fn obstacle() -> Option<&'static str> {
-    match run_on_host("exportfs", &["-s"], DEADLINE).await {
+pub(super) async fn reason_export_is_impossible() -> Option<&'static str> {
+    match run_on_host("exportfs", &["-s"], COMMAND_TIMEOUT).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Some(
             "it has no NFS server; install nfs-kernel-server (Debian, Ubuntu) or nfs-utils there",
         ),
@@ -48,11 +48,11 @@ pub(super) async fn obstacle() -> Option<&'static str> {
 /// Starts the server unless it runs.
 pub(super) async fn ensure_running() -> io::Result<()> {
     let mut failure = None;
-    for (program, args) in STARTS {
+    for (program, args) in START_COMMANDS {
         if is_running().await {
             return Ok(());
         }
-        let error = run_on_host(program, &args, DEADLINE).await.err();
+        let error = run_on_host(program, &args, COMMAND_TIMEOUT).await.err();
         failure = failure.or(error.filter(|error| error.kind() != ErrorKind::NotFound));
     }
     if is_running().await {
@@ -65,15 +65,15 @@ pub(super) async fn ensure_running() -> io::Result<()> {
 
 async fn is_running() -> bool {
     let read = || in_host_namespace(|| std::fs::read_to_string("/proc/fs/nfsd/threads"));
-    blocking(read).await.is_ok_and(|threads| threads.trim() != "0")
+    run_blocking(read).await.is_ok_and(|threads| threads.trim() != "0")
 }
 
 /// Makes systemd stop the server after containers and NFS mounts. Those on this machine would
 /// otherwise wait for it, and delay a reboot by minutes.
-pub(super) async fn order_shutdown() {
+pub(super) async fn ensure_shutdown_order() {
     let args = [
         "--unit",
-        ORDER_UNIT,
+        SHUTDOWN_ORDER_UNIT,
         "--no-block",
         "--remain-after-exit",
         "--property=DefaultDependencies=no",
@@ -83,21 +83,24 @@ pub(super) async fn order_shutdown() {
         "--property=Before=remote-fs-pre.target docker.service shutdown.target",
         "true",
     ];
-    if let Err(error) = run_on_host("systemd-run", &args, DEADLINE).await {
+    if let Err(error) = run_on_host("systemd-run", &args, COMMAND_TIMEOUT).await {
         debug!(%error, "the unit exists already, or there is no systemd");
     }
 }
 
 /// Undoes [`order_shutdown`].
-pub(super) async fn forget_order() {
-    if let Err(error) = run_on_host("systemctl", &["stop", ORDER_UNIT], DEADLINE).await {
+pub(super) async fn remove_shutdown_order() {
+    if let Err(error) =
+        run_on_host("systemctl", &["stop", SHUTDOWN_ORDER_UNIT], COMMAND_TIMEOUT).await
+    {
         debug!(%error, "the unit is gone already, or there is no systemd");
     }
 }
 
 /// Writes the exports for the server's next start.
-pub(super) async fn store(exports: &BTreeMap<String, Export>) -> io::Result<()> {
-    let text: String = exports.iter().map(|(name, export)| line(name, export)).collect();
+pub(super) async fn write_exports_file(exports: &BTreeMap<String, Export>) -> io::Result<()> {
+    let text: String =
+        exports.iter().map(|(name, export)| exports_file_line(name, export)).collect();
     let write = move || {
         let file = Path::new(EXPORTS_FILE);
         if text.is_empty() {
@@ -106,35 +109,37 @@ pub(super) async fn store(exports: &BTreeMap<String, Export>) -> io::Result<()> 
         file.parent().map_or(Ok(()), |dir| ensure_dir(dir, 0o755))?;
         skiff_files::ensure(file, text.as_bytes(), skiff_files::Access::Public)
     };
-    let written = blocking(move || in_host_namespace(write)).await;
+    let written = run_blocking(move || in_host_namespace(write)).await;
     written.map_err(|error| io::Error::other(format!("cannot write {EXPORTS_FILE}: {error}")))
 }
 
 /// Exports the volume to its clients.
-pub(super) async fn grant(name: &str, export: &Export) -> io::Result<()> {
-    let mut args = vec!["-i".to_owned(), "-o".to_owned(), options(name, export)];
-    args.extend(export.addresses().into_iter().map(|client| target(client, export)));
-    run_on_host("exportfs", &args, DEADLINE).await.map(drop)
+pub(super) async fn add_export(name: &str, export: &Export) -> io::Result<()> {
+    let mut args = vec!["-i".to_owned(), "-o".to_owned(), export_options(name, export)];
+    args.extend(
+        export.client_addresses().into_iter().map(|client| exportfs_argument(client, export)),
+    );
+    run_on_host("exportfs", &args, COMMAND_TIMEOUT).await.map(drop)
 }
 
 /// Ends the exports of `observed` that are not in `desired`.
-pub(super) async fn revoke(
+pub(super) async fn revoke_exports(
     observed: &BTreeMap<String, Export>,
     desired: &BTreeMap<String, Export>,
 ) -> io::Result<()> {
     for (name, export) in observed {
-        let kept = desired.get(name).map(Export::addresses).unwrap_or_default();
-        for &client in export.addresses().difference(&kept) {
-            let args = ["-u".to_owned(), target(client, export)];
-            if let Err(error) = run_on_host("exportfs", &args, DEADLINE).await
+        let remaining_clients = desired.get(name).map(Export::client_addresses).unwrap_or_default();
+        for &client in export.client_addresses().difference(&remaining_clients) {
+            let args = ["-u".to_owned(), exportfs_argument(client, export)];
+            if let Err(error) = run_on_host("exportfs", &args, COMMAND_TIMEOUT).await
                 && error.kind() != ErrorKind::NotFound
                 && !error.to_string().contains(NOT_EXPORTED)
             {
                 return Err(error);
             }
         }
-        if kept.is_empty() && export.is_file_system {
-            close_files(export.path.clone()).await;
+        if remaining_clients.is_empty() && export.is_file_system {
+            close_server_files(export.path.clone()).await;
         }
     }
     Ok(())
@@ -142,23 +147,26 @@ pub(super) async fn revoke(
 
 /// Makes the server close the files of a file system. Those of a client that died would keep
 /// it busy for a day. Older kernels do that for NFS 3 only.
-async fn close_files(path: String) {
+async fn close_server_files(path: String) {
     let close = move || {
         // A plain directory would stand for the node's whole disk.
         if !is_mount_point(Path::new(&path))? {
             return Ok(());
         }
-        std::fs::write("/proc/fs/nfsd/unlock_filesystem", format!("{}\n", escaped(&path)))
+        std::fs::write(
+            "/proc/fs/nfsd/unlock_filesystem",
+            format!("{}\n", escape_export_path(&path)),
+        )
     };
     // Some kernels crash on this request while the server is stopped.
     if is_running().await
-        && let Err(error) = blocking(move || in_host_namespace(close)).await
+        && let Err(error) = run_blocking(move || in_host_namespace(close)).await
     {
         debug!(%error, "the NFS server keeps its files open");
     }
 }
 
-fn target(client: IpAddr, export: &Export) -> String {
+fn exportfs_argument(client: IpAddr, export: &Export) -> String {
     match client {
         IpAddr::V4(_) => format!("{client}:{}", export.path),
         IpAddr::V6(_) => format!("[{client}]:{}", export.path),
@@ -169,16 +177,16 @@ fn target(client: IpAddr, export: &Export) -> String {
 /// wait until the volume is mounted. Without `subtree_check`, a client could guess the handles
 /// of all other files on the node's disk. A volume with a size limit is a file system of its own,
 /// and needs no such check.
-fn options(name: &str, export: &Export) -> String {
+fn export_options(name: &str, export: &Export) -> String {
     let id: Vec<_> =
         Sha256::digest(name).iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    let bounds =
+    let scope_options =
         if export.is_file_system { "mountpoint,no_subtree_check" } else { "subtree_check" };
-    format!("rw,sync,secure,no_root_squash,{bounds},fsid={}", id.join(":"))
+    format!("rw,sync,secure,no_root_squash,{scope_options},fsid={}", id.join(":"))
 }
 
 /// The path as one word, for exports(5) and the kernel.
-fn escaped(path: &str) -> String {
+fn escape_export_path(path: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("\\{byte:03o}"),
@@ -187,10 +195,11 @@ fn escaped(path: &str) -> String {
 }
 
 /// The export in the syntax of exports(5).
-fn line(name: &str, export: &Export) -> String {
-    let options = options(name, export);
-    let clients = export.addresses().into_iter().map(|client| format!(" {client}({options})"));
-    format!("{}{}\n", escaped(&export.path), clients.collect::<String>())
+fn exports_file_line(name: &str, export: &Export) -> String {
+    let options = export_options(name, export);
+    let clients =
+        export.client_addresses().into_iter().map(|client| format!(" {client}({options})"));
+    format!("{}{}\n", escape_export_path(&export.path), clients.collect::<String>())
 }
 
 #[cfg(test)]
@@ -205,7 +214,7 @@ mod tests {
         let options = "rw,sync,secure,no_root_squash,subtree_check,\
                        fsid=ba:78:16:bf:8f:01:cf:ea:41:41:40:de:5d:ae:22:23";
         let expected = format!("/a\\040\\043b/abc 127.0.0.1({options}) fd00::2({options})\n");
-        assert_eq!(line("abc", &export), expected);
-        assert_eq!(target(client, &export), "[fd00::2]:/a #b/abc");
+        assert_eq!(exports_file_line("abc", &export), expected);
+        assert_eq!(exportfs_argument(client, &export), "[fd00::2]:/a #b/abc");
     }
 }

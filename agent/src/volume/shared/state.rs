@@ -42,12 +42,12 @@ pub(super) struct Export {
 }
 
 impl Export {
-    pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {
+    pub(super) fn client_addresses(&self) -> BTreeSet<IpAddr> {
         self.clients.values().copied().chain([LOOPBACK]).collect()
     }
 
     /// The export for the volume's present clients, or for its owner alone.
-    pub(super) fn admit(&self, held: &Held, owner: Option<&String>) -> Self {
+    pub(super) fn with_allowed_clients(&self, held: &Held, owner: Option<&String>) -> Self {
         let admitted = held.clients.iter().filter_map(|(node, client)| match client {
             _ if owner.is_some_and(|owner| owner != node) => None,
             Client::Guarded(ip) => Some((node.clone(), *ip)),
@@ -60,29 +60,35 @@ impl Export {
 
 impl State {
     /// The state for an assignment, without volumes that are new in it.
-    pub(super) fn plan(&self, desired: &Assignment) -> Self {
+    pub(super) fn plan_next_state(&self, desired: &Assignment) -> Self {
         let mut former = self.former.clone();
-        let known = self.servers.iter().filter(|(node, _)| self.reached.contains(node.as_str()));
-        former.extend(known.map(|(node, ip)| (*ip, node.clone())));
+        let reached_servers =
+            self.servers.iter().filter(|(node, _)| self.reached.contains(node.as_str()));
+        former.extend(reached_servers.map(|(node, ip)| (*ip, node.clone())));
         former.retain(|ip, node| {
             desired.servers.contains_key(node.as_str())
-                && !desired.servers.values().any(|now| now == ip)
+                && !desired.servers.values().any(|current| current == ip)
         });
         let mut reached = self.reached.clone();
         reached.extend(desired.used.values().map(|used| used.home.clone()));
-        let gone = self.servers.iter().filter(|(node, _)| {
+        let removed_servers = self.servers.iter().filter(|(node, _)| {
             reached.contains(node.as_str()) && !desired.servers.contains_key(node.as_str())
         });
         let mut retired = self.retired.clone();
-        retired.extend(gone.map(|(_, ip)| *ip));
+        retired.extend(removed_servers.map(|(_, ip)| *ip));
         reached.retain(|node| desired.servers.contains_key(node));
-        let owned = |(name, held): (&String, &Held)| Some((name.clone(), self.owner(name, held)?));
-        let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owned).collect();
+        let owner_entry = |(name, held): (&String, &Held)| {
+            Some((name.clone(), self.choose_owner_node(name, held)?))
+        };
+        let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owner_entry).collect();
         let exports = self
             .exports
             .iter()
             .filter_map(|(name, export)| {
-                Some((name.clone(), export.admit(desired.held.get(name)?, owners.get(name))))
+                Some((
+                    name.clone(),
+                    export.with_allowed_clients(desired.held.get(name)?, owners.get(name)),
+                ))
             })
             .collect();
         let direct = self.direct.iter().filter(|name| desired.held.contains_key(*name));
@@ -99,20 +105,24 @@ impl State {
     }
 
     /// The only node that may use the volume, if its access modes say so: the one that has it.
-    fn owner(&self, name: &str, held: &Held) -> Option<String> {
+    fn choose_owner_node(&self, name: &str, held: &Held) -> Option<String> {
         let modes = held.volume.spec.as_ref()?.access_modes.as_ref()?;
-        let is_once = !modes.iter().any(|mode| mode.ends_with("Many"));
-        let present = self.owners.get(name).filter(|node| held.clients.contains_key(*node));
-        present.or(held.clients.keys().next()).filter(|_| is_once).cloned()
+        let allows_several_nodes = modes.iter().any(|mode| mode.ends_with("Many"));
+        if allows_several_nodes {
+            return None;
+        }
+        let current_owner = self.owners.get(name).filter(|node| held.clients.contains_key(*node));
+        current_owner.or(held.clients.keys().next()).cloned()
     }
 
     /// Whether `node` has to begin exporting the volume. One that pods use as a directory
     /// stays so until another machine needs it, so that their locks hold as long as possible.
-    pub(super) fn lacks_export(&self, node: &str, name: &str, held: &Held) -> bool {
-        let is_wanted = held.clients.values().any(|client| matches!(client, Client::Guarded(_)));
+    pub(super) fn needs_new_export(&self, node: &str, name: &str, held: &Held) -> bool {
+        let has_remote_client =
+            held.clients.values().any(|client| matches!(client, Client::Guarded(_)));
         self.servers.contains_key(node)
             && !self.exports.contains_key(name)
-            && (is_wanted || !self.direct.contains(name))
+            && (has_remote_client || !self.direct.contains(name))
     }
 }
 
@@ -121,13 +131,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     fn ip(number: u8) -> IpAddr {
         [192, 0, 2, number].into()
     }
 
-    fn held(node: &str, client: Client) -> Held {
+    fn held_with_client(node: &str, client: Client) -> Held {
         Held { clients: [(node.into(), client)].into(), ..Held::default() }
     }
 
@@ -141,13 +151,13 @@ mod tests {
         ];
         for (node, client, expected) in cases {
             assert_eq!(
-                json!(export.admit(&held(node, client), None).clients),
+                json!(export.with_allowed_clients(&held_with_client(node, client), None).clients),
                 expected,
                 "{client:?}"
             );
         }
         let state = State { exports: [("v".into(), export)].into(), ..State::default() };
-        assert_eq!(state.plan(&Assignment::default()), State::default());
+        assert_eq!(state.plan_next_state(&Assignment::default()), State::default());
     }
 
     #[test]
@@ -158,8 +168,9 @@ mod tests {
             let clients =
                 BTreeMap::from_iter(nodes.split(' ').map(|node| (node, Client::Guarded(ip(1)))));
             let volume = json!({"spec": {"accessModes": ["ReadWriteOnce"]}});
-            state =
-                state.plan(&typed(json!({"held": {"v": {"volume": volume, "clients": clients}}})));
+            state = state.plan_next_state(&from_json(
+                json!({"held": {"v": {"volume": volume, "clients": clients}}}),
+            ));
             assert_eq!(json!(state.exports["v"].clients), json!({owner: ip(1)}), "{nodes}");
         }
     }
@@ -174,8 +185,12 @@ mod tests {
             (joined, Client::Guarded(ip(2)), true),
         ];
         for (state, client, expected) in cases {
-            let state: State = typed(state);
-            assert_eq!(state.lacks_export("n", "v", &held("c", client)), expected, "{state:?}");
+            let state: State = from_json(state);
+            assert_eq!(
+                state.needs_new_export("n", "v", &held_with_client("c", client)),
+                expected,
+                "{state:?}"
+            );
         }
     }
 
@@ -184,12 +199,13 @@ mod tests {
         let used = json!({"v": {"home": "n", "access": {"Refused": ""}}});
         let mut state = State::default();
         for (now, former) in [(1, vec![]), (2, vec![1]), (3, vec![1, 2]), (1, vec![2, 3])] {
-            state = state.plan(&typed(json!({"servers": {"n": ip(now)}, "used": used})));
+            state =
+                state.plan_next_state(&from_json(json!({"servers": {"n": ip(now)}, "used": used})));
             assert!(state.former.keys().copied().eq(former.into_iter().map(ip)), "{state:?}");
             // The first assignment of restarted controllers.
-            state = state.plan(&typed(json!({"servers": {"n": ip(now)}})));
+            state = state.plan_next_state(&from_json(json!({"servers": {"n": ip(now)}})));
         }
         let left = State { retired: [ip(1)].into(), ..State::default() };
-        assert_eq!(state.plan(&Assignment::default()), left);
+        assert_eq!(state.plan_next_state(&Assignment::default()), left);
     }
 }

@@ -29,23 +29,23 @@ use skiff_client::Api;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
-use super::local::{self, Stored};
+use super::local::{self, StoredVolume};
 use super::mounts::in_host_namespace;
-use super::{archive, blocking, claims, mount_points, persistent};
+use super::{archive, claims, mount_points, persistent, run_blocking};
 use crate::images::peers::ClusterPeers;
 
-pub(crate) use space::Space;
-use space::{Budget, no_room};
-pub(crate) use stream::{Pieces, Progress};
+pub(crate) use space::DiskSpace;
+use space::{DiskBudget, not_enough_space_error};
+pub(crate) use stream::{ArchiveStream, ReceivedBytes};
 
-const IN_USE: &str = "a pod still uses the volume; delete it, and wait for its end";
-const LOST_THERE: &str = "the volume's files are missing there; mount their disk, or run \
+const VOLUME_IN_USE_ERROR: &str = "a pod still uses the volume; delete it, and wait for its end";
+const SOURCE_FILES_MISSING_ERROR: &str = "the volume's files are missing there; mount their disk, or run \
                           `skiff restore BACKUP --volume NAMESPACE/CLAIM`";
-const NO_MEMBERS: &str = "the archive is empty or no tar, so the volume keeps its files; to \
+const EMPTY_ARCHIVE_ERROR: &str = "the archive is empty or no tar, so the volume keeps its files; to \
                           delete them, import the tar of an empty directory";
 
 /// Sends and receives this node's volumes.
-pub(crate) struct Transfers {
+pub(crate) struct VolumeTransfers {
     client: kube::Client,
     peers: ClusterPeers,
     node: String,
@@ -54,21 +54,21 @@ pub(crate) struct Transfers {
     locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Held from the check for room until a file system has taken it.
     allocating: Mutex<()>,
-    room: room::Room,
-    pub(crate) space: Space,
+    extra_space: room::ExtraSpace,
+    pub(crate) space: DiskSpace,
     /// Notified when a volume may have appeared.
     changed: Notify,
 }
 
 /// The right to replace a volume's content.
-struct Permit {
+struct TransferPermit {
     volume: PersistentVolume,
     transfer: Transfer,
     lock: OwnedMutexGuard<()>,
 }
 
-impl Transfers {
-    pub(crate) fn new(client: kube::Client, node: &str, ca_pem: &str, space: Space) -> Self {
+impl VolumeTransfers {
+    pub(crate) fn new(client: kube::Client, node: &str, ca_pem: &str, space: DiskSpace) -> Self {
         Self {
             peers: ClusterPeers::new(client.clone(), node, ca_pem),
             client,
@@ -76,57 +76,61 @@ impl Transfers {
             volumes_dir: persistent::volumes_dir(&space.data_dir),
             locks: Mutex::default(),
             allocating: Mutex::default(),
-            room: room::Room::default(),
+            extra_space: room::ExtraSpace::default(),
             space,
             changed: Notify::new(),
         }
     }
 
     /// Keeps the names of the volumes' claims on the disk. Never ends.
-    pub(crate) async fn keep_claims(&self) {
-        claims::keep(&self.client, &self.space.data_dir, &self.changed).await;
+    pub(crate) async fn keep_claims_file_updated(&self) {
+        claims::keep_claims_file_updated(&self.client, &self.space.data_dir, &self.changed).await;
     }
 
     /// The bytes that new content of the volume may take.
-    pub(crate) async fn room_for(&self, name: &str) -> io::Result<u64> {
-        Ok(self.budget(self.stored(name)?).await?.bytes)
+    pub(crate) async fn available_bytes_for(&self, name: &str) -> io::Result<u64> {
+        Ok(self.disk_budget_for(self.stored_volume(name)?).await?.available_bytes)
     }
 
     /// The names of the volumes on this node's disk, with or without an object.
-    pub(crate) async fn list(&self) -> io::Result<BTreeSet<String>> {
+    pub(crate) async fn list_volumes_on_disk(&self) -> io::Result<BTreeSet<String>> {
         // The volume recorder asks after each creation.
         self.changed.notify_one();
         let dir = self.volumes_dir.clone();
-        blocking(move || in_host_namespace(|| local::list(&dir))).await
+        run_blocking(move || in_host_namespace(|| local::list_volume_names(&dir))).await
     }
 
     /// The approximate bytes of the volume on this node; zero only without any file.
-    pub(crate) async fn measure(&self, name: &str) -> anyhow::Result<u64> {
-        let found = match self.own_volume(name).await {
+    pub(crate) async fn estimate_volume_size(&self, name: &str) -> anyhow::Result<u64> {
+        let content_dir = match self.read_volume_of_this_node(name).await {
             Ok(volume) => {
-                let stored = Stored::of(&volume, &self.volumes_dir)?;
-                blocking(move || stored.content()).await?
+                let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
+                run_blocking(move || stored.content_dir()).await?
             }
             // A spare copy, or files without an object.
             Err(_) => {
-                let stored = self.stored(name)?;
-                blocking(move || stored.find()).await?
+                let stored = self.stored_volume(name)?;
+                run_blocking(move || stored.find_and_mount()).await?
             }
         };
-        let Some(path) = found else { return Ok(0) };
-        Ok(blocking(move || in_host_namespace(|| archive::measure(&path))).await?)
+        let Some(path) = content_dir else { return Ok(0) };
+        Ok(run_blocking(move || in_host_namespace(|| archive::estimate_archive_size(&path)))
+            .await?)
     }
 
     /// Whether the volume has any file on this node.
     pub(crate) async fn has_files(&self, name: &str) -> anyhow::Result<bool> {
-        let stored = self.stored(name)?;
-        Ok(blocking(move || has_files(&stored)).await?)
+        let stored = self.stored_volume(name)?;
+        Ok(run_blocking(move || has_files(&stored)).await?)
     }
 
     /// The archive of a volume of this node.
-    pub(crate) async fn export(self: &Arc<Self>, name: &str) -> anyhow::Result<Pieces> {
-        let volume = self.own_volume(name).await?;
-        let stored = Stored::of(&volume, &self.volumes_dir)?;
+    pub(crate) async fn export_archive(
+        self: &Arc<Self>,
+        name: &str,
+    ) -> anyhow::Result<ArchiveStream> {
+        let volume = self.read_volume_of_this_node(name).await?;
+        let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
         if matches!(Transfer::of(&volume), Some(Transfer::Clone { .. } | Transfer::Restore)) {
             bail!(blocked(&volume).unwrap_or_default());
         }
@@ -135,106 +139,109 @@ impl Transfers {
             ensure!(is_here, "volume lies in {}, outside the node's data directory", local.path);
         }
         let opened = stored.clone();
-        let root = blocking(move || open(&opened)).await?;
+        let root = run_blocking(move || open_volume_dir(&opened)).await?;
         let this = self.clone();
-        let before = identity(root.as_ref())?;
+        let identity_before = device_and_inode(root.as_ref())?;
         // Files that vanish with their whole volume must not pass for files that a pod deleted.
         let confirm = move || {
-            let now = Handle::current().block_on(this.own_volume(&volume.name_any()))?;
+            let current =
+                Handle::current().block_on(this.read_volume_of_this_node(&volume.name_any()))?;
             // The first pod may create an unused volume meanwhile.
-            let is_same = is_released(&now) == is_released(&volume)
-                && (before.is_none() || identity(open(&stored)?.as_ref())? == before);
+            let is_same = is_released(&current) == is_released(&volume)
+                && (identity_before.is_none()
+                    || device_and_inode(open_volume_dir(&stored)?.as_ref())? == identity_before);
             ensure!(is_same, "the volume was replaced or released meanwhile");
             Ok(())
         };
-        Ok(stream::pack(root, confirm))
+        Ok(stream::pack_into_stream(root, confirm))
     }
 
     /// Checks that `node` may read the volume `name` in order to fill the volume `target`.
-    pub(crate) async fn check_reader(
+    pub(crate) async fn authorize_reading_node(
         &self,
         name: &str,
         target: &str,
         node: &str,
     ) -> anyhow::Result<()> {
-        let target = self.volume(target).await?;
-        let source = source_for(&target, &self.node_named(node).await?);
+        let target = self.read_volume(target).await?;
+        let source = copy_source_for(&target, &self.read_node(node).await?);
         ensure!(source.as_deref() == Some(name), "volume {name} is not going to node {node}");
         if target.name_any() == name {
-            let stored = self.stored(name)?;
-            blocking(move || check_unused(&stored)).await?;
+            let stored = self.stored_volume(name)?;
+            run_blocking(move || check_not_used_by_pod(&stored)).await?;
         }
         Ok(())
     }
 
     /// Copies the data of a volume that is moved or cloned to this node.
-    pub(crate) async fn fetch(
+    pub(crate) async fn fetch_volume(
         self: &Arc<Self>,
         name: &str,
         transfer: &str,
-        progress: &Progress,
+        progress: &ReceivedBytes,
     ) -> anyhow::Result<Report> {
         loop {
-            let steps = self.room.steps(name);
-            let fetched = self.fetch_once(name, transfer, progress).await;
-            if fetched.is_ok() || self.room.steps(name) <= steps {
+            let steps = self.extra_space.step_count(name);
+            let fetched = self.try_fetch_volume(name, transfer, progress).await;
+            if fetched.is_ok() || self.extra_space.step_count(name) <= steps {
                 return fetched;
             }
             progress.store(0, Ordering::Relaxed);
         }
     }
 
-    async fn fetch_once(
+    async fn try_fetch_volume(
         self: &Arc<Self>,
         name: &str,
         transfer: &str,
-        progress: &Progress,
+        progress: &ReceivedBytes,
     ) -> anyhow::Result<Report> {
-        let permit = self.permit(name, transfer).await?;
-        let source = source_for(&permit.volume, &self.node_named(&self.node).await?);
+        let permit = self.acquire_permit(name, transfer).await?;
+        let source = copy_source_for(&permit.volume, &self.read_node(&self.node).await?);
         let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
         // A clone is whole or absent. After a restore, pods may even have written to it, or
         // it may have moved on.
-        let stored = self.stored(name)?;
-        let was_made = move || Ok(has_files(&stored)? || stored.moved_to()?.is_some());
-        if source != name && blocking(was_made).await? {
+        let stored = self.stored_volume(name)?;
+        let is_already_cloned =
+            move || Ok(has_files(&stored)? || stored.moved_to_node()?.is_some());
+        if source != name && run_blocking(is_already_cloned).await? {
             return Ok(Report::Done(0));
         }
-        let original = self.volume(&source).await?;
+        let original = self.read_volume(&source).await?;
         let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await?;
         let home = nodes.iter().find(|node| is_home(&original, node));
         let home = home.with_context(|| format!("the node of volume {source} is gone"))?;
         let copy = async {
-            let pieces = match home.name_any() == self.node {
-                true => self.export(&source).await?,
-                false => self.download(home, &source, name).await?,
+            let chunks = match home.name_any() == self.node {
+                true => self.export_archive(&source).await?,
+                false => self.download_archive(home, &source, name).await?,
             };
-            self.fill(permit, Some(&original), pieces, progress).await
+            self.replace_content_from_archive(permit, Some(&original), chunks, progress).await
         };
         copy.await.with_context(|| format!("cannot copy from node {}", home.name_any()))
     }
 
     /// Makes an archive the content of a volume of this node.
-    pub(crate) async fn import(
+    pub(crate) async fn import_archive(
         self: &Arc<Self>,
         name: &str,
         transfer: &str,
         overwrite: bool,
-        pieces: Pieces,
-        progress: &Progress,
+        chunks: ArchiveStream,
+        progress: &ReceivedBytes,
     ) -> anyhow::Result<Report> {
-        let permit = self.permit(name, transfer).await?;
+        let permit = self.acquire_permit(name, transfer).await?;
         let is_import = matches!(permit.transfer, Transfer::Import { .. } | Transfer::Restore);
         ensure!(is_import, "volume {name} is not marked for an import");
-        self.own_volume(name).await?;
+        self.read_volume_of_this_node(name).await?;
         if !overwrite && self.has_files(name).await? {
             return Ok(Report::Kept);
         }
         let is_restore = permit.transfer == Transfer::Restore;
         let here = &self.node;
         if is_restore && permit.volume.annotations().get(RESTORE_ON) != Some(here) {
-            let stored = self.stored(name)?;
-            if let Some(node) = blocking(move || stored.moved_to()).await? {
+            let stored = self.stored_volume(name)?;
+            if let Some(node) = run_blocking(move || stored.moved_to_node()).await? {
                 bail!(
                     "its files were moved to node {node} after the backup; keep them with \
                      `skiffctl volume move pv/{name} --to {node} --adopt`, or take the backup's \
@@ -242,137 +249,151 @@ impl Transfers {
                 );
             }
         }
-        self.fill(permit, None, pieces, progress).await
+        self.replace_content_from_archive(permit, None, chunks, progress).await
     }
 
     /// Deletes the copy that a move has left here.
-    pub(crate) async fn remove_copy(&self, name: &str) -> anyhow::Result<()> {
-        let stored = self.stored(name)?;
-        let lock = self.lock(name).await;
-        let volume = self.volume(name).await?;
-        let node = self.node_named(&self.node).await?;
-        ensure!(is_left_over(&volume, &node), "the data of volume {name} here is no spare copy");
+    pub(crate) async fn remove_spare_copy(&self, name: &str) -> anyhow::Result<()> {
+        let stored = self.stored_volume(name)?;
+        let lock = self.lock_volume(name).await;
+        let volume = self.read_volume(name).await?;
+        let node = self.read_node(&self.node).await?;
+        ensure!(is_spare_copy(&volume, &node), "the data of volume {name} here is no spare copy");
         let remove = move || {
             let _lock = lock;
             // Pods of this node may have mounted a shared volume from its new node already.
-            if stored.is_used() {
-                return Err(io::Error::other(IN_USE));
+            if stored.is_set_up_for_pod() {
+                return Err(io::Error::other(VOLUME_IN_USE_ERROR));
             }
-            stored.leave_to(skiff_api::volume::home(&volume).unwrap_or_default())
+            stored.remove_after_move_to(skiff_api::volume::home(&volume).unwrap_or_default())
         };
-        Ok(blocking(remove).await?)
+        Ok(run_blocking(remove).await?)
     }
 
     /// Unpacks beside the volume, and replaces its content if the transfer is still wanted.
     /// `original` is the volume that a move or a clone copies.
-    async fn fill(
+    async fn replace_content_from_archive(
         self: &Arc<Self>,
-        Permit { volume, transfer, lock }: Permit,
+        TransferPermit { volume, transfer, lock }: TransferPermit,
         original: Option<&PersistentVolume>,
-        pieces: Pieces,
-        progress: &Progress,
+        chunks: ArchiveStream,
+        progress: &ReceivedBytes,
     ) -> anyhow::Result<Report> {
         let this = self.clone();
-        let stored = Stored::of(&volume, &self.volumes_dir)?;
+        let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
         // Content that was written under a limit has to fit. The master repeats a restore.
         let is_backup =
             matches!(&transfer, Transfer::Import { attempt } if attempt.starts_with("backup-"));
         let must_fit =
             is_backup || transfer == Transfer::Restore || original.and_then(size_limit).is_some();
         let had_directory = original.is_some_and(was_created);
-        let mut budget = self.budget(stored.clone()).await?;
-        self.space.check_retry(&volume, budget.bytes)?;
+        let mut budget = self.disk_budget_for(stored.clone()).await?;
+        self.space.check_retry_allowed(&volume, budget.available_bytes)?;
         // The size of a clone is known if its source is here.
         if let (Transfer::Clone { source }, None) = (&transfer, size_limit(&volume))
-            && budget.room.check(self.measure(source).await.unwrap_or(0)).is_err()
+            && budget.room.check(self.estimate_volume_size(source).await.unwrap_or(0)).is_err()
         {
-            bail!(no_room(budget.bytes));
+            bail!(not_enough_space_error(budget.available_bytes));
         }
-        let fill = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
+        let unpack_and_commit = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
             let _lock = lock;
-            check_unused(&stored)?;
+            check_not_used_by_pod(&stored)?;
             let name = volume.name_any();
             let limit = size_limit(&volume);
-            let roomy = limit.filter(|_| must_fit).map(|limit| this.room.size(&name, limit));
+            let enlarged_limit = limit
+                .filter(|_| must_fit)
+                .map(|limit| this.extra_space.enlarged_size(&name, limit));
             let allocating = this.allocating.lock();
-            budget.room.check(roomy.or(limit).unwrap_or(0)).map_err(|_| no_room(budget.bytes))?;
-            let staged = stored.stage(roomy.or(limit))?;
+            budget
+                .room
+                .check(enlarged_limit.or(limit).unwrap_or(0))
+                .map_err(|_| not_enough_space_error(budget.available_bytes))?;
+            let staged = stored.stage_new_content(enlarged_limit.or(limit))?;
             drop(allocating);
             let path = staged.path();
             let root = in_host_namespace(|| File::open(path))?;
-            inherit_access(&stored, &root)?;
+            inherit_owner_and_mode(&stored, &root)?;
             // A file system of its own has taken its space already.
-            let mut take = |bytes| if limit.is_some() { Ok(()) } else { budget.take(bytes) };
+            let mut count_bytes =
+                |bytes| if limit.is_some() { Ok(()) } else { budget.count_unpacked(bytes) };
             // The output of `tar` for a mistyped path has no members, nor has a disk image.
-            let has_members = match archive::unpack(archive, &root, &mut take) {
+            let has_members = match archive::unpack(archive, &root, &mut count_bytes) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if limit.is_none() {
                         drop((root, staged));
-                        let bytes = budget.too_few();
-                        this.space.note_overflow(&volume, bytes);
-                        bail!("{error}; {}", no_room(bytes));
+                        let bytes = budget.bytes_available_at_overflow();
+                        this.space.record_overflow(&volume, bytes);
+                        bail!("{error}; {}", not_enough_space_error(bytes));
                     }
-                    if roomy.is_some() {
-                        this.room.widen(&name);
+                    if enlarged_limit.is_some() {
+                        this.extra_space.add_step(&name);
                     }
                     bail!(error)
                 }
                 unpacked => unpacked?,
             };
-            this.room.forget(&name);
+            this.extra_space.reset_steps(&name);
             // An older agent sends a lost volume like an unused one: without even `./`.
-            ensure!(has_members || !had_directory, LOST_THERE);
-            ensure!(has_members || !has_files(&stored)?, NO_MEMBERS);
+            ensure!(has_members || !had_directory, SOURCE_FILES_MISSING_ERROR);
+            ensure!(has_members || !has_files(&stored)?, EMPTY_ARCHIVE_ERROR);
             if !has_members && matches!(transfer, Transfer::Import { .. }) {
-                stored.content().context("the archive is empty or no tar")?;
+                stored.content_dir().context("the archive is empty or no tar")?;
             }
             // Only a descriptor that is older than a failed write is sure to learn of it.
             rustix::fs::syncfs(root)?;
-            Handle::current().block_on(this.marked(&name, &transfer.to_string()))?;
-            check_unused(&stored)?;
+            Handle::current().block_on(this.read_marked_volume(&name, &transfer.to_string()))?;
+            check_not_used_by_pod(&stored)?;
             Ok(staged.commit()?)
         };
-        stream::read(pieces, progress, fill).await?;
+        stream::read_in_blocking_thread(chunks, progress, unpack_and_commit).await?;
         self.changed.notify_one();
         Ok(Report::Done(progress.load(Ordering::Relaxed)))
     }
 
-    async fn budget(&self, stored: Stored) -> io::Result<Budget> {
-        let disks = self.space.disks().await;
-        blocking(move || in_host_namespace(|| Budget::at(&stored.staging(), disks))).await
+    async fn disk_budget_for(&self, stored: StoredVolume) -> io::Result<DiskBudget> {
+        let disks = self.space.disk_thresholds().await;
+        run_blocking(move || {
+            in_host_namespace(|| DiskBudget::for_path(&stored.staging_dir(), disks))
+        })
+        .await
     }
 
-    async fn download(&self, home: &Node, name: &str, target: &str) -> anyhow::Result<Pieces> {
+    async fn download_archive(
+        &self,
+        home: &Node,
+        name: &str,
+        target: &str,
+    ) -> anyhow::Result<ArchiveStream> {
         let path = format!("/localVolumes/{name}/tar?target={target}");
-        let (head, body) = self.peers.get(home, &path).await?.into_parts();
+        let (head, body) = self.peers.get_from_agent(home, &path).await?.into_parts();
         if head.status.is_success() {
-            return Ok(stream::from_node(body));
+            return Ok(stream::stream_from_response(body));
         }
         ensure!(head.status != http::StatusCode::NOT_FOUND, "its Skiff is too old; upgrade it");
         let refusal =
-            tokio::time::timeout(stream::SILENCE, Limited::new(body, 4096).collect()).await?;
+            tokio::time::timeout(stream::IDLE_TIMEOUT, Limited::new(body, 4096).collect()).await?;
         let refusal = refusal.map(|refusal| refusal.to_bytes()).unwrap_or_default();
         bail!("{}", String::from_utf8_lossy(&refusal))
     }
 
-    async fn permit(&self, name: &str, transfer: &str) -> anyhow::Result<Permit> {
-        let lock = self.lock(name).await;
-        let (volume, transfer) = self.marked(name, transfer).await?;
-        Ok(Permit { volume, transfer, lock })
+    async fn acquire_permit(&self, name: &str, transfer: &str) -> anyhow::Result<TransferPermit> {
+        let lock = self.lock_volume(name).await;
+        let (volume, transfer) = self.read_marked_volume(name, transfer).await?;
+        Ok(TransferPermit { volume, transfer, lock })
     }
 
     /// The volume, if it is marked for this transfer.
-    async fn marked(
+    async fn read_marked_volume(
         &self,
         name: &str,
-        asked: &str,
+        requested: &str,
     ) -> anyhow::Result<(PersistentVolume, Transfer)> {
-        let volume = self.volume(name).await?;
-        let transfer = Transfer::of(&volume).filter(|found| found.to_string() == asked);
+        let volume = self.read_volume(name).await?;
+        let transfer = Transfer::of(&volume).filter(|current| current.to_string() == requested);
         Ok((volume, transfer.context("another command has cancelled or taken over the transfer")?))
     }
 
-    async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+    async fn lock_volume(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.locks.lock();
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
@@ -381,31 +402,31 @@ impl Transfers {
         lock.lock_owned().await
     }
 
-    async fn own_volume(&self, name: &str) -> anyhow::Result<PersistentVolume> {
-        let volume = self.volume(name).await?;
-        let node = self.node_named(&self.node).await?;
+    async fn read_volume_of_this_node(&self, name: &str) -> anyhow::Result<PersistentVolume> {
+        let volume = self.read_volume(name).await?;
+        let node = self.read_node(&self.node).await?;
         ensure!(is_home(&volume, &node), "volume {name} is not on node {}", self.node);
         Ok(volume)
     }
 
-    async fn volume(&self, name: &str) -> anyhow::Result<PersistentVolume> {
-        self.stored(name)?;
+    async fn read_volume(&self, name: &str) -> anyhow::Result<PersistentVolume> {
+        self.stored_volume(name)?;
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
         volumes.get(name).await.with_context(|| format!("cannot read volume {name}"))
     }
 
-    async fn node_named(&self, name: &str) -> anyhow::Result<Node> {
+    async fn read_node(&self, name: &str) -> anyhow::Result<Node> {
         let nodes = Api::<Node>::all(self.client.clone());
         nodes.get(name).await.with_context(|| format!("cannot read node {name}"))
     }
 
-    fn stored(&self, name: &str) -> io::Result<Stored> {
-        Stored::named(name, &self.volumes_dir)
+    fn stored_volume(&self, name: &str) -> io::Result<StoredVolume> {
+        StoredVolume::from_name(name, &self.volumes_dir)
     }
 }
 
 /// The name of the volume that `node` may copy into `volume`.
-fn source_for(volume: &PersistentVolume, node: &Node) -> Option<String> {
+fn copy_source_for(volume: &PersistentVolume, node: &Node) -> Option<String> {
     match (Transfer::of(volume)?, is_home(volume, node)) {
         (Transfer::Move { to, .. }, false) if to == node.name_any() => Some(volume.name_any()),
         (Transfer::Clone { source }, true) => Some(source),
@@ -414,15 +435,15 @@ fn source_for(volume: &PersistentVolume, node: &Node) -> Option<String> {
 }
 
 /// Whether the volume's data on `node` is a copy that nothing needs.
-fn is_left_over(volume: &PersistentVolume, node: &Node) -> bool {
-    let is_needed = is_home(volume, node) || source_for(volume, node).is_some();
+fn is_spare_copy(volume: &PersistentVolume, node: &Node) -> bool {
+    let is_needed = is_home(volume, node) || copy_source_for(volume, node).is_some();
     !is_needed && copies(volume).contains(&node.name_any().as_str())
 }
 
 /// Refuses a volume that is set up for a pod, even one that was deleted by force.
-fn check_unused(stored: &Stored) -> io::Result<()> {
-    if fs::exists(stored.path())? && (stored.is_used() || stored.is_mounted_for_pod()) {
-        return Err(io::Error::other(IN_USE));
+fn check_not_used_by_pod(stored: &StoredVolume) -> io::Result<()> {
+    if fs::exists(stored.path())? && (stored.is_set_up_for_pod() || stored.is_mounted_for_pod()) {
+        return Err(io::Error::other(VOLUME_IN_USE_ERROR));
     }
     Ok(())
 }
@@ -433,32 +454,32 @@ fn is_released(volume: &PersistentVolume) -> bool {
 }
 
 /// Gives new content the owner and mode of the volume's directory, for an archive without `./`.
-fn inherit_access(stored: &Stored, root: &File) -> io::Result<()> {
+fn inherit_owner_and_mode(stored: &StoredVolume, root: &File) -> io::Result<()> {
     // An import also replaces a file system that is lost or cannot be mounted.
-    let Ok(Some(path)) = stored.content() else { return Ok(()) };
+    let Ok(Some(path)) = stored.content_dir() else { return Ok(()) };
     let old = in_host_namespace(|| path.metadata())?;
     std::os::unix::fs::fchown(root, Some(old.uid()), Some(old.gid()))?;
     root.set_permissions(old.permissions())
 }
 
-fn has_files(stored: &Stored) -> io::Result<bool> {
-    let Some(path) = stored.find()? else { return Ok(false) };
+fn has_files(stored: &StoredVolume) -> io::Result<bool> {
+    let Some(path) = stored.find_and_mount()? else { return Ok(false) };
     in_host_namespace(|| fs::read_dir(&path)?.next().transpose().map(|first| first.is_some()))
 }
 
 /// The directory of a volume; `None` if no pod has used it yet.
-fn open(stored: &Stored) -> io::Result<Option<File>> {
-    let Some(path) = stored.content()? else { return Ok(None) };
+fn open_volume_dir(stored: &StoredVolume) -> io::Result<Option<File>> {
+    let Some(path) = stored.content_dir()? else { return Ok(None) };
     in_host_namespace(|| {
         let path = path.canonicalize()?;
-        match mount_points::below(&path)?.into_iter().find(|row| row.0 != path) {
+        match mount_points::mounts_below(&path)?.into_iter().find(|row| row.0 != path) {
             Some(row) => Err(io::Error::other(format!("unmount {} first", row.0.display()))),
             None => File::open(path).map(Some),
         }
     })
 }
 
-fn identity(dir: Option<&File>) -> io::Result<Option<(u64, u64)>> {
+fn device_and_inode(dir: Option<&File>) -> io::Result<Option<(u64, u64)>> {
     dir.map(|dir| dir.metadata().map(|meta| (meta.dev(), meta.ino()))).transpose()
 }
 
@@ -469,7 +490,7 @@ mod tests {
     use skiff_api::volume_transfer::{COPIES, TRANSFER};
 
     use super::*;
-    use crate::pod::testing::typed;
+    use crate::pod::testing::from_json;
 
     #[test]
     fn the_volume_decides_which_node_reads_and_deletes() {
@@ -484,12 +505,14 @@ mod tests {
             ("clone:old", "other", None, false),
             ("import:1", "home", None, false),
         ] {
-            let volume: PersistentVolume = typed(json!({"metadata": {"name": "v", "annotations": {
-                PROVISIONED_BY: SHARED_PROVISIONER, HOME: "home", COPIES: "home,listed", TRANSFER: transfer,
-            }}}));
-            let object: Node = typed(json!({"metadata": {"name": node}}));
-            assert_eq!(source_for(&volume, &object).as_deref(), source, "{transfer} {node}");
-            assert_eq!(is_left_over(&volume, &object), may_delete, "{transfer} {node}");
+            let volume: PersistentVolume = from_json(
+                json!({"metadata": {"name": "v", "annotations": {
+                    PROVISIONED_BY: SHARED_PROVISIONER, HOME: "home", COPIES: "home,listed", TRANSFER: transfer,
+                }}}),
+            );
+            let object: Node = from_json(json!({"metadata": {"name": node}}));
+            assert_eq!(copy_source_for(&volume, &object).as_deref(), source, "{transfer} {node}");
+            assert_eq!(is_spare_copy(&volume, &object), may_delete, "{transfer} {node}");
         }
     }
 }

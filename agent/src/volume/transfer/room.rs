@@ -10,29 +10,29 @@ use parking_lot::Mutex;
 
 const MIB: u64 = 1 << 20;
 /// Two steps cover the largest difference. The others serve a copy that was filled again.
-const MOST_STEPS: u64 = 4;
+const MAX_STEPS: u64 = 4;
 
 /// The steps of extra room that unfinished copies have got, by volume.
 #[derive(Default)]
-pub(super) struct Room(Mutex<HashMap<String, u64>>);
+pub(super) struct ExtraSpace(Mutex<HashMap<String, u64>>);
 
-impl Room {
+impl ExtraSpace {
     /// The bytes for the next attempt.
-    pub(super) fn size(&self, name: &str, limit: u64) -> u64 {
+    pub(super) fn enlarged_size(&self, name: &str, limit: u64) -> u64 {
         let step = (limit / 8).next_multiple_of(MIB).saturating_add(4 * MIB);
-        limit.saturating_add(step.saturating_mul(self.steps(name)))
+        limit.saturating_add(step.saturating_mul(self.step_count(name)))
     }
 
-    pub(super) fn steps(&self, name: &str) -> u64 {
+    pub(super) fn step_count(&self, name: &str) -> u64 {
         self.0.lock().get(name).copied().unwrap_or_default()
     }
 
-    pub(super) fn widen(&self, name: &str) {
-        let steps = self.steps(name).saturating_add(1).min(MOST_STEPS);
+    pub(super) fn add_step(&self, name: &str) {
+        let steps = self.step_count(name).saturating_add(1).min(MAX_STEPS);
         self.0.lock().insert(name.to_owned(), steps);
     }
 
-    pub(super) fn forget(&self, name: &str) {
+    pub(super) fn reset_steps(&self, name: &str) {
         self.0.lock().remove(name);
     }
 }
@@ -43,12 +43,12 @@ mod tests {
 
     #[test]
     fn room_grows_with_each_overflow_up_to_a_bound() {
-        let room = Room::default();
+        let room = ExtraSpace::default();
         for expected in [128, 148, 168, 188, 208, 208] {
-            assert_eq!(room.size("v", 128 * MIB), expected * MIB);
-            room.widen("v");
+            assert_eq!(room.enlarged_size("v", 128 * MIB), expected * MIB);
+            room.add_step("v");
         }
-        room.forget("v");
-        assert_eq!(room.size("v", 128 * MIB), 128 * MIB);
+        room.reset_steps("v");
+        assert_eq!(room.enlarged_size("v", 128 * MIB), 128 * MIB);
     }
 }

@@ -17,38 +17,40 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::volume::archive::Packer;
 
 /// Pieces that may wait for their receiver; then the sender waits.
-const QUEUE: usize = 4;
+const CHANNEL_CAPACITY: usize = 4;
 /// Silence after which another node counts as gone.
-pub(super) const SILENCE: Duration = Duration::from_secs(60);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An archive on its way.
-pub(crate) type Pieces = BoxStream<'static, io::Result<Bytes>>;
+pub(crate) type ArchiveStream = BoxStream<'static, io::Result<Bytes>>;
 /// The bytes that a transfer has received.
-pub(crate) type Progress = Arc<AtomicU64>;
+pub(crate) type ReceivedBytes = Arc<AtomicU64>;
 
 /// The archive of `root`, or an empty one, and then a [`Report`]. The archive is marked as whole
 /// only if `confirm` agrees.
 ///
 /// If files changed meanwhile, their list stands between the two, padded like the report. A client
 /// that does not expect it takes it for part of the archive, and `tar` stops reading before it.
-pub(super) fn pack(
+pub(super) fn pack_into_stream(
     root: Option<File>,
     confirm: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
-) -> Pieces {
-    let (pieces_tx, pieces_rx) = mpsc::channel::<Bytes>(QUEUE);
+) -> ArchiveStream {
+    let (chunks_tx, chunks_rx) = mpsc::channel::<Bytes>(CHANNEL_CAPACITY);
     // Ends when the stream is dropped.
     skiff_panics::spawn_blocking(Work::Request, "the archive of a volume", move || {
         let mut sent = 0;
-        let mut send = |piece: Bytes| {
-            sent += piece.len() as u64;
-            pieces_tx.blocking_send(piece).map_err(|_| io::Error::other("the receiver has left"))
+        let mut send = |chunk: Bytes| {
+            sent += chunk.len() as u64;
+            chunks_tx.blocking_send(chunk).map_err(|_| io::Error::other("the receiver has left"))
         };
         let mut packer = Packer::new(&mut send);
         let packed = root.iter().try_for_each(|root| packer.add_tree(root));
         let packed = packed.map_err(anyhow::Error::from).and_then(|()| confirm());
         let finished = packed.and_then(|()| Ok(packer.finish()?)).and_then(|changes| {
-            let list = changes.summary(TRAILER_BYTES);
-            Ok(list.map_or(Ok(()), |list| send(padded(list.into_bytes())))?)
+            if let Some(list) = changes.summary(TRAILER_BYTES) {
+                send(pad_trailer(list.into_bytes()))?;
+            }
+            Ok(())
         });
         let report = match finished {
             Ok(()) => Report::Done(sent),
@@ -59,24 +61,25 @@ pub(super) fn pack(
                 Report::Failed(error.chars().take(TRAILER_BYTES / 7).collect())
             }
         };
-        let _ = pieces_tx.blocking_send(padded(serde_json::to_vec(&report).unwrap_or_default()));
+        let _ =
+            chunks_tx.blocking_send(pad_trailer(serde_json::to_vec(&report).unwrap_or_default()));
     });
-    ReceiverStream::new(pieces_rx).map(Ok).boxed()
+    ReceiverStream::new(chunks_rx).map(Ok).boxed()
 }
 
-/// Gives `pieces` to blocking `work`. If this is dropped, `work` sees their end.
-pub(super) async fn read<T: Send + 'static>(
-    mut pieces: Pieces,
-    progress: &Progress,
+/// Gives `chunks` to blocking `work`. If this is dropped, `work` sees their end.
+pub(super) async fn read_in_blocking_thread<T: Send + 'static>(
+    mut chunks: ArchiveStream,
+    progress: &ReceivedBytes,
     work: impl FnOnce(&mut dyn BufRead) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let (pieces_tx, pieces_rx) = mpsc::channel(QUEUE);
-    let work = move || work(&mut Reader { pieces_rx, piece: Bytes::new() });
+    let (chunks_tx, chunks_rx) = mpsc::channel(CHANNEL_CAPACITY);
+    let work = move || work(&mut ChunkReader { chunks_rx, chunk: Bytes::new() });
     let mut done = skiff_panics::spawn_blocking(Work::Request, "new content of a volume", work);
     let feed = async move {
-        while let Some(piece) = pieces.next().await {
-            progress.fetch_add(piece.as_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);
-            if pieces_tx.send(piece).await.is_err() {
+        while let Some(chunk) = chunks.next().await {
+            progress.fetch_add(chunk.as_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);
+            if chunks_tx.send(chunk).await.is_err() {
                 break;
             }
         }
@@ -89,40 +92,40 @@ pub(super) async fn read<T: Send + 'static>(
 }
 
 /// The body of another node's answer, which fails after [`SILENCE`].
-pub(super) fn from_node(body: hyper::body::Incoming) -> Pieces {
+pub(super) fn stream_from_response(body: hyper::body::Incoming) -> ArchiveStream {
     let pieces = http_body_util::BodyExt::into_data_stream(body);
-    let pieces = tokio_stream::StreamExt::timeout(pieces, SILENCE).map(|piece| match piece {
+    let pieces = tokio_stream::StreamExt::timeout(pieces, IDLE_TIMEOUT).map(|piece| match piece {
         Ok(piece) => piece.map_err(|_| io::Error::other("the other node broke off")),
         Err(_) => Err(io::Error::new(ErrorKind::TimedOut, "the other node is silent")),
     });
     pieces.boxed()
 }
 
-fn padded(mut trailer: Vec<u8>) -> Bytes {
+fn pad_trailer(mut trailer: Vec<u8>) -> Bytes {
     trailer.resize(TRAILER_BYTES, b' ');
     trailer.into()
 }
 
-struct Reader {
-    pieces_rx: mpsc::Receiver<io::Result<Bytes>>,
-    piece: Bytes,
+struct ChunkReader {
+    chunks_rx: mpsc::Receiver<io::Result<Bytes>>,
+    chunk: Bytes,
 }
 
-impl BufRead for Reader {
+impl BufRead for ChunkReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.piece.is_empty() {
-            let Some(next) = self.pieces_rx.blocking_recv() else { break };
-            self.piece = next?;
+        while self.chunk.is_empty() {
+            let Some(next) = self.chunks_rx.blocking_recv() else { break };
+            self.chunk = next?;
         }
-        Ok(&self.piece)
+        Ok(&self.chunk)
     }
 
     fn consume(&mut self, count: usize) {
-        self.piece.advance(count);
+        self.chunk.advance(count);
     }
 }
 
-impl Read for Reader {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.fill_buf()?.read(buffer)?;
         self.consume(count);

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::pod::model::Work;
-use crate::pod::testing::{at, container, pod, sandbox, typed};
+use crate::pod::testing::{at, container, from_json, pod, sandbox};
 use crate::probe::{Health, KillRequest};
 
-fn observed(containers: Vec<crate::runtime::Container>) -> Observed {
+fn observed_state(containers: Vec<crate::runtime::Container>) -> Observed {
     let mut observed = Observed::new(containers);
     if observed.live_sandbox().is_some() {
         observed.ips = vec![std::net::IpAddr::from([10, 244, 0, 2])];
@@ -18,7 +18,7 @@ fn observed(containers: Vec<crate::runtime::Container>) -> Observed {
 }
 
 /// The actions of a plan as short strings.
-fn short(plan: &Plan) -> Vec<String> {
+fn action_summaries(plan: &Plan) -> Vec<String> {
     plan.actions
         .iter()
         .map(|action| match action {
@@ -41,17 +41,17 @@ fn short(plan: &Plan) -> Vec<String> {
 }
 
 /// Name, spec, observed state, plan as short strings, next deadline.
-type Case<'a> = (&'a str, Value, Observed, &'a [&'a str], Option<i64>);
+type PlanCase<'a> = (&'a str, Value, Observed, &'a [&'a str], Option<i64>);
 
-fn check(cases: Vec<Case<'_>>) {
+fn assert_plans(cases: Vec<PlanCase<'_>>) {
     for (name, spec, observed, expected, deadline) in cases {
         let plan = plan_pod(&pod(spec), false, &observed, at(1000));
-        assert_eq!(short(&plan), expected, "{name}");
+        assert_eq!(action_summaries(&plan), expected, "{name}");
         assert_eq!(plan.deadline, deadline.map(at), "{name}: deadline");
     }
 }
 
-const RUN: State = State::Running { pid: 1, started: Timestamp::UNIX_EPOCH };
+const RUNNING: State = State::Running { pid: 1, started: Timestamp::UNIX_EPOCH };
 
 fn exited(code: i32, finished: i64) -> State {
     State::Exited {
@@ -63,17 +63,17 @@ fn exited(code: i32, finished: i64) -> State {
     }
 }
 
-fn one() -> Value {
+fn one_container_spec() -> Value {
     json!({"containers": [{"name": "a"}]})
 }
 
-fn with_policy(policy: &str) -> Value {
+fn spec_with_restart_policy(policy: &str) -> Value {
     json!({"containers": [{"name": "a"}, {"name": "b"}], "restartPolicy": policy})
 }
 
 #[test]
 fn a_new_pod_is_set_up_and_its_containers_started() {
-    let mut busy = observed(vec![sandbox(0, true)]);
+    let mut busy = observed_state(vec![sandbox(0, true)]);
     busy.busy.insert("a".into(), Work::Starting);
     let failed = Observed {
         setup_failure: Some(Failure {
@@ -84,26 +84,38 @@ fn a_new_pod_is_set_up_and_its_containers_started() {
         }),
         ..Observed::default()
     };
-    let mut no_network = observed(vec![sandbox(0, true)]);
+    let mut no_network = observed_state(vec![sandbox(0, true)]);
     no_network.ips.clear();
-    check(vec![
-        ("nothing there", one(), Observed::default(), &["setup 0"], None),
-        ("set-up failed, wait", one(), failed, &[], Some(1005)),
-        ("sandbox without a network", one(), no_network, &["setup 0"], None),
-        ("sandbox is up", one(), observed(vec![sandbox(0, true)]), &["start a 0 0"], None),
-        ("start under way", one(), busy, &[], None),
-        ("running", one(), observed(vec![sandbox(0, true), container("a", 0, RUN)]), &[], None),
+    assert_plans(vec![
+        ("nothing there", one_container_spec(), Observed::default(), &["setup 0"], None),
+        ("set-up failed, wait", one_container_spec(), failed, &[], Some(1005)),
+        ("sandbox without a network", one_container_spec(), no_network, &["setup 0"], None),
+        (
+            "sandbox is up",
+            one_container_spec(),
+            observed_state(vec![sandbox(0, true)]),
+            &["start a 0 0"],
+            None,
+        ),
+        ("start under way", one_container_spec(), busy, &[], None),
+        (
+            "running",
+            one_container_spec(),
+            observed_state(vec![sandbox(0, true), container("a", 0, RUNNING)]),
+            &[],
+            None,
+        ),
         (
             "all containers at once",
-            with_policy("Always"),
-            observed(vec![sandbox(0, true)]),
+            spec_with_restart_policy("Always"),
+            observed_state(vec![sandbox(0, true)]),
             &["start a 0 0", "start b 0 0"],
             None,
         ),
         (
             "left behind by an interrupted start",
-            one(),
-            observed(vec![sandbox(0, true), container("a", 0, State::Created)]),
+            one_container_spec(),
+            observed_state(vec![sandbox(0, true), container("a", 0, State::Created)]),
             &["remove a-0"],
             None,
         ),
@@ -113,42 +125,48 @@ fn a_new_pod_is_set_up_and_its_containers_started() {
 #[test]
 fn containers_that_ended_follow_the_restart_policy() {
     let both = |a: State, b: State| {
-        observed(vec![sandbox(0, true), container("a", 0, a), container("b", 0, b)])
+        observed_state(vec![sandbox(0, true), container("a", 0, a), container("b", 0, b)])
     };
-    check(vec![
+    assert_plans(vec![
         (
             "always, success",
-            with_policy("Always"),
-            both(exited(0, 999), RUN),
+            spec_with_restart_policy("Always"),
+            both(exited(0, 999), RUNNING),
             &["start a 1 1"],
             None,
         ),
         (
             "always, failure",
-            with_policy("Always"),
-            both(exited(1, 999), RUN),
+            spec_with_restart_policy("Always"),
+            both(exited(1, 999), RUNNING),
             &["start a 1 1"],
             None,
         ),
-        ("on failure, success", with_policy("OnFailure"), both(exited(0, 999), RUN), &[], None),
+        (
+            "on failure, success",
+            spec_with_restart_policy("OnFailure"),
+            both(exited(0, 999), RUNNING),
+            &[],
+            None,
+        ),
         (
             "on failure, failure",
-            with_policy("OnFailure"),
-            both(exited(3, 999), RUN),
+            spec_with_restart_policy("OnFailure"),
+            both(exited(3, 999), RUNNING),
             &["start a 1 1"],
             None,
         ),
-        ("never", with_policy("Never"), both(exited(3, 999), RUN), &[], None),
+        ("never", spec_with_restart_policy("Never"), both(exited(3, 999), RUNNING), &[], None),
         (
             "all succeeded",
-            with_policy("OnFailure"),
+            spec_with_restart_policy("OnFailure"),
             both(exited(0, 999), exited(0, 999)),
             &["release"],
             None,
         ),
         (
             "all ended, one failed",
-            with_policy("Never"),
+            spec_with_restart_policy("Never"),
             both(exited(0, 999), exited(1, 999)),
             &["release"],
             None,
@@ -168,15 +186,15 @@ fn restarts_back_off_until_a_container_runs_long_enough() {
         };
         let mut last = container("a", crashes, state);
         last.labels.insert(labels::CRASHES.into(), crashes.to_string());
-        observed(vec![sandbox(0, true), last])
+        observed_state(vec![sandbox(0, true), last])
     };
-    check(vec![
-        ("first crash, at once", one(), crashed(0, 1, 999), &["start a 1 1"], None),
-        ("second waits 10 s", one(), crashed(1, 1, 995), &[], Some(1005)),
-        ("second after 10 s", one(), crashed(1, 1, 990), &["start a 2 2"], None),
-        ("fourth waits 40 s", one(), crashed(3, 1, 995), &[], Some(1035)),
-        ("tenth waits 5 min", one(), crashed(9, 1, 995), &[], Some(1295)),
-        ("ten quiet minutes", one(), crashed(9, 600, 999), &["start a 10 1"], None),
+    assert_plans(vec![
+        ("first crash, at once", one_container_spec(), crashed(0, 1, 999), &["start a 1 1"], None),
+        ("second waits 10 s", one_container_spec(), crashed(1, 1, 995), &[], Some(1005)),
+        ("second after 10 s", one_container_spec(), crashed(1, 1, 990), &["start a 2 2"], None),
+        ("fourth waits 40 s", one_container_spec(), crashed(3, 1, 995), &[], Some(1035)),
+        ("tenth waits 5 min", one_container_spec(), crashed(9, 1, 995), &[], Some(1295)),
+        ("ten quiet minutes", one_container_spec(), crashed(9, 600, 999), &["start a 10 1"], None),
         (
             "another image has not crashed",
             json!({"containers": [{"name": "a", "image": "other"}]}),
@@ -190,31 +208,61 @@ fn restarts_back_off_until_a_container_runs_long_enough() {
 #[test]
 fn failed_steps_are_retried_later() {
     let failed = |reason: &'static str, count: u32, second: i64| {
-        let mut found = observed(vec![sandbox(0, true)]);
+        let mut state = observed_state(vec![sandbox(0, true)]);
         let failure = Failure { reason, message: String::new(), at: at(second), count };
-        found.failures.insert("a".into(), failure);
-        found
+        state.failures.insert("a".into(), failure);
+        state
     };
-    check(vec![
+    assert_plans(vec![
         (
             "pull just failed: shown, then waiting",
-            one(),
+            one_container_spec(),
             failed("ErrImagePull", 1, 999),
             &[],
             Some(1002),
         ),
-        ("pull failed: wait", one(), failed("ErrImagePull", 1, 995), &[], Some(1005)),
-        ("pull failed: again", one(), failed("ErrImagePull", 1, 990), &["start a 0 0"], None),
-        ("third pull failed: wait 40 s", one(), failed("ErrImagePull", 3, 990), &[], Some(1030)),
+        (
+            "pull failed: wait",
+            one_container_spec(),
+            failed("ErrImagePull", 1, 995),
+            &[],
+            Some(1005),
+        ),
+        (
+            "pull failed: again",
+            one_container_spec(),
+            failed("ErrImagePull", 1, 990),
+            &["start a 0 0"],
+            None,
+        ),
+        (
+            "third pull failed: wait 40 s",
+            one_container_spec(),
+            failed("ErrImagePull", 3, 990),
+            &[],
+            Some(1030),
+        ),
         (
             "config error never waits long",
-            one(),
+            one_container_spec(),
             failed("CreateContainerConfigError", 9, 990),
             &[],
             Some(1010),
         ),
-        ("an image may be built", one(), failed("ErrImageNeverPull", 9, 990), &[], Some(1010)),
-        ("create error", one(), failed("CreateContainerError", 1, 999), &[], Some(1009)),
+        (
+            "an image may be built",
+            one_container_spec(),
+            failed("ErrImageNeverPull", 9, 990),
+            &[],
+            Some(1010),
+        ),
+        (
+            "create error",
+            one_container_spec(),
+            failed("CreateContainerError", 1, 999),
+            &[],
+            Some(1009),
+        ),
     ]);
 }
 
@@ -224,11 +272,11 @@ fn init_containers_run_in_order_before_the_others() {
         || json!({"initContainers": [{"name": "i"}, {"name": "j"}], "containers": [{"name": "a"}]});
     let never = || json!({"initContainers": [{"name": "i"}, {"name": "j"}], "containers": [{"name": "a"}], "restartPolicy": "Never"});
     let with = |containers: Vec<crate::runtime::Container>| {
-        observed(std::iter::once(sandbox(0, true)).chain(containers).collect())
+        observed_state(std::iter::once(sandbox(0, true)).chain(containers).collect())
     };
-    check(vec![
+    assert_plans(vec![
         ("the first", spec(), with(vec![]), &["start i 0 0"], None),
-        ("running", spec(), with(vec![container("i", 0, RUN)]), &[], None),
+        ("running", spec(), with(vec![container("i", 0, RUNNING)]), &[], None),
         (
             "the second",
             spec(),
@@ -260,7 +308,7 @@ fn init_containers_run_in_order_before_the_others() {
         (
             "not again once a main container ran",
             spec(),
-            with(vec![container("a", 0, RUN)]),
+            with(vec![container("a", 0, RUNNING)]),
             &[],
             None,
         ),
@@ -274,12 +322,12 @@ fn sidecars_run_with_main_containers_and_stop_last() {
                "containers": [{"name": "a"}], "restartPolicy": "Never"})
     };
     let with = |containers: Vec<crate::runtime::Container>| {
-        observed(std::iter::once(sandbox(0, true)).chain(containers).collect())
+        observed_state(std::iter::once(sandbox(0, true)).chain(containers).collect())
     };
-    let mut not_started = with(vec![container("s", 0, RUN)]);
+    let mut not_started = with(vec![container("s", 0, RUNNING)]);
     not_started.health.insert("s-0".into(), Health { started: Some(false), ..Health::default() });
-    let run = |name: &str| container(name, 0, RUN);
-    check(vec![
+    let run = |name: &str| container(name, 0, RUNNING);
+    assert_plans(vec![
         ("first", spec(), with(vec![]), &["start s 0 0"], None),
         ("its startup probe holds up the others", spec(), not_started, &[], None),
         ("then the second", spec(), with(vec![run("s")]), &["start t 0 0"], None),
@@ -316,44 +364,50 @@ fn sidecars_run_with_main_containers_and_stop_last() {
 fn a_lost_sandbox_is_replaced_with_all_containers() {
     let never = || json!({"containers": [{"name": "a"}], "restartPolicy": "Never"});
     let moved = {
-        let mut found = observed(vec![sandbox(1, true), container("a", 0, exited(137, 999))]);
-        found.sandbox.as_mut().unwrap().number = 1;
-        found
+        let mut state = observed_state(vec![sandbox(1, true), container("a", 0, exited(137, 999))]);
+        state.sandbox.as_mut().unwrap().number = 1;
+        state
     };
-    check(vec![
+    assert_plans(vec![
         (
             "what still runs in it is stopped",
-            one(),
-            observed(vec![sandbox(0, false), container("a", 0, RUN)]),
+            one_container_spec(),
+            observed_state(vec![sandbox(0, false), container("a", 0, RUNNING)]),
             &["stop a 30s"],
             None,
         ),
         (
             "then a new one",
-            one(),
-            observed(vec![sandbox(0, false), container("a", 0, exited(137, 999))]),
+            one_container_spec(),
+            observed_state(vec![sandbox(0, false), container("a", 0, exited(137, 999))]),
             &["setup 1"],
             None,
         ),
-        ("its containers did not crash by themselves", one(), moved, &["start a 1 0"], None),
+        (
+            "its containers did not crash by themselves",
+            one_container_spec(),
+            moved,
+            &["start a 1 0"],
+            None,
+        ),
         (
             "not where nothing is restarted",
             never(),
-            observed(vec![sandbox(0, false), container("a", 0, exited(137, 999))]),
+            observed_state(vec![sandbox(0, false), container("a", 0, exited(137, 999))]),
             &["release"],
             None,
         ),
         (
             "what runs without any is stopped",
-            one(),
-            observed(vec![container("a", 0, RUN)]),
+            one_container_spec(),
+            observed_state(vec![container("a", 0, RUNNING)]),
             &["stop a 30s"],
             None,
         ),
         (
             "the sandbox was removed by hand",
-            one(),
-            observed(vec![container("a", 0, exited(137, 999))]),
+            one_container_spec(),
+            observed_state(vec![container("a", 0, exited(137, 999))]),
             &["setup 1"],
             None,
         ),
@@ -363,26 +417,32 @@ fn a_lost_sandbox_is_replaced_with_all_containers() {
 #[test]
 fn condemned_and_changed_containers_are_stopped_and_replaced() {
     let kill_request = |grace_seconds| {
-        let mut found = observed(vec![sandbox(0, true), container("a", 0, RUN)]);
+        let mut state = observed_state(vec![sandbox(0, true), container("a", 0, RUNNING)]);
         let kill_request = Some(KillRequest { message: "m".into(), grace_seconds });
-        found.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
-        found
+        state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
+        state
     };
     let never = || json!({"containers": [{"name": "a", "image": "new"}], "restartPolicy": "Never"});
-    check(vec![
-        ("a probe failed", one(), kill_request(None), &["stop a 30s"], None),
-        ("the probe has its own grace", one(), kill_request(Some(3)), &["stop a 3s"], None),
+    assert_plans(vec![
+        ("a probe failed", one_container_spec(), kill_request(None), &["stop a 30s"], None),
+        (
+            "the probe has its own grace",
+            one_container_spec(),
+            kill_request(Some(3)),
+            &["stop a 3s"],
+            None,
+        ),
         (
             "the image changed",
             never(),
-            observed(vec![sandbox(0, true), container("a", 0, RUN)]),
+            observed_state(vec![sandbox(0, true), container("a", 0, RUNNING)]),
             &["stop a 30s"],
             None,
         ),
         (
             "one that had ended stays so",
             never(),
-            observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]),
+            observed_state(vec![sandbox(0, true), container("a", 0, exited(0, 999))]),
             &["release"],
             None,
         ),
@@ -395,12 +455,18 @@ fn only_the_last_two_attempts_are_kept() {
         sandbox(0, true),
         container("a", 0, exited(1, 900)),
         container("a", 1, exited(1, 950)),
-        container("a", 2, RUN),
+        container("a", 2, RUNNING),
     ];
-    let twice = vec![sandbox(0, true), container("a", 0, RUN), container("a", 1, RUN)];
-    check(vec![
-        ("the oldest goes", one(), observed(all), &["remove a-0"], None),
-        ("only the newest may run", one(), observed(twice), &["remove a-0"], None),
+    let twice = vec![sandbox(0, true), container("a", 0, RUNNING), container("a", 1, RUNNING)];
+    assert_plans(vec![
+        ("the oldest goes", one_container_spec(), observed_state(all), &["remove a-0"], None),
+        (
+            "only the newest may run",
+            one_container_spec(),
+            observed_state(twice),
+            &["remove a-0"],
+            None,
+        ),
     ]);
 }
 
@@ -411,19 +477,19 @@ fn later_containers_wait_for_the_post_start_hook() {
         json!({"containers": [{"name": "a"}, {"name": "proxy", "lifecycle": hook}, {"name": "b"}]})
     };
     let with = |containers: Vec<crate::runtime::Container>| {
-        observed(std::iter::once(sandbox(0, true)).chain(containers).collect())
+        observed_state(std::iter::once(sandbox(0, true)).chain(containers).collect())
     };
-    let started = || with(vec![container("a", 0, RUN), container("proxy", 0, RUN)]);
+    let started = || with(vec![container("a", 0, RUNNING), container("proxy", 0, RUNNING)]);
     let mut pending = started();
     pending.health.insert("proxy-0".into(), Health { hook_pending: true, ..Health::default() });
-    let mut starting = with(vec![container("a", 0, RUN)]);
+    let mut starting = with(vec![container("a", 0, RUNNING)]);
     starting.busy.insert("proxy".into(), Work::Starting);
-    let mut failed = with(vec![container("a", 0, RUN)]);
+    let mut failed = with(vec![container("a", 0, RUNNING)]);
     let failure = Failure { reason: "ErrImagePull", message: String::new(), at: at(995), count: 1 };
     failed.failures.insert("proxy".into(), failure);
     let job = json!({"containers": spec()["containers"], "restartPolicy": "OnFailure"});
-    let rebooted = observed(vec![sandbox(1, true), container("proxy", 0, exited(0, 900))]);
-    check(vec![
+    let rebooted = observed_state(vec![sandbox(1, true), container("proxy", 0, exited(0, 900))]);
+    assert_plans(vec![
         ("it has succeeded", job, rebooted, &["start a 0 0", "start b 0 0"], None),
         (
             "those before it do not wait",
@@ -441,14 +507,14 @@ fn later_containers_wait_for_the_post_start_hook() {
 
 #[test]
 fn removed_containers_still_count_as_restarts() {
-    let mut pod = pod(one());
+    let mut pod = pod(one_container_spec());
     let ended = json!({"terminated": {"exitCode": 1}});
     let waits = json!({"waiting": {"reason": "CrashLoopBackOff"}});
-    let known = json!({"name": "a", "image": "", "imageID": "", "ready": false, "restartCount": 4,
+    let container_status = json!({"name": "a", "image": "", "imageID": "", "ready": false, "restartCount": 4,
         "state": waits, "lastState": ended});
-    pod.status = typed(json!({"containerStatuses": [known]}));
-    let found = observed(vec![sandbox(0, true)]);
-    assert_eq!(short(&plan_pod(&pod, false, &found, at(1000))), ["start a 5 0"]);
+    pod.status = from_json(json!({"containerStatuses": [container_status]}));
+    let state = observed_state(vec![sandbox(0, true)]);
+    assert_eq!(action_summaries(&plan_pod(&pod, false, &state, at(1000))), ["start a 5 0"]);
 }
 
 #[test]
@@ -459,17 +525,21 @@ fn containers_stopped_for_a_restart_return_even_after_exit_code_0() {
         ("Never", None, "probe", "release"),
         ("Never", Some("new"), "changed", "start a 1 0"),
     ];
-    for (policy, image, why, expected) in cases {
+    for (policy, image, kill_message, expected) in cases {
         let mut pod =
             pod(json!({"containers": [{"name": "a", "image": image}], "restartPolicy": policy}));
-        let mut found = observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]);
-        let kill_request = Some(KillRequest { message: why.into(), grace_seconds: None });
-        found.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
+        let mut state = observed_state(vec![sandbox(0, true), container("a", 0, exited(0, 999))]);
+        let kill_request = Some(KillRequest { message: kill_message.into(), grace_seconds: None });
+        state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
         for agent in 0..3 {
-            let plan = plan_pod(&pod, false, &found, at(1000));
-            assert_eq!(short(&plan), [expected], "{policy}, {why}, agent {agent}");
-            pod.status = Some(crate::pod::status::compute(&pod, &found, &[], at(1000)));
-            found.health.clear();
+            let plan = plan_pod(&pod, false, &state, at(1000));
+            assert_eq!(
+                action_summaries(&plan),
+                [expected],
+                "{policy}, {kill_message}, agent {agent}"
+            );
+            pod.status = Some(crate::pod::status::compute(&pod, &state, &[], at(1000)));
+            state.health.clear();
         }
     }
 }
@@ -481,7 +551,7 @@ fn init_containers_run_once_in_each_sandbox() {
         json!({"initContainers": inits, "containers": [{"name": "a"}], "restartPolicy": policy})
     };
     let done = || container("i", 0, exited(0, 900));
-    let runs = || container("j", 0, RUN);
+    let runs = || container("j", 0, RUNNING);
     let cases: [(_, _, _, &[&str]); 5] = [
         ("rebooted", "Always", vec![sandbox(1, true), done()], &["start i 1 0"]),
         ("the first was pruned", "Always", vec![sandbox(0, true), runs()], &[]),
@@ -489,9 +559,9 @@ fn init_containers_run_once_in_each_sandbox() {
         ("the pod fails", "Never", vec![sandbox(0, false), done()], &["release"]),
         ("and gets no other sandbox", "Never", vec![done()], &[]),
     ];
-    check(
+    assert_plans(
         cases
-            .map(|(name, policy, all, plan)| (name, spec(policy), observed(all), plan, None))
+            .map(|(name, policy, all, plan)| (name, spec(policy), observed_state(all), plan, None))
             .into(),
     );
 }
@@ -499,11 +569,11 @@ fn init_containers_run_once_in_each_sandbox() {
 #[test]
 fn a_kill_announces_a_restart_only_if_one_follows() {
     let full = "failed, will be restarted";
-    let mut found = observed(vec![sandbox(0, true), container("a", 0, RUN)]);
+    let mut state = observed_state(vec![sandbox(0, true), container("a", 0, RUNNING)]);
     let kill_request = Some(KillRequest { message: full.into(), grace_seconds: None });
-    found.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
+    state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
     for (policy, expected) in [("OnFailure", full), ("Never", "failed")] {
-        let plan = plan_pod(&pod(with_policy(policy)), false, &found, at(1000));
+        let plan = plan_pod(&pod(spec_with_restart_policy(policy)), false, &state, at(1000));
         assert!(matches!(&plan.actions[0], Action::Stop { message, .. } if message == expected));
     }
 }
