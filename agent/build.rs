@@ -1,6 +1,7 @@
-//! Compiles `sandbox/pause.rs`, the only program in the sandbox image, with the `rustc`
-//! that compiles this crate. It must be a separate, static program, and needs nothing
-//! but `rustc` and its linker.
+//! Build script that compiles `sandbox/pause.rs`, the only binary in the sandbox image.
+//!
+//! The pause binary must be a separate, statically linked executable. This script builds it with
+//! the same `rustc` that compiles this crate, and needs nothing but `rustc` and its linker.
 
 use std::path::PathBuf;
 use std::process::{Command, exit};
@@ -41,7 +42,7 @@ fn main() {
         .arg("-o")
         .arg(&out)
         .arg(SOURCE);
-    // Cargo sets it if the target has a linker of its own, as in a cross build.
+    // Cargo sets `RUSTC_LINKER` if a linker is configured for the target, as in a cross build.
     if let Ok(linker) = std::env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));
     }

@@ -1,14 +1,16 @@
-//! First process of a pod: holds the pod's namespaces and waits.
+//! The pause process. It is the first process of a pod, and keeps the pod's namespaces alive.
 //!
-//! Built without the standard library, so that it has a few kilobytes, no dependencies,
-//! and builds wherever this crate does.
+//! The binary is built without the standard library, so that it is only a few kilobytes large, has
+//! no dependencies, and builds wherever this crate builds.
 //!
-//! As process 1 of a shared process namespace it reaps orphaned processes. SIGTERM and
-//! SIGINT end it. With an argument it first joins the network namespace at that path: a
-//! pod with `hostNetwork` gets its node's network this way if the node is itself a
+//! If the pod's containers share a process namespace, this is process 1, and it reaps orphaned
+//! processes. It exits on SIGTERM and SIGINT.
+//!
+//! An optional argument is the path of a network namespace, which the process joins first. In this
+//! way, a pod with `hostNetwork` gets the network of a node that itself runs in a network
 //! namespace.
 //!
-//! `seccomp.json` must allow its system calls, except `setns`.
+//! `seccomp.json` must allow every system call of this binary, except `setns`.
 //!
 //! Left out: everything that allocates, prints or can fail later.
 
@@ -25,8 +27,8 @@ const WNOHANG: usize = 1;
 const CLONE_NEWNET: usize = 0x4000_0000;
 const AT_FDCWD: usize = -100isize as usize;
 
-// The kernel enters with the argument count and vector on the stack and no
-// return address. Hand the stack pointer over and align the stack for a call.
+// When the kernel jumps to `_start`, the stack contains `argc` and `argv`, but no return address.
+// Pass the stack pointer to `main`, and align the stack for the call.
 #[cfg(target_arch = "x86_64")]
 global_asm!(".globl _start", "_start:", "mov rdi, rsp", "and rsp, -16", "call {main}", "ud2", main = sym main);
 #[cfg(target_arch = "aarch64")]
@@ -82,12 +84,12 @@ unsafe fn syscall(number: usize, a: usize, b: usize, c: usize, d: usize) -> isiz
 
 fn exit(code: usize) -> ! {
     loop {
-        // SAFETY: takes a number and does not return.
+        // SAFETY: `exit_group` takes only a number, and does not return.
         unsafe { syscall(nr::EXIT_GROUP, code, 0, 0, 0) };
     }
 }
 
-/// Joins the network namespace at `path`, a C string.
+/// Joins the network namespace at `path`, which is the address of a C string.
 fn join_network_namespace(path: usize) {
     // SAFETY: `path` comes from the argument vector, which lives as long as
     // the process.
@@ -95,31 +97,35 @@ fn join_network_namespace(path: usize) {
     if file < 0 {
         exit(111);
     }
-    // SAFETY: takes numbers only.
+    // SAFETY: `setns` takes only numbers, and no pointers.
     if unsafe { syscall(nr::SETNS, file as usize, CLONE_NEWNET, 0, 0) } < 0 {
         exit(112);
     }
 }
 
 extern "C" fn main(stack: *const usize) -> ! {
-    // SAFETY: the kernel puts the count there and as many pointers after it.
-    let (argument_count, first_argument) = unsafe { (*stack, *stack.add(2)) };
+    // SAFETY: the kernel puts `argc` at the top of the stack, followed by the pointers of `argv`.
+    let argument_count = unsafe { *stack };
+    // SAFETY: `argv` ends with a null pointer, so its second element exists even without arguments.
+    let first_argument = unsafe { *stack.add(2) };
     if argument_count > 1 {
         join_network_namespace(first_argument);
     }
     let signal_set: u64 = 1 << (SIGINT - 1) | 1 << (SIGTERM - 1) | 1 << (SIGCHLD - 1);
     let signal_set_address = &raw const signal_set as usize;
-    // Blocked signals stay pending even for process 1, so none is lost
-    // between two waits.
-    // SAFETY: `set_at` points to a signal set of eight bytes.
+    // The kernel keeps blocked signals pending even for process 1, so no signal is lost between two
+    // waits.
+    //
+    // SAFETY: `signal_set_address` points to a signal set of eight bytes.
     unsafe { syscall(nr::RT_SIGPROCMASK, SIG_BLOCK, signal_set_address, 0, 8) };
     loop {
-        // SAFETY: as above; no signal information is asked for.
+        // SAFETY: `signal_set_address` points to a signal set of eight bytes, and the other
+        // pointers are null.
         let signal = unsafe { syscall(nr::RT_SIGTIMEDWAIT, signal_set_address, 0, 0, 8) };
         if signal == SIGTERM as isize || signal == SIGINT as isize {
             exit(0);
         }
-        // SAFETY: no status is asked for.
+        // SAFETY: the pointers for the exit status and the resource usage are null.
         while unsafe { syscall(nr::WAIT4, usize::MAX, 0, WNOHANG, 0) } > 0 {}
     }
 }

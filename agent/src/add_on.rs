@@ -1,8 +1,10 @@
-//! The one way in which NetworkPolicies and the mesh take part in a pod's life.
+//! The interface through which add-ons (NetworkPolicies and the mesh) take part in a pod's
+//! lifecycle.
 //!
-//! `pod` holds Kubernetes' rules and knows no mesh. It calls [`AddOn::on_sandbox`] around the
-//! start and the end of a pod's network. An add-on that follows a running pod gives its worker a
-//! [`Companion`], whose [`Wishes`] are plain data.
+//! The module `pod` implements Kubernetes' rules and knows nothing about the mesh. It calls
+//! [`AddOn::on_sandbox`] while it sets up and removes a pod's network. An add-on that needs to
+//! observe a running pod gives the pod worker a [`Companion`]. The companion tells the worker what
+//! it needs through plain data, the `CompanionRequests`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,31 +18,35 @@ use skiff_api::pod::uid;
 use crate::error::StepError;
 use crate::runtime::ContainerSpec;
 
-/// The types of the conditions that add-ons set.
+/// The types of the pod conditions that add-ons set.
 pub(crate) const CONDITIONS: [&str; 1] = [skiff_api::mesh::CONDITION];
 
-/// A step in the life of a sandbox's network. Each may come more than once.
+/// A step in the lifecycle of a sandbox's network. An add-on may be told of the same step more than
+/// once.
 #[derive(Clone, Copy)]
 pub(crate) enum SandboxStep<'a> {
-    /// It is about to get its interface.
+    /// The sandbox is about to get its network interface.
     Attaching,
-    /// It has these addresses.
+    /// The sandbox is attached to the pod network, and has these addresses.
     Attached(&'a [IpAddr]),
-    /// The pod's containers have ended for good, and it still has its interface.
+    /// The pod's containers have exited and will not restart. The sandbox still has its network
+    /// interface.
     Ending,
-    /// Its interface is gone.
+    /// The sandbox's network interface has been removed.
     Detached,
 }
 
-/// Makes a pod's worker plan again.
+/// A callback that wakes a pod worker, so that the worker plans again.
 pub(crate) type WakeWorker = Arc<dyn Fn() + Send + Sync>;
 
+/// An extension that takes part in the lifecycle of pods, such as the mesh.
 #[async_trait]
 pub(crate) trait AddOn: Send + Sync {
-    /// The pod's life goes on when this returns. An error fails the step, which is tried again.
+    /// Tells the add-on about a step of the sandbox's network. The pod worker waits until this call
+    /// returns. If the call fails, the step fails and is tried again.
     async fn on_sandbox(&self, pod: &Pod, step: SandboxStep<'_>) -> Result<(), StepError>;
 
-    /// Completes a container before it is created.
+    /// Lets the add-on change the `ContainerSpec` of a container before the container is created.
     async fn extend_container_spec(
         &self,
         _: &Pod,
@@ -50,14 +56,17 @@ pub(crate) trait AddOn: Send + Sync {
         Ok(())
     }
 
-    /// The add-on's part in the worker of one pod.
+    /// Creates the object that represents this add-on in one pod's worker. Returns `None` if the
+    /// add-on does not observe running pods.
     fn companion(self: Arc<Self>, _: WakeWorker) -> Option<Box<dyn Companion>> {
         None
     }
 }
 
+/// The part of an add-on that lives in one pod's worker and observes that pod.
 pub(crate) trait Companion: Send + Sync {
-    /// Is called before each plan.
+    /// Shows the companion the pod's current state, and returns the companion's requests. The pod
+    /// worker calls this before each plan.
     fn observe_pod(
         &mut self,
         pod: &Pod,
@@ -65,33 +74,35 @@ pub(crate) trait Companion: Send + Sync {
         now: Timestamp,
     ) -> CompanionRequests;
 
-    /// Completes the next `status` of the pod.
+    /// Adds the add-on's information, such as a condition, to the pod's next `status`.
     fn add_to_status(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp);
 }
 
-/// A worker's knowledge of its pod's sandbox.
+/// The facts that a pod worker knows about its pod's sandbox.
 pub(crate) struct Sandbox<'a> {
-    /// Its process, while it runs.
+    /// The ID of the sandbox's process, or `None` if the sandbox is not running.
     pub(crate) pid: Option<i32>,
-    /// Empty until it is connected.
+    /// The pod's IP addresses. The list is empty until the sandbox is attached to the network.
     pub(crate) addresses: Vec<IpAddr>,
-    /// The handler of its RuntimeClass.
+    /// The handler of the pod's RuntimeClass.
     pub(crate) handler: &'a str,
-    /// Whether any container has been started in it.
+    /// Whether any container has been started in the sandbox.
     pub(crate) has_begun: bool,
-    /// The most time that an ending pod may still take.
+    /// If the pod is terminating, the longest time that it may still take to stop.
     pub(crate) grace: Option<Duration>,
 }
 
+/// The requests of a [`Companion`] to its pod worker.
 #[derive(Default)]
 pub(crate) struct CompanionRequests {
-    /// No container may start yet.
+    /// If true, the pod worker must not start any container yet.
     pub(crate) holds_starts: bool,
-    /// The grace period before a restart, in place of the pod's own.
+    /// The grace period for containers that are stopped for a restart. If set, it overrides the
+    /// pod's grace period.
     pub(crate) restart_grace: Option<Duration>,
-    /// The time at which the companion wants its next call.
+    /// The time at which the pod worker should call the companion again.
     pub(crate) due: Option<Timestamp>,
-    /// Reason and message of an Event.
+    /// The reason and the message of a warning Event that the pod worker should record.
     pub(crate) warning: Option<(&'static str, String)>,
 }
 

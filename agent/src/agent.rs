@@ -1,4 +1,4 @@
-//! Wires the agent's parts together and waits.
+//! Starts all parts of the agent in the right order, and supervises them until the agent stops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,22 +44,24 @@ use crate::volume::transfer::DiskSpace;
 use crate::volume::{csi::Csi, for_add_ons, local, persistent};
 use skiff_client::chain;
 
-/// Containers started at the same time. Docker gains nothing from more.
+/// Maximum number of containers that start at the same time, for each CPU. Docker does not get
+/// faster with more.
 const STARTS_PER_CPU: usize = 4;
-/// Time for tasks to end after a stop was requested.
+/// Time that the agent's tasks get to finish after a stop was requested.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Wait between retries of calls that need a running container runtime.
+/// Delay between retries of calls that need a running container runtime.
 const RUNTIME_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Error of [`run`] that asks for a new start: pools, routes and rules depend on the
-/// podCIDR.
+/// The error with which [`run`] tells its caller to restart the agent. A restart is needed because
+/// address pools, routes and firewall rules depend on the node's podCIDR.
 #[derive(Debug, thiserror::Error)]
 #[error("the node has another podCIDR, and starts again with it")]
 pub struct PodCidrChanged;
 
-/// Runs the node agent until cancelled or until one of its parts fails. The pods keep
-/// running; the next agent with the same data directory and node name adopts them. The
-/// claim is held until the agent returns.
+/// Runs the node agent until it is cancelled or one of its parts fails.
+///
+/// The pods keep running afterwards. The next agent with the same data directory and node name
+/// adopts them. `lock` is held until this function returns.
 pub async fn run(
     lock: NamespaceLock,
     config: Config,
@@ -69,7 +71,7 @@ pub async fn run(
     run_with(lock, config, ContainerOptions::default(), client, cancel).await
 }
 
-/// Like [`run`], with options for containers.
+/// Runs the node agent like [`run`], but with the given options for containers.
 pub async fn run_with(
     lock: NamespaceLock,
     config: Config,
@@ -80,7 +82,8 @@ pub async fn run_with(
     run_with_issuer(lock, config, options, None, client, cancel).await
 }
 
-/// Like [`run_with`]. A master in the same process gives an `issuer` of serving certificates.
+/// Runs the node agent like [`run_with`]. If a master runs in the same process, it passes an
+/// `issuer` that signs the agent's serving certificates.
 pub async fn run_with_issuer(
     _lock: NamespaceLock,
     config: Config,
@@ -91,7 +94,7 @@ pub async fn run_with_issuer(
 ) -> anyhow::Result<()> {
     let _kubelet_dir = for_add_ons::KubeletDir::open(&config.data_dir);
     let manifests = open_data_dir(&config)?;
-    // Every part stops when the first one ends.
+    // Use a child token, so that all parts can be stopped as soon as one of them exits.
     let cancel = cancel.child_token();
     let _stop = cancel.clone().drop_guard();
     let mut tasks = Tasks { running: JoinSet::new(), cancel: cancel.clone() };
@@ -108,7 +111,7 @@ pub async fn run_with_issuer(
     agent.start_server(issuer).await?;
     let (objects, probes) = agent.start_watches();
 
-    // Wait for Docker and the node's pod range.
+    // Wait until Docker has the sandbox image and the node has a podCIDR.
     let (image, pod_cidr) = tokio::join!(
         wait_for_sandbox_image(agent.runtime.as_ref(), &runtime_tx, &cancel),
         node.pod_cidr(&cancel)
@@ -126,7 +129,7 @@ pub async fn run_with_issuer(
     tasks.supervise(&node).await
 }
 
-/// The parts that the steps of the start share.
+/// The state that the steps of the agent's start-up share.
 struct Agent<'a> {
     config: Config,
     options: ContainerOptions,
@@ -137,16 +140,17 @@ struct Agent<'a> {
     node: Arc<NodeAgent>,
     workers: Arc<PodWorkers>,
     images: Images,
-    /// The reason why the pod network is not ready.
+    /// Publishes the reason why the pod network is not ready, or `None` when it is ready.
     network_tx: watch::Sender<Option<String>>,
     shutdown_tx: watch::Sender<bool>,
-    /// Is notified when the API answers again.
+    /// Notified when the API server responds again after an outage.
     api_back: Arc<Notify>,
     tasks: &'a mut Tasks,
 }
 
 impl<'a> Agent<'a> {
-    /// Registers the node, and starts its heartbeat. `None` when cancelled.
+    /// Registers the node, and starts its heartbeat. Returns `None` if the agent is cancelled
+    /// first.
     async fn register(
         config: Config,
         options: ContainerOptions,
@@ -209,7 +213,8 @@ impl<'a> Agent<'a> {
         tasks.spawn("evictor", evictor.run(self.node.pressures(), tasks.token()));
     }
 
-    /// Starts the shared volumes and the watch for a shutdown, and then serves logs and exec.
+    /// Starts the service for shared volumes, the handler for a shutdown of the machine, and the
+    /// server for logs and exec.
     async fn start_server(&mut self, issuer: Option<server::Issuer>) -> anyhow::Result<()> {
         let Self { config, client, workers, recorder, tasks, .. } = self;
         let (shared, sharing) =
@@ -253,7 +258,8 @@ impl<'a> Agent<'a> {
         Ok(())
     }
 
-    /// Starts the watches of API objects and the probes. Both wake the workers of pods.
+    /// Starts the tasks that watch API objects and run probes. Both tasks wake a pod worker when
+    /// something changes for its pod.
     fn start_watches(&mut self) -> (Objects, Probes) {
         let Self { client, runtime, recorder, tasks, .. } = self;
         let workers = self.workers.clone();
@@ -268,7 +274,7 @@ impl<'a> Agent<'a> {
         (objects, probes)
     }
 
-    /// Starts the parts that need the pod range, and hands everything over to the pods.
+    /// Starts the parts that need the podCIDR. Returns the context that all pod workers share.
     async fn prepare_pods(
         mut self,
         pod_cidr: Cidrs,
@@ -324,8 +330,8 @@ impl<'a> Agent<'a> {
         Ok(network)
     }
 
-    /// Ends the sandboxes whose addresses are of an earlier podCIDR. Their pods keep their
-    /// volumes and restart with new addresses.
+    /// Stops the sandboxes whose addresses belong to an earlier podCIDR of the node. The affected
+    /// pods keep their volumes, and restart with new addresses.
     async fn stop_sandboxes_outside_pod_cidr(&self, network: &PodNetwork) -> anyhow::Result<()> {
         for uid in self.config.pods_with_files().into_iter().filter(|uid| network.is_stray(uid)) {
             warn!(uid, "the pod's address is outside the node's podCIDR, ending its sandbox");
@@ -355,7 +361,8 @@ impl<'a> Agent<'a> {
         devices
     }
 
-    /// Declares the network ready, and starts routes, NetworkPolicies and the mesh.
+    /// Reports that the pod network is ready, and starts the tasks for routes, NetworkPolicies and
+    /// the mesh.
     fn start_network(&mut self, network: Arc<PodNetwork>) -> skiff_policy::Gate {
         let Self { config, client, node, tasks, .. } = self;
         self.network_tx.send_replace(None);
@@ -379,7 +386,8 @@ impl<'a> Agent<'a> {
         policies
     }
 
-    /// Lets CSI drivers and device plug-ins register.
+    /// Starts the CSI support, and watches the directory in which CSI drivers and device plug-ins
+    /// register.
     fn start_plugins(&mut self, devices: &Devices) {
         let Self { config, client, recorder, workers, tasks, .. } = self;
         let pods = Arc::downgrade(workers);
@@ -407,24 +415,26 @@ impl<'a> Agent<'a> {
     }
 }
 
-/// The running parts of the agent. Each returns its name.
+/// The running parts of the agent. Each task returns its name when it exits, so that the exit can
+/// be logged.
 struct Tasks {
     running: JoinSet<&'static str>,
     cancel: CancellationToken,
 }
 
 impl Tasks {
-    /// The token that asks a part to stop.
+    /// Returns the cancellation token that tells the tasks to stop.
     fn token(&self) -> CancellationToken {
         self.cancel.clone()
     }
 
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        // Boxed, so that Tokio's code for a task is compiled once.
+        // Box the task, so that Tokio's generic task code is compiled only once.
         self.running.spawn(task.map(move |()| name).boxed());
     }
 
-    /// Starts a part that takes no token, and is dropped at a stop.
+    /// Starts a task that does not check a cancellation token itself. Its future is dropped when
+    /// the agent stops.
     fn spawn_cancellable(
         &mut self,
         name: &'static str,
@@ -433,7 +443,8 @@ impl Tasks {
         self.spawn(name, self.token().run_until_cancelled_owned(task).map(drop));
     }
 
-    /// Lets the parts run until one ends, a stop is requested or the node gets another podCIDR.
+    /// Lets the tasks run until one of them exits, a stop is requested, or the node's podCIDR
+    /// changes. Then shuts all tasks down.
     async fn supervise(mut self, node: &NodeAgent) -> anyhow::Result<()> {
         tokio::select! {
             () = self.wait_for_stop_or_task_exit() => self.shut_down().await,
@@ -444,7 +455,7 @@ impl Tasks {
         }
     }
 
-    /// Waits for a stop request, or for a part that ends without one.
+    /// Waits until a stop is requested, or until a task exits unexpectedly.
     async fn wait_for_stop_or_task_exit(&mut self) {
         tokio::select! {
             () = self.cancel.cancelled() => {}
@@ -472,7 +483,8 @@ impl Tasks {
     }
 }
 
-/// Prepares the directories of pods and volumes. Returns that of static pods, if there is one.
+/// Prepares the directories for pods and volumes. Returns the directory with the manifests of
+/// static pods, if one is configured.
 fn open_data_dir(config: &Config) -> anyhow::Result<Option<ManifestDir>> {
     let pods_dir = config.data_dir.join("pods");
     std::fs::create_dir_all(&pods_dir)
@@ -486,7 +498,8 @@ fn open_data_dir(config: &Config) -> anyhow::Result<Option<ManifestDir>> {
     Ok(manifests)
 }
 
-/// Loads the sandbox image; retries until the runtime answers. `None` when cancelled.
+/// Loads the sandbox image and returns its name. Retries until the load succeeds, and returns
+/// `None` if it is cancelled first.
 async fn wait_for_sandbox_image(
     runtime: &dyn Runtime,
     runtime_tx: &watch::Sender<Option<String>>,
@@ -507,7 +520,7 @@ async fn wait_for_sandbox_image(
     }
 }
 
-/// The node as its server sees it.
+/// Creates the backend through which the agent's HTTP server reaches this node's pods and metrics.
 fn new_server_backend(
     config: &Config,
     runtime: Arc<dyn Runtime>,
@@ -528,7 +541,7 @@ fn new_server_backend(
         .configured(config)
 }
 
-/// Images of the runtime, with other nodes as sources.
+/// Creates the image manager, which can also fetch images from other nodes.
 fn open_images(config: &Config, client: kube::Client, runtime: Arc<dyn Runtime>) -> Images {
     let peers = ClusterPeers::new(client, &config.node_name, &config.server_ca_pem);
     let records = PullRecords::open(&config.data_dir);

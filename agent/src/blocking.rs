@@ -1,8 +1,8 @@
-//! Runs blocking work on Tokio's threads for it.
+//! Runs blocking work on Tokio's pool of blocking threads.
 //!
-//! Tokio compiles its code for a task once for each type of closure and of result. These
-//! functions box both, so all callers share one copy. The work starts at the call, and goes on
-//! if the returned future is dropped.
+//! Tokio's task code is generic, so it is compiled again for each type of closure and of result.
+//! These functions box the closure and the result, so that all callers share one copy of that code.
+//! The work starts immediately, and continues even if the returned future is dropped.
 
 use std::any::Any;
 
@@ -11,7 +11,8 @@ use tokio::task::{JoinError, JoinHandle};
 
 type BoxedOutput = Box<dyn Any + Send>;
 
-/// [`skiff_panics::spawn_blocking`]: a panic becomes the error.
+/// Runs `run` on a blocking thread with [`skiff_panics::spawn_blocking`]. If `run` panics, the
+/// future returns an error.
 pub(crate) fn spawn_catching_panics<T: Send + 'static>(
     work: Work,
     object: &'static str,
@@ -20,7 +21,8 @@ pub(crate) fn spawn_catching_panics<T: Send + 'static>(
     downcast_task_output(skiff_panics::spawn_blocking(work, object, box_closure_and_output(run)))
 }
 
-/// [`tokio::task::spawn_blocking`]: a panic aborts the process.
+/// Runs `run` on a blocking thread with [`tokio::task::spawn_blocking`]. If `run` panics, the
+/// process aborts.
 pub(crate) fn spawn<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {

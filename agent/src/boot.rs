@@ -1,6 +1,7 @@
-//! Tells one run of the machine from the next.
+//! Reads the kernel's boot ID, with which the agent detects that the machine has rebooted.
 
-/// The id that the kernel chose at its start; empty if it is unknown.
+/// Returns the random ID that the kernel chose at boot, or an empty string if the ID cannot be
+/// read.
 pub(crate) fn boot_id() -> String {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     id.unwrap_or_default().trim().to_owned()

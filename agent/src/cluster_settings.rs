@@ -1,7 +1,8 @@
-//! Reads and watches the cluster's settings, whose list of masters may change.
+//! Reads and watches the cluster's settings. The settings include the list of masters, which can
+//! change.
 //!
-//! A node saves a copy, so that it can start its pods after a power cut even if
-//! no master answers yet.
+//! A node saves a local copy of the settings, so that it can start its pods after a power cut even
+//! if no master responds yet.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,26 +18,29 @@ use skiff_files::Access;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// File of the node's copy in its data directory.
+/// The file in the data directory that contains the node's copy of the settings.
 const LOCAL_COPY_FILE: &str = "cluster.json";
-/// Time-out for the first read, and the pause between its attempts.
+/// Total time for which a starting node tries to read the settings from a master.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause between two attempts to read the settings.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Time-out of one attempt. A master that hangs still accepts connections.
+/// Timeout for one attempt to read the settings. It is needed because a master that hangs still
+/// accepts connections.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Reads the node's copy.
+/// Reads the node's local copy of the cluster's settings. Returns `None` if the copy is missing or
+/// invalid.
 pub fn remembered(data_dir: &Path) -> Option<ClusterSettings> {
     serde_json::from_slice(&std::fs::read(data_dir.join(LOCAL_COPY_FILE)).ok()?).ok()
 }
 
-/// Returns the masters from the node's copy.
+/// Returns the addresses of the masters from the node's local copy of the settings.
 pub fn remembered_masters(data_dir: &Path) -> Vec<SocketAddr> {
-    // Without a usable copy, the masters of the command line remain.
+    // If there is no usable copy, the caller still has the masters from the command line.
     remembered(data_dir).map_or_else(Vec::new, |info| info.masters)
 }
 
-/// Reads the settings from the cluster, or from the copy if no master answers.
+/// Reads the settings from a master. If no master responds, reads the node's local copy instead.
 pub async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<ClusterSettings> {
     let copy = data_dir.join(LOCAL_COPY_FILE);
     let deadline = skiff_clock::after(tokio::time::Instant::now(), FIRST_READ_TIMEOUT);
@@ -66,8 +70,8 @@ pub async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<ClusterSe
     }
 }
 
-/// Watches the settings until cancelled: calls `on_change` for each change and
-/// updates the copy.
+/// Watches the cluster's settings until `cancel` fires. For each change, calls `on_change` and
+/// updates the node's local copy.
 pub async fn follow(
     client: Client,
     data_dir: &Path,
@@ -79,7 +83,7 @@ pub async fn follow(
     let mut settings = Reflector::new(api, by_name);
     let mut known = None;
     while let Some(change) = cancel.run_until_cancelled(settings.next()).await {
-        // After a deletion the leader writes the settings again.
+        // Ignore a deletion of the ConfigMap, because the leader will write the settings again.
         let Change::Put(map) = change else { continue };
         match ClusterSettings::parse(&map) {
             Ok(info) if known.as_ref() != Some(&info) => {
@@ -93,7 +97,8 @@ pub async fn follow(
     }
 }
 
-/// Updates the copy if it can. A node must start on a full disk, because it makes room.
+/// Updates the node's local copy of the settings. A failure is only logged, because a node must be
+/// able to start on a full disk in order to free space.
 fn save_local_copy(info: &ClusterSettings, copy: &Path) {
     let text = serde_json::to_vec(info).map_err(std::io::Error::from);
     if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Public)) {

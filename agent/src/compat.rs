@@ -1,10 +1,11 @@
-//! Names that released versions exported. Skiff's own code does not use them.
+//! Keeps names available that released versions of this crate exported. Skiff's own code does not
+//! use these names.
 
 pub use skiff_pod_network as network;
 
 pub use crate::pod::restart_policy as restart;
 
-/// Exported by `probe::http`.
+/// Functions that released versions exported from `probe::http`, which re-exports them.
 pub(crate) mod probe_http {
     use std::time::Duration;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use zbus::{Connection, connection};
 
-/// Time-out for answers over D-Bus.
+/// Timeout for the reply to a D-Bus method call.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connects to the bus at `address`, or to the system bus.
+/// Connects to the bus at `address`, or to the system bus if `address` is `None`.
 pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Connection> {
     let builder = match address {
         Some(address) => connection::Builder::address(address)?,
@@ -18,16 +18,16 @@ pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Connection>
     built.await.context("no system bus (D-Bus) answers")
 }
 
-/// A `dbus-daemon` for tests, which ends when this is dropped.
+/// Starts a private `dbus-daemon` for tests.
 #[cfg(test)]
 pub(crate) mod testing {
     use std::io::{BufRead, BufReader};
     use std::path::Path;
     use std::process::{Child, Command, Stdio};
 
-    /// The running daemon.
+    /// A running `dbus-daemon`, which is killed when this value is dropped.
     pub(crate) struct Bus {
-        /// The bus address.
+        /// The address at which clients connect to this bus.
         pub(crate) address: String,
         daemon: Child,
     }
@@ -49,7 +49,7 @@ pub(crate) mod testing {
 
     impl Drop for Bus {
         fn drop(&mut self) {
-            // The daemon may have ended already.
+            // Ignore errors, because the daemon may have exited already.
             let _ = self.daemon.kill();
             let _ = self.daemon.wait();
         }

@@ -1,7 +1,7 @@
-//! The error of the agent's steps, such as setting up a pod, a volume or a plug-in.
+//! The error type for the agent's steps, such as setting up a pod, a volume or a plug-in.
 //!
-//! No caller acts on the kind of such a failure. It is shown in an Event, a status or the log,
-//! so its message includes the cause.
+//! No caller handles one kind of failure differently from another. The error is only shown in an
+//! Event, a status or the log, so its message includes the cause.
 
 use std::io;
 
@@ -10,7 +10,8 @@ use crate::runtime::RuntimeError;
 /// The reason why a step has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
-    /// A check of the agent has failed, or a released interface has given only a text.
+    /// A failure that is only a text. It comes from one of the agent's checks, or from a public
+    /// interface that returns errors as strings.
     #[error("{0}")]
     Message(String),
     #[error(transparent)]
@@ -22,7 +23,7 @@ pub(crate) enum StepError {
     /// The error of another library.
     #[error(transparent)]
     Other(Box<dyn std::error::Error + Send + Sync>),
-    /// An error with layers of context, as CSI calls have.
+    /// An `anyhow` error with a chain of contexts, such as the error of a CSI call.
     #[error("{0:#}")]
     Chain(#[from] anyhow::Error),
     #[error("{step}: {cause}")]
@@ -34,7 +35,7 @@ impl StepError {
         Self::Other(Box::new(cause))
     }
 
-    /// Puts `step` and a colon before the message of `cause`.
+    /// Wraps `cause` in an error whose message is `<step>: <cause>`.
     pub(crate) fn during(step: String, cause: impl Into<Self>) -> Self {
         Self::During { step, cause: Box::new(cause.into()) }
     }
@@ -58,14 +59,15 @@ impl From<kube::Error> for StepError {
     }
 }
 
-/// Released signatures fail with the message.
+/// Converts the error to its message, for public functions that return errors as strings.
 impl From<StepError> for String {
     fn from(error: StepError) -> Self {
         error.to_string()
     }
 }
 
-/// Treats an error of this kind as success, such as `NotFound` for a removal.
+/// Treats an I/O error of the given `kind` as success. For example, `NotFound` is fine when a file
+/// is to be removed.
 pub(crate) fn ignore_error_kind(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
 }

@@ -1,12 +1,13 @@
-//! Records events about pods and the node, as `kubectl describe` shows them.
+//! Records the Events about pods and the node that `kubectl describe` shows.
 //!
-//! The client's recorder writes them, limited for each object. When the API is unavailable
-//! or the queue is full, events are dropped; the log keeps them.
+//! The recorder of `skiff_client` writes the Events, with a rate limit for each object. If the API
+//! server is unavailable or the queue is full, Events are dropped, but they still appear in the
+//! log.
 //!
-//! Left out: the kubelet's reasons for features that the agent lacks, and for failures that show
-//! in the log or in the node's conditions. `FreeDiskSpaceFailed` would mislead, because most of
-//! the disk may not be Skiff's. `ExceededGracePeriod` cannot occur, because Docker kills a
-//! container at the end of its grace period.
+//! Left out: the kubelet's Event reasons for features that the agent lacks, and for failures that
+//! already appear in the log or in the node's conditions. `FreeDiskSpaceFailed` would be
+//! misleading, because most of the disk may not belong to Skiff. `ExceededGracePeriod` cannot
+//! occur, because Docker kills a container at the end of its grace period.
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::api::ObjectMeta;
@@ -15,11 +16,11 @@ pub use skiff_client::Severity;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-/// Queues events; cheap to clone.
+/// Queues Events, which a background task writes to the API. Cloning a recorder is cheap.
 #[derive(Clone)]
 pub struct Recorder(skiff_client::Recorder);
 
-/// The object that an event concerns.
+/// A reference to the object that an Event is about.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct About {
     kind: String,
@@ -31,7 +32,7 @@ pub struct About {
 }
 
 impl About {
-    /// A pod, or one of its containers.
+    /// Refers to a pod, or to one of the pod's containers if `container` is given.
     pub fn pod(pod: &Pod, container: Option<&str>) -> Self {
         let field_path = container.map(|name| {
             let spec = pod.spec.as_ref();
@@ -49,7 +50,8 @@ impl About {
         Self { field_path, ..Self::from_metadata("Pod", &pod.metadata) }
     }
 
-    /// Node events carry the name as UID, because kubectl looks them up by it.
+    /// Refers to a node. The node's name is also used as the UID, because kubectl looks up a node's
+    /// Events in that way.
     pub(crate) fn node(name: &str) -> Self {
         Self { kind: "Node".into(), uid: name.into(), name: name.into(), ..Self::default() }
     }
@@ -66,7 +68,8 @@ impl About {
 }
 
 impl Recorder {
-    /// A recorder and the task that writes its events under this node's name.
+    /// Returns a recorder, and the task that writes the recorded Events with this node as their
+    /// source.
     pub fn new(
         client: kube::Client,
         node: String,
@@ -78,7 +81,7 @@ impl Recorder {
         (Self(recorder), async move { cancel.run_until_cancelled(write).await.unwrap_or_default() })
     }
 
-    /// A recorder that only logs its events; for tests.
+    /// Returns a recorder for tests, which only logs Events and does not write them to the API.
     pub fn silent() -> Self {
         Self(skiff_client::Recorder::silent())
     }

@@ -1,17 +1,19 @@
-//! Instance id: tells one data directory's containers from others on a shared Docker.
+//! Manages the instance ID, which tells the containers of one data directory apart from other
+//! containers in the same Docker.
 //!
-//! `DATA/agent/instance.json` holds the id, the directory's path and Docker's socket. A
-//! directory keeps the id under every spelling of that path, and when it is moved. A copy
-//! does not: the original is still at the recorded path, or containers use its files.
+//! The file `DATA/agent/instance.json` records the ID, the directory's path and Docker's socket. A
+//! directory keeps its ID however its path is spelled, and also when it is moved. A copy of the
+//! directory does not keep the ID. A copy is recognized because the original still exists at the
+//! recorded path, or because containers use the original's files.
 //!
-//! The record also has the directory's inode. Running containers hold the files that they
-//! were started with, so no copy may start beside them, not even in the original's place.
+//! The record also contains the directory's inode. Running containers keep using the files with
+//! which they were started. Therefore a copy must not start while they run, even if the copy has
+//! replaced the original at the same path.
 //!
-//! A directory without a record, or one that is gone, is recognized by the pod files
-//! that containers mount. Without such containers the id is a hash of the path.
-//!
-//! If those containers have several ids, one is kept, and the others' containers are deleted as
-//! duplicates.
+//! If a directory has no record or has been deleted, it is recognized by the pod files that
+//! containers mount. If there are no such containers, the ID is a hash of the path. If these
+//! containers have several different IDs, one ID is kept, and the containers with the other IDs are
+//! deleted as duplicates.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -27,13 +29,14 @@ use crate::runtime::{Runtime as _, RuntimeError};
 
 const RECORD_FILE: &str = "agent/instance.json";
 
-/// The installation's id: the recorded one, or the first 8 hex digits of the SHA-256 of
-/// the data directory's absolute path.
+/// Returns the instance ID of a data directory. If no ID is recorded, returns the first 8 hex
+/// digits of the SHA-256 of the directory's absolute path.
 pub fn instance_of(data_dir: &Path) -> String {
     recorded_id(data_dir).unwrap_or_else(|| id_from_path_hash(data_dir))
 }
 
-/// Finds the id and records it, before an agent starts.
+/// Determines the instance ID of the data directory, and saves it there. Call this before an agent
+/// starts.
 pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     let docker = Docker::new(docker_socket);
     if record_has_other_inode(data_dir) {
@@ -49,7 +52,8 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
         None => choose_id_and_remove_duplicates(data_dir, &docker).await?,
     };
     match write_record(data_dir, &id, docker_socket) {
-        // A node must start on a full disk.
+        // A node must be able to start on a full disk. The ID is still correct without the new
+        // record, so only warn.
         Err(error) if instance_of(data_dir) == id => {
             tracing::warn!(%error, "the record of the instance is outdated");
             Ok(())
@@ -60,13 +64,15 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Whether another directory wrote the record. Device numbers hold only until a reboot.
+/// Returns whether the record contains the inode of another directory, which means that `data_dir`
+/// is a copy. Device numbers can change at a reboot, so only a record from the current boot is
+/// compared.
 fn record_has_other_inode(data_dir: &Path) -> bool {
     read_record_field(data_dir, "boot_id") == Some(boot_id())
         && read_record_field(data_dir, "inode") != device_and_inode(data_dir)
 }
 
-/// Fails if pods of the directory that this one was copied from still run.
+/// Returns an error if `data_dir` is a copy of a directory whose pods are still running.
 fn check_original_has_no_running_pods(
     data_dir: &Path,
     pod_files: &[ContainerWithPodFiles],
@@ -97,17 +103,19 @@ fn original_still_running_error(data_dir: &Path, pod: &ContainerWithPodFiles) ->
     )
 }
 
-/// The recorded socket, or else `given`.
+/// Returns the Docker socket that the node last used. If none is recorded or it no longer exists,
+/// returns `given`.
 pub(crate) fn docker_socket(data_dir: &Path, given: &Path) -> PathBuf {
     recorded_socket(data_dir).unwrap_or_else(|| given.to_owned())
 }
 
-/// The socket that the node last ran with, if that still exists.
+/// Returns the Docker socket that the node last used, if that socket still exists.
 pub(crate) fn recorded_socket(data_dir: &Path) -> Option<PathBuf> {
     read_record_field(data_dir, "docker_socket").map(PathBuf::from).filter(|socket| socket.exists())
 }
 
-/// The recorded id, unless this directory was moved and another one uses the id.
+/// Returns the recorded instance ID. Returns `None` if there is no valid record, or if `data_dir`
+/// was moved and another directory uses the ID.
 async fn confirmed_id(data_dir: &Path, docker: &Docker) -> Result<Option<String>, RuntimeError> {
     let Some(id) = recorded_id(data_dir) else { return Ok(None) };
     let is_at_recorded_path = read_record_field(data_dir, "path")
@@ -117,12 +125,12 @@ async fn confirmed_id(data_dir: &Path, docker: &Docker) -> Result<Option<String>
     Ok(is_confirmed.then_some(id))
 }
 
-/// Whether containers of another directory have this id.
+/// Returns whether containers of another data directory have the instance ID `id`.
 fn is_id_used_by_other_dir(data_dir: &Path, id: &str, pod_files: &[ContainerWithPodFiles]) -> bool {
     pod_files.iter().any(|pod| pod.instance == id && is_in_other_data_dir(data_dir, pod))
 }
 
-/// All ids that containers of this data directory have.
+/// Returns all instance IDs that the containers of this data directory may have.
 pub(crate) async fn all_ids(data_dir: &Path, docker: &Docker) -> Result<Vec<String>, RuntimeError> {
     match confirmed_id(data_dir, docker).await? {
         Some(id) => Ok(vec![id]),
@@ -130,7 +138,8 @@ pub(crate) async fn all_ids(data_dir: &Path, docker: &Docker) -> Result<Vec<Stri
     }
 }
 
-/// Chooses the id of a directory without a record, so that no pod runs twice.
+/// Chooses the instance ID for a data directory that has no valid record. Removes the directory's
+/// containers that have other IDs, so that no pod runs twice.
 async fn choose_id_and_remove_duplicates(
     data_dir: &Path,
     docker: &Docker,
@@ -139,7 +148,8 @@ async fn choose_id_and_remove_duplicates(
         .containers_with_pod_files()
         .await
         .context("cannot look for this node's containers")?;
-    // Only UIDs of the API, which have dashes, differ between unrelated nodes.
+    // Compare only the UIDs that the API server assigned, which contain dashes. Other pod UIDs can
+    // be equal on unrelated nodes.
     let mut running = pod_files.iter().filter(|pod| pod.is_running && pod.uid.contains('-'));
     if let Some(pod) =
         running.find(|pod| has_pod_dir(data_dir, pod) && is_in_other_data_dir(data_dir, pod))
@@ -158,15 +168,17 @@ async fn choose_id_and_remove_duplicates(
     Ok(chosen_id)
 }
 
-/// The ids of a directory without a record: those of its containers in the order of
-/// `pod_files`, and last the one for a new directory.
+/// Returns the possible instance IDs of a data directory that has no record. The IDs of its
+/// existing containers come first, in the order of `pod_files`. The last ID is the one that a new
+/// directory would get.
 fn candidate_ids(data_dir: &Path, pod_files: &[ContainerWithPodFiles]) -> Vec<String> {
     let is_free = |id: &String| !is_id_used_by_other_dir(data_dir, id, pod_files);
     let is_ours = |pod: &&ContainerWithPodFiles| {
         is_same_place(&pod.data_dir, data_dir) || has_pod_dir(data_dir, pod)
     };
     let used = pod_files.iter().filter(is_ours).map(|pod| pod.instance.clone()).filter(is_free);
-    // A directory that was moved away from here has taken the first hash along.
+    // A directory that was moved away from this path may still use the hash of the path as its ID.
+    // In that case, hash again until the ID is unused.
     let next_hash = |id: &String| Some(id_from_path_hash(&data_dir.join(id)));
     let new = std::iter::successors(Some(id_from_path_hash(data_dir)), next_hash).find(is_free);
     let mut seen = std::collections::BTreeSet::new();
@@ -177,7 +189,7 @@ fn has_pod_dir(data_dir: &Path, pod: &ContainerWithPodFiles) -> bool {
     data_dir.join("pods").join(&pod.uid).exists()
 }
 
-/// Whether the container's files are in another directory.
+/// Returns whether the pod's files are in a data directory other than `data_dir`.
 fn is_in_other_data_dir(data_dir: &Path, pod: &ContainerWithPodFiles) -> bool {
     has_pod_dir(&pod.data_dir, pod) && !is_same_place(&pod.data_dir, data_dir)
 }
@@ -188,7 +200,8 @@ fn read_record_field(data_dir: &Path, name: &str) -> Option<String> {
     record[name].as_str().map(str::to_owned)
 }
 
-/// The recorded id, unless the record is damaged or a copy.
+/// Returns the recorded instance ID, or `None` if the record is missing, is damaged or was copied
+/// from another directory.
 fn recorded_id(data_dir: &Path) -> Option<String> {
     let id = read_record_field(data_dir, "id")?;
     let recorded_path = PathBuf::from(read_record_field(data_dir, "path")?);

@@ -1,24 +1,33 @@
-//! Node agent: runs the pods that are bound to this node.
+//! The node agent, which runs the pods that are bound to this node.
 //!
-//! Reads those pods, the objects that they reference (config maps, secrets, services,
-//! claims), and the other nodes, for routes and images. Writes pod status, events, its
-//! Node object and its lease.
+//! The agent reads these pods and the objects that they refer to (ConfigMaps, Secrets, Services and
+//! claims). It also reads the other Nodes, to set up routes and to find images. It writes the
+//! status of pods, Events, its Node object and its Lease.
 //!
-//! The modules in reading order: [`runtime`] is Docker behind a trait, with an
-//! in-memory fake; [`pod`] decides (`plan`, `status`) and acts (`apply`); [`images`]
-//! pulls images from a registry or another node; [`volume`] prepares volumes and
-//! [`env`](mod@env) environment variables; [`probe`] runs probes; [`skiff_pod_network`] gives
-//! each pod an address; `mesh` takes pods into the mesh, as an `add_on`;
-//! [`cgroup`] limits a pod as a whole; [`devices`] assigns GPUs; [`node`]
-//! reports the machine; [`eviction`] ends pods when resources run short, [`shutdown`]
-//! before the machine turns off; [`server`] serves logs and exec to the API server;
-//! `join` registers the machine as a node, whose [`name`] is kept, and `agent` wires
-//! all of it. [`hollow`] nodes only report, for labs with thousands of them.
+//! The modules, in the best order for reading:
 //!
-//! Left out: any store of its own. All state is in the API, in Docker's labels,
-//! and in files under the data directory.
+//! - [`runtime`] puts Docker behind a trait, and has an in-memory fake.
+//! - [`pod`] decides what a pod needs (`plan`, `status`) and acts on it (`apply`).
+//! - [`images`] pulls images from a registry or from another node.
+//! - [`volume`] prepares volumes, and [`env`](mod@env) prepares environment variables.
+//! - [`probe`] runs probes.
+//! - [`skiff_pod_network`] gives each pod an address.
+//! - `mesh` adds pods to the service mesh. It is an `add_on`.
+//! - [`cgroup`] limits the resources of a pod as a whole.
+//! - [`devices`] assigns GPUs.
+//! - [`node`] reports the state of the machine.
+//! - [`eviction`] evicts pods when the node is short of resources.
+//! - [`shutdown`] stops pods before the machine powers off.
+//! - [`server`] serves logs and exec to the API server.
+//! - `join` registers the machine as a node, and [`name`] stores the node's name.
+//! - `agent` connects and starts all of these parts.
+//! - [`hollow`] simulates nodes that only report a status, for labs with thousands of nodes.
+//!
+//! The agent has no database. All of its state is in the API, in Docker's labels, and in files
+//! under the data directory.
 
-// Times are added by `time`, which cannot panic.
+// Arithmetic on times can overflow and panic. This lint makes the code use helper functions that
+// cannot panic.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod add_on;

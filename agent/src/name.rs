@@ -1,11 +1,11 @@
-//! The node's name, kept in the data directory.
+//! Stores the node's name in the data directory.
 //!
-//! Pods are bound to a node by name, and containers carry it in a label. A machine
-//! whose host name changes therefore keeps its node name; under a new name the agent
-//! would remove its own pods as leftovers.
+//! Pods are bound to a node by its name, and containers have the name in a label. Under a new name,
+//! the agent would remove its own pods as leftovers. Therefore a machine keeps its node name even
+//! if its host name changes.
 //!
-//! A teardown removes the pods, so the user may then give the node another name. But volumes
-//! belong to a node by its name too, so the last name remains the default.
+//! A teardown removes the pods, so the user may then give the node another name. But volumes also
+//! belong to a node by its name, so the last name remains the default.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,13 +18,15 @@ use crate::error::ignore_error_kind;
 use crate::runtime::docker::Docker;
 use crate::runtime::{Runtime, RuntimeError, labels};
 
-/// The kept name for this data directory, or `None` for a new node and after a teardown.
+/// Returns the node name that is stored for this data directory. Returns `None` for a new node and
+/// after a teardown.
 pub async fn kept(data_dir: &Path, docker_socket: &Path) -> io::Result<Option<String>> {
     match read(data_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         name => return name,
     }
-    // Early versions kept no name; the labels of their containers have it.
+    // A data directory of an early version has no name file. Read the name from the labels of its
+    // containers instead.
     if !data_dir.join("pods").exists() {
         return Ok(None);
     }
@@ -33,7 +35,7 @@ pub async fn kept(data_dir: &Path, docker_socket: &Path) -> io::Result<Option<St
         .map_err(io::Error::other)
 }
 
-/// Stores the name for the next start.
+/// Stores the node's name in the data directory, so that the next start uses the same name.
 pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
     let file = name_file(data_dir);
     if std::fs::read_to_string(&file).is_ok_and(|stored| stored.trim() == name) {
@@ -46,7 +48,7 @@ pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
     ignore_error_kind(io::ErrorKind::NotFound, std::fs::remove_file(last_name_file(data_dir)))
 }
 
-/// The name in the file, unless that is empty.
+/// Reads the stored node name. Returns `None` if the name file is empty.
 pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
     read_name_file(&name_file(data_dir))
 }
@@ -60,7 +62,8 @@ pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Allows another name, once the node's pods are gone. The kept name becomes the [`last`] one.
+/// Lets the node take another name after its pods have been removed. The stored name becomes the
+/// default that [`last`] returns.
 pub(crate) fn allow_new_name(data_dir: &Path) -> io::Result<()> {
     ignore_error_kind(
         io::ErrorKind::NotFound,
@@ -81,7 +84,7 @@ fn last_name_file(data_dir: &Path) -> PathBuf {
     data_dir.join("agent").join("last-node-name")
 }
 
-/// The node name in the labels of this data directory's containers.
+/// Returns the node name from the labels of this data directory's containers.
 async fn name_from_container_labels(
     runtime: &dyn Runtime,
     data_dir: &Path,

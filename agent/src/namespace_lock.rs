@@ -1,28 +1,28 @@
-//! Lock that allows one node per network namespace.
+//! A lock that allows only one node in each network namespace.
 //!
-//! Interfaces, routes and rules are found again by name, so two nodes in one namespace
-//! would take over each other's. The lock is an abstract socket address: the kernel
-//! gives it to one process of a namespace at a time, and releases it when the process
-//! ends for any reason.
+//! A node finds its interfaces, routes and firewall rules by their names. Two nodes in one
+//! namespace would therefore take over each other's network setup. The lock is the address of an
+//! abstract Unix socket. The kernel gives this address to only one process of a namespace at a
+//! time, and releases it when the process exits for any reason.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
-/// The abstract socket address.
+/// The address of the abstract Unix socket that serves as the lock.
 const NAME: &[u8] = b"skiff-agent";
 
-/// Held while a node runs in this network namespace.
+/// The lock on this network namespace. A node holds it for as long as the node runs.
 #[derive(Debug)]
 pub struct NamespaceLock(#[expect(dead_code, reason = "held, not used")] UnixListener);
 
-/// Reasons why the lock was not taken.
+/// The reasons why the lock on the network namespace cannot be taken.
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceLockError {
-    /// Another node has it.
+    /// Another node already holds the lock.
     #[error("another skiff node runs in this network namespace; stop it first")]
     Held,
-    /// The kernel refuses the socket address.
+    /// The kernel refused to bind the lock's socket for another reason.
     #[error("cannot lock this network namespace")]
     Unavailable(#[source] io::Error),
 }

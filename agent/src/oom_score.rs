@@ -1,15 +1,17 @@
 //! Protects Skiff's own process from the kernel's OOM killer.
 //!
-//! Containers do not inherit the adjustment, since Docker starts them. The only children
-//! are short runs of `nft`, which must not be killed either.
+//! Containers do not inherit the process's `oom_score_adj`, because Docker starts them. Skiff's
+//! only child processes are short runs of `nft`, which must not be killed either.
 
 use std::{fs, io};
 
 const FILE: &str = "/proc/self/oom_score_adj";
-/// The kubelet's adjustment: below that of every container, but still killable.
+/// The `oom_score_adj` that the kubelet uses for itself. It is lower than the value of every
+/// container, but the process can still be killed.
 const PROTECTED: i64 = -999;
 
-/// Lowers this process's adjustment. Fails without `CAP_SYS_RESOURCE`.
+/// Lowers this process's `oom_score_adj`, so that the OOM killer prefers other processes. Fails
+/// without `CAP_SYS_RESOURCE`.
 pub fn protect() -> io::Result<()> {
     if current_oom_score_adj() <= PROTECTED {
         Ok(())
@@ -18,7 +20,8 @@ pub fn protect() -> io::Result<()> {
     }
 }
 
-/// The lowest adjustment for containers: above this process's, even if that is unprotected.
+/// Returns the lowest `oom_score_adj` that a container may get. The value is above this process's
+/// value, even if this process could not protect itself.
 pub(crate) fn least_for_containers() -> i64 {
     (current_oom_score_adj() + 1).min(1000)
 }

@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-/// Sends `value`, and wakes the receivers only if it differs from the last one.
+/// Sends `value`, and wakes the receivers only if `value` differs from the previous value.
 pub(crate) fn publish_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
     sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
 }

@@ -1,8 +1,9 @@
-//! Slow motion of a lab: while agents are paused, each job on a pod waits for its turn.
+//! The agent's side of a lab's slow motion. While agents are paused, each job on a pod waits until
+//! the user lets it continue.
 //!
-//! The API server holds an agent's writes by itself, but cannot see calls to Docker. So a
-//! paused agent asks it first. An agent that is not paused asks nothing, and works on
-//! without a master.
+//! The API server delays an agent's API writes by itself, but it cannot see calls to Docker.
+//! Therefore a paused agent requests permission from the API server before each job. An agent that
+//! is not paused sends no such requests, so it keeps working without a master.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,15 +14,16 @@ use kube::runtime::watcher::Config;
 use serde_json::{Value, json};
 use skiff_client::{Api, Cache, Reflector};
 
-/// Pause before a job asks again for its turn.
+/// Delay before a job requests permission again after a failed request.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Time-out for the report of a job's end.
+/// Timeout for the request that reports a job's outcome to the API server.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether the agent of this process may be paused. Only [`follow`] sets it.
+/// Whether this process's agent must treat slow motion as paused. Only [`follow`] sets this flag.
 static PAUSED: AtomicBool = AtomicBool::new(false);
 
-/// Makes the agent obey the lab's pause. Call it before the agent starts; the future never ends.
+/// Watches the ConfigMap of slow motion, so that the agent pauses when the lab is paused. Call this
+/// function before the agent starts. The returned future never completes.
 pub fn follow(client: Client) -> impl Future<Output = ()> {
     PAUSED.store(true, Ordering::Relaxed);
     let by_name = Config::default().fields("metadata.name=skiff-slow-motion");
@@ -40,7 +42,8 @@ pub(crate) fn is_paused() -> bool {
     PAUSED.load(Ordering::Relaxed)
 }
 
-/// Waits until `act` may happen. Returns a report to fill in if a step has released it.
+/// Waits until slow motion allows the action `act`. If the user allowed it with a single step,
+/// returns a report in which the caller records the outcome.
 pub(crate) async fn wait_for_permission(client: &Client, act: &Value) -> Option<JobReport> {
     while is_paused() {
         match post_slow_motion_request(client, "act", act).await {
@@ -54,7 +57,7 @@ pub(crate) async fn wait_for_permission(client: &Client, act: &Value) -> Option<
                     outcome,
                 });
             }
-            // This master has no slow motion.
+            // This master does not offer slow motion, so continue without permission.
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => break,
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
@@ -62,15 +65,16 @@ pub(crate) async fn wait_for_permission(client: &Client, act: &Value) -> Option<
     None
 }
 
-/// The outcome of a job, as a lab shows it.
+/// The outcome of a job on a pod, which a lab shows to the user.
 pub(crate) enum Outcome {
-    /// Its changes to the node, as the lines of a diff.
+    /// The job's changes to the node, as the lines of a diff.
     Changed(Vec<String>),
-    /// The message of its error.
+    /// The job failed with this error message.
     Failed(String),
 }
 
-/// The end of a released job. It is sent when dropped, so also for a job that is aborted.
+/// Tells the API server the outcome of a job that slow motion has allowed. The report is sent when
+/// this value is dropped, so it is also sent if the job is aborted.
 pub(crate) struct JobReport {
     client: Client,
     ticket: u64,
@@ -85,7 +89,7 @@ impl Drop for JobReport {
             Outcome::Failed(error) => json!({"ticket": self.ticket, "error": error}),
         };
         let client = self.client.clone();
-        // A lost report only leaves its step unfinished.
+        // Ignore errors. If the report is lost, the only effect is that the step stays unfinished.
         runtime.spawn(async move {
             let _ = tokio::time::timeout(
                 REPORT_TIMEOUT,

@@ -16,28 +16,28 @@ use crate::runtime::docker::Docker;
 use crate::runtime::{Container, Runtime, RuntimeError, labels, sandbox_image};
 use crate::{instance, name, shutdown, volume};
 
-/// Number of objects that a teardown removed.
+/// The numbers of containers, directories and images that a teardown removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Removed {
-    /// Containers, including sandboxes.
+    /// The number of removed containers, including sandboxes.
     pub containers: usize,
-    /// Pod directories.
+    /// The number of removed pod directories.
     pub pod_dirs: usize,
-    /// Sandbox and gateway images that no container uses.
+    /// The number of removed sandbox and gateway images. Only unused images are removed.
     pub images: usize,
 }
 
-/// Another installation that uses the pod network of this network namespace.
+/// The part of another Skiff installation that uses the pod network of this network namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkUser {
-    /// Its node agent is running.
+    /// The other installation's node agent is running.
     Node,
-    /// Its node agent is stopped, but its pods run.
+    /// The other installation's node agent is stopped, but its pods are still running.
     Pods,
 }
 
-/// Detects whether another installation uses the pod network of this network namespace.
-/// The node of the installation in `data_dir` has stopped.
+/// Detects whether another installation uses the pod network of this network namespace. Call this
+/// only after the node of `data_dir` has stopped.
 pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<NetworkUser> {
     if let Err(NamespaceLockError::Held) = NamespaceLock::take() {
         return Some(NetworkUser::Node);
@@ -45,11 +45,12 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
     let socket = instance::docker_socket(data_dir, docker_socket);
     let runtime = Docker::new(socket.as_path());
     let sandboxes = BTreeMap::from([(labels::CONTAINER.to_owned(), labels::SANDBOX.to_owned())]);
-    // No pod runs without Docker.
+    // If Docker does not respond, assume that no pods are running.
     let containers = runtime.list(&sandboxes).await.unwrap_or_default();
     let our_instance_ids = instance::all_ids(data_dir, &runtime).await.unwrap_or_default();
     for uid in foreign_pods(&containers, &our_instance_ids) {
-        // Pods of a lab are in other network namespaces.
+        // The pods of a lab are in other network namespaces, so check that this pod is attached to
+        // this namespace.
         if network::is_plugged_in(uid).await.unwrap_or(false) {
             return Some(NetworkUser::Pods);
         }
@@ -57,7 +58,7 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
     None
 }
 
-/// The UIDs of running pods that belong to other installations.
+/// Returns the UIDs of the running pods that belong to other installations.
 fn foreign_pods<'a>(sandboxes: &'a [Container], our_instance_ids: &[String]) -> Vec<&'a str> {
     let is_foreign = |sandbox: &&Container| {
         sandbox.is_running()
@@ -66,12 +67,15 @@ fn foreign_pods<'a>(sandboxes: &'a [Container], our_instance_ids: &[String]) -> 
     sandboxes.iter().filter(is_foreign).map(|sandbox| sandbox.label(labels::POD_UID)).collect()
 }
 
-/// Removes the containers of the installation in `data_dir`, its pods' cgroups, files
-/// and mounts, and allows another node name. With `shared`, also removes the pod network of
-/// this network namespace and the sandbox image, which no other installation may use
-/// then. Persistent volumes stay: they are data. Safe to repeat. Carries on past
-/// failures and returns them all. The socket that the node ran with goes before
-/// `docker_socket`.
+/// Removes the containers of the installation in `data_dir`, and the cgroups, files and mounts of
+/// its pods. Afterwards the node may take another name. Persistent volumes are kept, because they
+/// contain the user's data.
+///
+/// If `shared` is true, the pod network of this network namespace and the sandbox image are removed
+/// too. In that case, no other installation may be using them.
+///
+/// The Docker socket that the node last used takes precedence over `docker_socket`. The function is
+/// safe to repeat. It continues after a failure, and returns all failures.
 pub async fn teardown(
     data_dir: &Path,
     docker_socket: &Path,
@@ -80,7 +84,8 @@ pub async fn teardown(
     teardown_with(data_dir, docker_socket, shared, false).await
 }
 
-/// Like [`teardown`]. `keep_images` spares a node that starts again the making of Skiff's images.
+/// Works like [`teardown`]. If `keep_images` is true, Skiff's images are kept, so that the node
+/// does not have to build them again at its next start.
 pub async fn teardown_with(
     data_dir: &Path,
     docker_socket: &Path,
@@ -120,8 +125,9 @@ pub async fn teardown_with(
         }
         Err(error) => failures.push(format!("containers not removed: {error}")),
     }
-    // Containers that remain may still use their files. So may those of the original, if
-    // this directory is a copy and `pods` a link.
+    // Keep the files of pods whose containers could not be removed, because these containers may
+    // still use the files. If this directory is a copy and `pods` is a symbolic link, the
+    // original's containers may use the files too.
     let mut ended_pods = if failures.is_empty() { config.pods_with_files() } else { Vec::new() };
     for pod in runtime.containers_with_pod_files().await.unwrap_or_default() {
         if is_same_place(&pod.data_dir.join("pods"), &data_dir.join("pods")) {
@@ -150,7 +156,8 @@ pub async fn teardown_with(
         failures.extend(network::teardown(data_dir).await.err().map(|error| chain(&error)));
         failures.extend(skiff_policy::teardown().await.err().map(|error| chain(&error)));
     }
-    // Together, since each may wait for a server that is gone.
+    // Remove the pod directories concurrently, because each removal may wait for a volume's server
+    // that no longer exists.
     let dirs: Vec<_> = ended_pods.iter().map(|uid| config.pod_dir(uid)).collect();
     let results = futures::future::join_all(dirs.iter().map(|dir| volume::remove(dir))).await;
     for (uid, result) in ended_pods.iter().zip(results) {
@@ -183,7 +190,8 @@ pub async fn teardown_with(
     if failures.is_empty() { Ok(removed) } else { Err(failures) }
 }
 
-/// Removes containers. Pods with CSI volumes go first, while the pods that serve these still run.
+/// Removes the containers `ids`. Pods with CSI volumes are removed first, because unmounting their
+/// volumes needs the pods of the CSI drivers.
 async fn remove_containers_csi_users_first(
     runtime: &Docker,
     mut ids: Vec<String>,
@@ -220,8 +228,11 @@ async fn remove_containers_concurrently(
     volume::mounts::aborting_hung_mounts(&mounts, removals).await
 }
 
-/// Refuses a Docker that the node is not known to use, if it lacks a pod that is still attached
-/// to the network. A teardown would remove the files of that pod while it runs.
+/// Checks that a teardown would talk to the Docker that runs this node's pods.
+///
+/// The check fails if the node has no recorded Docker socket, and the Docker at `docker_socket`
+/// does not know a pod that is still attached to the network. A teardown would otherwise remove the
+/// files of that pod while it runs.
 pub async fn need_own_docker(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     if instance::recorded_socket(data_dir).is_some() {
         return Ok(());

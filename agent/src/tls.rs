@@ -1,5 +1,5 @@
-//! TLS between agents and the API server: client authentication and a serving
-//! certificate that can be renewed while the server runs.
+//! Sets up TLS between agents and the API server. This includes the authentication of clients, and
+//! a serving certificate that can be renewed while the server runs.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use skiff_http::{KnownClient, PemError, Trust, read_identity, read_roots};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// Name and group in the API server's client certificate for agents.
+/// The user name and the group in the client certificate with which the API server calls agents.
 const API_SERVER: (&str, &str) = ("kube-apiserver-kubelet-client", "system:masters");
 
-/// Name prefix and group in the client certificates of nodes.
+/// The prefix of the user name, and the group, in the client certificate of a node.
 const NODE: (&str, &str) = ("system:node:", "system:nodes");
 
 /// Reasons why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TlsError {
-    /// Invalid PEM text.
+    /// A certificate or a key is not valid PEM.
     #[error("unreadable PEM: {0}")]
     Pem(#[source] rustls_pki_types::pem::Error),
-    /// Rejected by rustls.
+    /// rustls rejected a certificate, a key or the configuration.
     #[error(transparent)]
     Tls(#[from] rustls::Error),
-    /// The CA cannot verify clients.
+    /// The verifier for client certificates cannot be built from the CA certificate.
     #[error(transparent)]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
@@ -44,12 +44,12 @@ impl From<PemError> for TlsError {
     }
 }
 
-/// The server's certificate; replaced on renewal.
+/// The certificate of the agent's server. It is replaced when it is renewed.
 #[derive(Debug)]
 pub(crate) struct ServingCertificate(RwLock<Arc<CertifiedKey>>);
 
 impl ServingCertificate {
-    /// Starts with this certificate and key.
+    /// Parses the certificate and the key that the server uses at first.
     pub(crate) fn new(certificate_pem: &str, key_pem: &str) -> Result<Self, TlsError> {
         let key = read_identity(certificate_pem.as_bytes(), key_pem.as_bytes())?;
         Ok(Self(RwLock::new(Arc::new(key))))
@@ -69,8 +69,9 @@ impl ResolvesServerCert for ServingCertificate {
     }
 }
 
-/// Server configuration that presents `certificate` and accepts client certificates of
-/// the CA `ca_pem`. Clients without a certificate are accepted for `/healthz`.
+/// Returns a server configuration that presents `certificate`, and accepts client certificates that
+/// the CA `ca_pem` has signed. Clients without a certificate may connect too, so that they can call
+/// `/healthz`.
 pub(crate) fn server_config(
     ca_pem: &str,
     certificate: Arc<ServingCertificate>,
@@ -86,8 +87,8 @@ pub(crate) fn server_config(
     Ok(Arc::new(config))
 }
 
-/// Client configuration for calls to other agents: presents the node's certificate and
-/// trusts the CA `ca_pem`.
+/// Returns the client configuration for calls to other agents. The client presents the node's
+/// certificate, and trusts the CA `ca_pem`.
 pub(crate) fn client_config(
     ca_pem: &str,
     certificate_pem: &str,
@@ -99,7 +100,8 @@ pub(crate) fn client_config(
     Ok(Arc::new(skiff_http::client_config(trust, Some(Arc::new(identity)), &[])))
 }
 
-/// The IP addresses in a certificate; `None` when it is unreadable.
+/// Returns the IP addresses among a certificate's subject alternative names, or `None` if the
+/// certificate cannot be parsed.
 pub(crate) fn ip_addresses_in_certificate(certificate_pem: &str) -> Option<Vec<IpAddr>> {
     let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).ok()?;
     let (_, certificate) = X509Certificate::from_der(&der).ok()?;
@@ -114,7 +116,8 @@ pub(crate) fn ip_addresses_in_certificate(certificate_pem: &str) -> Option<Vec<I
     Some(addresses.collect())
 }
 
-/// The name of a [`Caller::Node`]; empty for other clients.
+/// The name of the node that sent a request. The name is empty if the client is not a
+/// [`Caller::Node`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CallingNode(pub(crate) String);
 
@@ -126,15 +129,16 @@ impl CallingNode {
     }
 }
 
-/// The authenticated client. The handshake has verified its certificate.
+/// The kind of client that sent a request. The TLS handshake has already verified the client's
+/// certificate, if there is one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     ApiServer,
-    /// Another node.
+    /// The agent of another node.
     Node,
-    /// Another client with a certificate of the CA.
+    /// Any other client whose certificate the cluster's CA has signed.
     Other,
-    /// No certificate.
+    /// A client that presented no certificate.
     Anonymous,
 }
 

@@ -10,16 +10,16 @@ use skiff_files::tree::{self, Entry};
 /// Disk use of a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct TreeSize {
-    /// Bytes on the disk.
+    /// The number of bytes that the tree occupies on the disk.
     pub(crate) bytes: u64,
-    /// Number of files and directories, without the root.
+    /// The number of files and directories in the tree, not counting the root directory.
     pub(crate) files: u64,
 }
 
 impl TreeSize {
-    /// Counts everything below `root` on the same file system. Does not follow symbolic
-    /// links, and counts a file with several hard links once. Ignores files that vanish
-    /// meanwhile.
+    /// Measures everything below `root` that is on the same file system. Symbolic links are not
+    /// followed, and a file with several hard links is counted once. Files that are deleted during
+    /// the measurement are ignored.
     pub(crate) fn measure(root: &Path) -> io::Result<Self> {
         let device = fs::symlink_metadata(root)?.dev();
         let mut size = Self::default();
@@ -34,7 +34,8 @@ impl TreeSize {
             size.files += 1;
             Ok(entry.is_dir())
         };
-        // A directory that the pod moves ends the walk. The part before it still counts.
+        // The walk fails if the pod moves a directory in the meantime. In that case, return what
+        // has been counted so far.
         if let Err(error) = tree::walk(root, count, |_, _| Ok(())) {
             tracing::debug!(%error, root = %root.display(), "disk use measured in part");
         }

@@ -1,5 +1,5 @@
-//! Tests the transfer of images between nodes: over TLS, only to nodes and the API
-//! server, and together with the image's access. Each node has its own fake runtime.
+//! Tests the transfer of images between nodes. An image is sent over TLS, only to nodes and the API
+//! server, and together with the rule for who may use it. Each node has its own fake runtime.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::joining::Cluster;
 
-/// Serves `images` as node `name`, and adds its address to the Node.
+/// Starts an agent's server that offers `images` as the node `name`, and creates a Node with the
+/// server's address.
 async fn start_image_server(
     joined: &Joined,
     name: &str,
@@ -56,7 +57,8 @@ async fn start_image_server(
     nodes.patch_status(name, &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
 }
 
-/// A pull secret with this UID and a unique password.
+/// Returns a pull secret with this UID. The UID also serves as the password, so that each secret
+/// has a different one.
 fn secret(uid: &str) -> PullSecret {
     let username = "u".into();
     let password = uid.into();
@@ -97,8 +99,8 @@ async fn images_are_fetched_from_other_nodes() {
         "it is ours to remove"
     );
 
-    // An image that was pulled with a secret is sent only for pods with that secret,
-    // and keeps its access.
+    // An image that was pulled with a secret is sent only for a pod that has the same secret. The
+    // receiving node keeps this restriction.
     for brought in [vec![], vec![secret("mine")]] {
         let withheld = images.pull("private:1", &brought, &|_| ()).await.unwrap_err();
         assert!(withheld.to_string().contains("pull secret"), "{withheld}");
@@ -117,7 +119,7 @@ async fn images_are_fetched_from_other_nodes() {
     let digest = format!("web@sha256:{}", "a".repeat(64));
     assert!(images.pull(&digest, &[], &|_| ()).await.is_err(), "only a registry knows digests");
 
-    // A node of another cluster has a certificate of an unknown CA.
+    // Simulate a node of another cluster, which trusts a different CA.
     let other = rcgen::generate_simple_self_signed(["wants".to_owned()]).unwrap();
     let foreign = ClusterPeers::new(joined[2].client.clone(), "wants", &other.cert.pem());
     let offered = foreign

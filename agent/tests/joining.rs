@@ -1,4 +1,4 @@
-//! Tests a node that joins a real API server over TLS and serves logs and exec, and
+//! Tests that a node joins a real API server over TLS, and then serves logs and exec. Also tests
 //! invalid attempts to join.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -67,7 +67,7 @@ async fn a_node_joins_with_a_token_and_keeps_its_identity() {
     let secrets: Api<Secret> = Api::all(joined.client.clone());
     assert!(secrets.list(&ListParams::default()).await.is_err(), "secrets of others");
 
-    // The token is no longer needed.
+    // After the join, the node no longer needs the token.
     join::delete_token(&cluster.admin, &token).await.unwrap();
     let again = skiff_agent::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
     Api::<Node>::all(again.client).get("n1").await.unwrap();
@@ -152,8 +152,8 @@ async fn logs_and_exec_work_through_the_api_server() {
     cluster.server.shutdown().await;
 }
 
-/// Moves the clock of node and API server. TLS checks the server by the machine's clock, so
-/// the tests begin in the past.
+/// Moves the clock of the node and the API server by `days`. TLS verifies the server's certificate
+/// with the machine's real clock, so the tests must begin in the past.
 fn move_clock_by_days(days: i64) {
     skiff_clock::move_clock(jiff::SignedDuration::from_hours(24 * days));
 }
@@ -185,7 +185,8 @@ async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
     };
     tokio::time::timeout(scaled(Duration::from_secs(60)), renewed).await.unwrap();
 
-    // The first certificate ends. Each old connection fails once, and new ones have the second.
+    // The first certificate expires. Each old connection then fails once, and new connections use
+    // the renewed certificate.
     move_clock_by_days(100);
     for _ in 0..5 {
         let _ = joined.client.apiserver_version().await;

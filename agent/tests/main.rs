@@ -1,4 +1,4 @@
-//! The agent beside a real API server.
+//! Integration tests that run the agent together with a real API server.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

@@ -1,4 +1,4 @@
-//! Lists the machine's lasting addresses, and tells how far each of them reaches.
+//! Lists the machine's stable addresses, and ranks them by how well other machines can reach them.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -12,22 +12,29 @@ use skiff_pod_network::HOST_INTERFACE;
 const CONTAINER_INTERFACE_PREFIXES: [&str; 7] =
     ["skiff", "docker", "podman", "cni", "flannel", "kube-ipvs", "nodelocaldns"];
 
-/// Name prefixes of the bridges between this machine and its own guests.
+/// Name prefixes of the bridges that connect this machine to the virtual machines and system
+/// containers that it hosts.
 const GUEST_BRIDGE_PREFIXES: [&str; 5] = ["virbr", "lxcbr", "lxdbr", "incusbr", "mpqemubr"];
 
-/// The use of an address for other machines, the best first.
+/// Describes from where an address can be reached. The variants are ordered from the best choice
+/// for a node's address to the worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reachability {
+    /// The address is on an ordinary network interface.
     Network,
+    /// The address is on a point-to-point interface, such as a VPN tunnel.
     Vpn,
-    /// See [`is_shared`].
+    /// A hypervisor's NAT gives this address to each of its virtual machines. See [`is_shared`].
     Shared,
-    /// On the loopback, a bridge for guests, or an interface that is down.
+    /// The address is on the loopback interface, on a bridge for virtual machines, or on an
+    /// interface that is down.
     Machine,
+    /// The address is on an interface for pods or containers.
     Containers,
 }
 
-/// The lasting addresses of both families, sorted, without those of container networks.
+/// Returns the machine's stable addresses of both IP families, sorted. Addresses of container
+/// networks are left out.
 pub fn all() -> Vec<IpAddr> {
     let candidates = Family::ALL.into_iter().flat_map(ranked_addresses);
     let usable = candidates.filter(|(reach, _, _)| *reach < Reachability::Containers);
@@ -36,7 +43,8 @@ pub fn all() -> Vec<IpAddr> {
     all
 }
 
-/// The addresses that other machines may reach, with their interfaces, the best first.
+/// Returns the addresses that other machines can probably reach, each with the name of its
+/// interface. The best address comes first.
 pub fn reachable(family: Family) -> Vec<(String, IpAddr)> {
     let candidates = ranked_addresses(family).into_iter();
     let usable = candidates.filter(|(reach, _, _)| *reach < Reachability::Shared);
@@ -52,7 +60,8 @@ pub fn is_shared(address: IpAddr) -> bool {
                 listing.unwrap_or_default().lines().filter_map(parse_route).collect();
             is_shared_ipv4(ip, &routes)
         }
-        // The prefixes of QEMU and VirtualBox, or any other on the NAT's interface.
+        // The address is shared if it has the NAT prefix of QEMU or VirtualBox, or if its interface
+        // also has a shared IPv4 address.
         IpAddr::V6(ip) => {
             matches!(ip.segments(), [0xfec0, 0, 0, 0, ..] | [0xfd17, 0x625c, 0xf037, ..])
                 || beside(address, Family::V4).is_some_and(is_shared)
@@ -60,18 +69,22 @@ pub fn is_shared(address: IpAddr) -> bool {
     }
 }
 
-/// QEMU has 10.0.2.15, VirtualBox also the next networks for further cards, and Lima 192.168.5.15.
-/// Each is in a /24 whose only router is `.2`. The routes give away a real network with these numbers.
+/// Returns whether `ip` is an address that a hypervisor's NAT gives to every virtual machine.
+///
+/// QEMU uses 10.0.2.15. VirtualBox does too, and uses 10.0.3.15 and so on for further network
+/// cards. Lima uses 192.168.5.15. Each of these addresses is in a /24 network whose only router is
+/// `.2`. A real network may use the same numbers, so `routes` must match this layout too.
 fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
     let [a, b, c, _] = ip.octets();
     let network = Ipv4Net::new_assert(ip, 24);
     let router = Ipv4Addr::new(a, b, c, 2);
-    // Only default routes count: one to pods leads through any node.
+    // Check only default routes, because a route to pods can lead through any node, including a
+    // node at `.2`.
     let is_default_router = routes.contains(&(Ipv4Net::default(), router));
     let has_default_router =
         routes.iter().any(|(to, via)| to.prefix_len() == 0 && !via.is_unspecified());
     let is_nat_address = match ip.octets() {
-        // A NAT without a way out names no router.
+        // A NAT network without access to the outside has no default router.
         [10, 0, 2, 15] => is_default_router || !has_default_router,
         [10, 0, 3..=9, 15] | [192, 168, 5, 15] => is_default_router,
         _ => false,
@@ -82,7 +95,7 @@ fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
         && routes.iter().all(|(_, via)| *via == router || !network.contains(via))
 }
 
-/// Destination and router.
+/// An IPv4 route, as the destination network and the address of the router.
 type Route = (Ipv4Net, Ipv4Addr);
 
 fn parse_route(line: &str) -> Option<Route> {
@@ -93,13 +106,14 @@ fn parse_route(line: &str) -> Option<Route> {
     Some((Ipv4Net::with_netmask(column(1)?, column(7)?).ok()?, column(2)?))
 }
 
-/// An address of `family` on the interface that has `address`.
+/// Returns a stable address of `family` from the network interface that has `address`.
 pub fn beside(address: IpAddr, family: Family) -> Option<IpAddr> {
     let interface = local::interface_with(address).ok()?.filter(|name| name != HOST_INTERFACE)?;
     stable_addresses(family).into_iter().find(|(name, _)| *name == interface).map(|(_, ip)| ip)
 }
 
-/// The lasting addresses with their interfaces, the best first.
+/// Returns the machine's stable addresses, each with its reachability and the name of its
+/// interface. The best address comes first.
 pub(super) fn ranked_addresses(family: Family) -> Vec<(Reachability, String, IpAddr)> {
     let links: Vec<_> = nix::ifaddrs::getifaddrs().into_iter().flatten().collect();
     let rank = |(name, ip): (String, IpAddr)| {
@@ -114,7 +128,7 @@ pub(super) fn ranked_addresses(family: Family) -> Vec<(Reachability, String, IpA
 fn classify_reachability(interface: &str, flags: InterfaceFlags, is_shared: bool) -> Reachability {
     let has_prefix_in =
         |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
-    // Docker names a bridge after the id of its network.
+    // Docker calls a bridge `br-` followed by the first 12 hex digits of the network's ID.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     if has_prefix_in(&CONTAINER_INTERFACE_PREFIXES)
         || interface.strip_prefix("br-").is_some_and(is_id)
@@ -134,10 +148,12 @@ fn classify_reachability(interface: &str, flags: InterfaceFlags, is_shared: bool
     }
 }
 
-/// The addresses that can be a node's, with their interfaces, the best first.
+/// Returns the addresses that are stable enough to be a node's address, each with the name of its
+/// interface. The best address comes first.
 pub(super) fn stable_addresses(family: Family) -> Vec<(String, IpAddr)> {
     if family == Family::V6 {
-        // `getifaddrs` does not show the flags of addresses.
+        // Read `/proc`, because `getifaddrs` does not report flags such as whether an address is
+        // temporary.
         let listing = std::fs::read_to_string("/proc/thread-self/net/if_inet6");
         return parse_stable_ipv6_addresses(&listing.unwrap_or_default());
     }
@@ -146,8 +162,8 @@ pub(super) fn stable_addresses(family: Family) -> Vec<(String, IpAddr)> {
     all
 }
 
-/// Global addresses that are not temporary, deprecated or duplicates. A /128 comes last,
-/// because it may be a load balancer's.
+/// Parses `/proc/net/if_inet6`, and returns the global addresses that are not temporary, deprecated
+/// or duplicates. A /128 address comes last, because it may belong to a load balancer.
 fn parse_stable_ipv6_addresses(listing: &str) -> Vec<(String, IpAddr)> {
     use nix::libc::{IFA_F_DADFAILED, IFA_F_DEPRECATED, IFA_F_TEMPORARY};
     let parse = |line: &str| {

@@ -1,12 +1,13 @@
-//! Selects the machine's address on the network between nodes.
+//! Selects the address at which other nodes reach this machine.
 //!
-//! The address is the one that routes to a control-plane node, or, without one to
-//! connect to, that of the default route. An address that every virtual machine has, such as
-//! 10.0.2.15, gives way to any other. In a dual-stack cluster the address of the other family
-//! comes from the same interface.
+//! The address is the source address of the route to a master. If there is no master to connect to,
+//! it is the source address of the default route. Some hypervisors give the same NAT address, such
+//! as 10.0.2.15, to every virtual machine. Any other usable address is preferred to such an
+//! address. In a dual-stack cluster, the address of the second IP family comes from the same
+//! interface.
 //!
-//! Left out: applying a new address. Too many components have the old one, so the
-//! daemon restarts.
+//! Left out: switching to a new address at run time. Too many components use the old address, so
+//! the daemon restarts instead.
 
 mod interfaces;
 mod watch;
@@ -20,37 +21,41 @@ use interfaces::{Reachability, ranked_addresses, stable_addresses};
 pub use interfaces::{all, beside, is_shared, reachable};
 pub use watch::{all_changed, gained, moved, moved_alone, own_moved, rerouted, wait_towards};
 
-/// Address of the documentation range (RFC 5737). It selects the default route in the
-/// kernel; no packet is sent to it.
+/// An address from the range for documentation (RFC 5737). A route lookup for this address finds
+/// the default route. No packet is sent to it.
 const DOCUMENTATION_ADDRESS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
-/// The same for IPv6 (RFC 3849).
+/// An IPv6 address from the range for documentation (RFC 3849). A route lookup for this address
+/// finds the default route.
 const DOCUMENTATION_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
-/// The local address that routes to `peer`.
+/// Returns the local address from which this machine sends packets to `peer`.
 pub fn towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
     let any = match peer {
         SocketAddr::V4(_) => "0.0.0.0:0",
         SocketAddr::V6(_) => "[::]:0",
     };
-    // Connecting a UDP socket sends nothing; it looks up the route.
+    // Connecting a UDP socket sends no packet. It only makes the kernel look up the route.
     let socket = UdpSocket::bind(any)?;
     socket.connect(peer).with_context(|| {
         format!("there is no route to {peer}; give this machine's address with --node-ip")
     })?;
     let source = socket.local_addr()?.ip();
-    // The kernel prefers temporary IPv6 addresses, which last about a day.
+    // The kernel prefers temporary IPv6 addresses, which last only about a day. Use a stable
+    // address of the same interface instead.
     if source.is_ipv6() && !stable_addresses(Family::V6).iter().any(|(_, ip)| *ip == source) {
         return Ok(beside(source, Family::V6).unwrap_or(source));
     }
     Ok(source)
 }
 
-/// The address of a node of `master`: the one that routes there, unless it is useless to other
-/// nodes and the machine has a better one.
+/// Returns the address for a node that connects to `master`. This is the source address of the
+/// route to `master`, unless other nodes cannot reach that address and the machine has a better
+/// one.
 pub fn for_node(master: SocketAddr) -> anyhow::Result<IpAddr> {
     let routed = towards(master)?;
-    // A NAT's network has no other machine than its router.
+    // In a hypervisor's NAT network, the only other machine is the router at `.2`. If the master
+    // has another address in the same /24, the network is a real one.
     let is_neighbour = match (routed, master.ip()) {
         (IpAddr::V4(local), IpAddr::V4(remote)) => {
             local != remote
@@ -65,13 +70,14 @@ pub fn for_node(master: SocketAddr) -> anyhow::Result<IpAddr> {
     Ok(routed)
 }
 
-/// The machine's address when there is no peer: that of the default route, else the
-/// best other one, else loopback.
+/// Returns the machine's IPv4 address if there is no peer to connect to. The first choice is the
+/// source address of the default route, then the best other address, and then the loopback address.
 pub fn own() -> anyhow::Result<IpAddr> {
     Ok(best_address(Family::V4).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)))
 }
 
-/// Like [`own`], for either family. IPv6 has no fallback to the loopback.
+/// Returns the machine's address in `family`, chosen as in [`own`]. For IPv6, there is no fallback
+/// to the loopback address.
 pub fn own_in(family: Family) -> anyhow::Result<IpAddr> {
     if family == Family::V4 {
         return own();
@@ -79,8 +85,10 @@ pub fn own_in(family: Family) -> anyhow::Result<IpAddr> {
     best_address(family).context("the cluster's primary family is IPv6, but this machine has no IPv6 address; add one, or name the IPv4 range first")
 }
 
-/// The InternalIPs of a node, that of the cluster's primary family first. A family that
-/// `known` lacks comes from the same interface; the secondary one may stay missing.
+/// Returns the InternalIPs of a node, with the address of the cluster's primary family first.
+///
+/// If `known` has no address of a family, the address is taken from the interface that has the
+/// first known address. The result may lack the secondary family.
 pub fn of_node(known: Ips, cluster_cidr: Cidrs) -> anyhow::Result<Ips> {
     let find = |family| known.get(family).or_else(|| beside(known.primary(), family));
     let family = cluster_cidr.family();

@@ -13,21 +13,25 @@ use tokio::time::timeout;
 
 use super::{all, beside, best_address, default_route_address, is_shared, own_in, towards};
 
-/// Time for addresses and routes to settle after a change: DHCP renews a lease in
-/// several steps.
+/// Time to wait after addresses or routes change, before checking them. The wait is needed because
+/// DHCP renews a lease in several steps.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
-/// Time in which notices are collected where a passing state does no harm.
+/// A short delay that collects a burst of kernel notifications into one check. It is used where
+/// seeing an intermediate state does no harm.
 const BURST_DELAY: Duration = Duration::from_millis(200);
 
-/// Time after a start in which the default route may still arrive. A later one, such as that of
-/// a tethered phone, must not take a master out of a network without a router.
+/// Time after the start during which a new default route may still change the node's address. A
+/// later default route, such as that of a tethered phone, must not move a master out of a network
+/// that has no router.
 const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Time for DHCP to replace a lost address, before one that every VM has takes its place.
+/// Time that DHCP gets to replace a lost address. After that, the node accepts a NAT address that
+/// every virtual machine has.
 const DHCP_LEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Like [`towards`], but waits for a route.
+/// Returns the local address from which this machine reaches `peer`, like [`towards`]. If there is
+/// no route to `peer` yet, waits for one.
 pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
     if let Ok(address) = towards(peer) {
         return Ok(address);
@@ -36,8 +40,8 @@ pub async fn wait_towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
     wait_for_address(Family::of(peer.ip()), || Ok(towards(peer).ok())).await
 }
 
-/// Waits until another address than `current` routes to `peer`, as when a VPN comes up after
-/// the start.
+/// Waits until the route to `peer` uses a better local address than `current`, and returns that
+/// address. This happens, for example, if a VPN connects after the node has started.
 pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyhow::Result<IpAddr>> {
     let family = Family::of(current);
     let default = own_in(family).ok();
@@ -47,8 +51,12 @@ pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyho
     })
 }
 
-/// A fall back to the default route's address means that the route to this one peer is lost.
-/// The peer's own address is a floating one that has moved here.
+/// Returns whether the node should move from `current` to `found`, the new source address of the
+/// route to `peer`.
+///
+/// If `found` is the default route's address, then only the special route to this peer was lost. If
+/// `found` is the peer's own address, it is a floating address that has moved to this machine. The
+/// node does not move in these cases.
 fn should_move_to_address(
     found: IpAddr,
     current: IpAddr,
@@ -58,8 +66,10 @@ fn should_move_to_address(
     found != current && Some(found) != default && found != peer && !is_offline(found)
 }
 
-/// Waits for a better result of [`own_in`] than `current`. Unless that has the default route it was
-/// a guess, such as a VPN's address on a machine that waits for DHCP.
+/// Waits until [`own_in`] finds a better address than `current`, and returns that address.
+///
+/// If `current` is not the default route's address, it was only a guess. For example, a machine
+/// that still waits for DHCP may have chosen the address of a VPN.
 pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
     let family = Family::of(current);
     let settled_address = || {
@@ -81,8 +91,11 @@ pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
     }
 }
 
-/// Waits until the machine has lost `current` and `pick` finds another address. Keeps waiting
-/// while the machine has no network. An offline address, and one that every VM has, count as lost.
+/// Waits until the machine has lost the address `current` and `pick` finds another address, which
+/// is returned.
+///
+/// The wait continues while the machine has no network. `current` also counts as lost if it is the
+/// placeholder for an offline machine, or a NAT address that every virtual machine has.
 pub async fn moved(
     current: IpAddr,
     pick: impl Fn() -> anyhow::Result<IpAddr>,
@@ -112,8 +125,12 @@ fn find_replacement_address(
     Ok(pick().ok().filter(|ip| !is_offline(*ip) && (is_lost || !is_shared(*ip))))
 }
 
-/// Waits for the moves that only a machine that `is_alone` in its cluster makes: offline when it
-/// has lost its last address, and from a guess to a default route, however late that comes.
+/// Waits for an address change that is only safe while this machine is the only one in its cluster,
+/// as `is_alone` reports. Returns the new address.
+///
+/// There are two such changes. A machine that has lost its last address moves to the offline
+/// address. A machine whose address was only a guess moves to the default route's address, no
+/// matter how late that route appears.
 pub fn moved_alone(
     current: IpAddr,
     is_alone: impl Fn() -> bool,
@@ -130,12 +147,14 @@ pub fn moved_alone(
     })
 }
 
-/// Waits until the interface with `address` has one of `family` too.
+/// Waits until the interface that has `address` also has an address of `family`, and returns that
+/// address.
 pub async fn gained(address: IpAddr, family: Family) -> anyhow::Result<IpAddr> {
     wait_for_address(family, || Ok(beside(address, family))).await
 }
 
-/// Waits until [`all`] differs from `known`.
+/// Waits until the list of addresses that [`all`] returns differs from `known`, and returns the new
+/// list.
 pub async fn all_changed(known: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
     let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
     retry_on_netlink_notifications(&groups, BURST_DELAY, || {
@@ -144,7 +163,8 @@ pub async fn all_changed(known: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
     .await
 }
 
-/// Calls `find` at once and after changes of addresses or routes, until it has a result.
+/// Calls `find` immediately, and again after each change of addresses or routes, until `find`
+/// returns an address.
 async fn wait_for_address(
     family: Family,
     find: impl Fn() -> anyhow::Result<Option<IpAddr>>,
@@ -170,7 +190,7 @@ async fn retry_on_netlink_notifications<T>(
             }
             notifications.next().await.context("the kernel no longer reports address changes")?;
             tokio::time::sleep(settle_delay).await;
-            // One check covers all notifications so far.
+            // Discard the queued notifications, because the next call of `find` covers all of them.
             while notifications.try_recv().is_ok() {}
         }
     };

@@ -1,8 +1,9 @@
-//! Detects missing cgroup controllers, and words their effect and cure.
+//! Detects missing cgroup controllers, and provides the messages that explain the effect and the
+//! fix.
 //!
-//! The kubelet refuses to start without one. Skiff runs pods there without the limits in
-//! question, and warns on the Node and on each such pod: Raspberry Pi OS boots without the
-//! memory controller.
+//! The kubelet refuses to start if a controller is missing. Skiff still runs pods, because
+//! Raspberry Pi OS boots without the memory controller. The affected limits are then not enforced,
+//! and Skiff warns about this on the Node and on each affected pod.
 
 use std::io;
 use std::path::Path;
@@ -13,16 +14,16 @@ use crate::runtime::{Container, Limits, daemon};
 /// A cgroup controller that limits pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Controller {
-    /// CPU weights and quotas.
+    /// The `cpu` controller, which enforces CPU weights and quotas.
     Cpu,
-    /// Memory limits and usage.
+    /// The `memory` controller, which limits and measures memory usage.
     Memory,
-    /// Numbers of processes.
+    /// The `pids` controller, which limits the number of processes.
     Pids,
 }
 
-/// The controllers that the engine at `docker_socket` lacks. Asks the machine instead if
-/// the engine is down or hidden from this user.
+/// Returns the cgroup controllers that the Docker daemon at `docker_socket` lacks. If the daemon is
+/// not running or this user cannot inspect its process, checks the machine's cgroups instead.
 pub fn missing(docker_socket: &Path) -> io::Result<Vec<Controller>> {
     let missing_for_process = |pid| Hierarchies::of_process(pid)?.missing_controllers();
     let docker_or_init_pid = daemon::process(docker_socket).or(Some(1));
@@ -32,7 +33,7 @@ pub fn missing(docker_socket: &Path) -> io::Result<Vec<Controller>> {
 impl Controller {
     pub(super) const ALL: [Self; 3] = [Self::Cpu, Self::Memory, Self::Pids];
 
-    /// The kernel's name.
+    /// Returns the name that the kernel uses for this controller.
     pub fn name(self) -> &'static str {
         match self {
             Self::Cpu => "cpu",
@@ -41,13 +42,13 @@ impl Controller {
         }
     }
 
-    /// The effect of its absence.
+    /// Returns a message that explains what does not work without this controller.
     pub fn problem(self) -> String {
         let name = self.name();
         format!("the kernel has no {name} cgroup controller, so {name} limits are not enforced")
     }
 
-    /// The steps that enable it.
+    /// Returns a message that tells the user how to enable this controller.
     pub fn cure(self) -> String {
         let otherwise = match self {
             Self::Cpu => "the kernel needs CONFIG_CFS_BANDWIDTH",
@@ -64,12 +65,13 @@ impl Controller {
         )
     }
 
-    /// Problem and cure in one message.
+    /// Returns one message that says that this controller is missing, and how to enable it.
     pub(crate) fn missing_warning(self) -> String {
         format!("{}: {}", self.problem(), self.cure())
     }
 
-    /// Whether one of `limits` needs it. A CPU weight is no limit.
+    /// Returns whether this controller is needed to enforce one of `limits`. A CPU weight does not
+    /// count as a limit.
     pub(crate) fn is_needed_for(self, limits: &Limits) -> bool {
         match self {
             Self::Cpu => limits.cpu_quota_us.is_some(),
@@ -83,7 +85,7 @@ impl Controller {
     }
 }
 
-/// The part of `limits` that applies without the `missing` controllers.
+/// Removes from `limits` those limits that cannot be enforced without the `missing` controllers.
 pub(crate) fn enforceable_limits(mut limits: Limits, missing: &[Controller]) -> Limits {
     for controller in missing {
         match controller {
@@ -98,15 +100,15 @@ pub(crate) fn enforceable_limits(mut limits: Limits, missing: &[Controller]) -> 
     limits
 }
 
-/// Notes the `missing` controllers in the agent's copy of a container's labels, where the
-/// pure plan and status find them.
+/// Records the `missing` controllers as labels in the agent's copy of a container. The functions
+/// that compute a pod's plan and status do no I/O, so they read the information from these labels.
 pub(crate) fn record_missing_in_labels(container: &mut Container, missing: &[Controller]) {
     container.labels.extend(
         missing.iter().map(|controller| (controller.unenforced_label_key(), String::new())),
     );
 }
 
-/// The controllers that are noted as missing.
+/// Returns the controllers that the container's labels record as missing.
 pub(crate) fn missing_from_labels(container: &Container) -> Vec<Controller> {
     Controller::ALL
         .into_iter()

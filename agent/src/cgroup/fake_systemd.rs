@@ -1,4 +1,5 @@
-//! Fake systemd on its own bus: units by name, with their limits.
+//! A fake systemd for tests, which runs on a private D-Bus. It stores units by name, with their
+//! limits.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +17,7 @@ const PATH: &str = "/org/freedesktop/systemd1";
 type Limits = BTreeMap<String, u64>;
 type Units = Arc<Mutex<BTreeMap<String, Limits>>>;
 
-/// The bus with the fake service.
+/// A private D-Bus on which the fake systemd service runs.
 pub(super) struct FakeSystemd {
     pub(super) bus: Bus,
     _service: Connection,
@@ -24,7 +25,7 @@ pub(super) struct FakeSystemd {
 }
 
 impl FakeSystemd {
-    /// A systemd without slices, on a bus with its socket in `dir`.
+    /// Starts a fake systemd that has no slices yet. The socket of its bus is created in `dir`.
     pub(super) async fn start(dir: &Path) -> Self {
         let bus = Bus::start(dir);
         let units = Units::default();
@@ -36,19 +37,19 @@ impl FakeSystemd {
         Self { bus, _service: service.build().await.unwrap(), units }
     }
 
-    /// The limits of a slice by property name.
+    /// Returns the limits of a slice by property name, or `None` if the slice does not exist.
     pub(super) fn limits(&self, slice: &str) -> Option<Limits> {
         self.units.lock().get(slice).cloned()
     }
 }
 
-/// The numeric properties of a unit.
+/// Keeps only those properties of a unit whose values are numbers.
 fn numeric_properties(properties: Vec<(String, OwnedValue)>) -> Limits {
     let all = properties.into_iter();
     all.filter_map(|(name, value)| Some((name, u64::try_from(value).ok()?))).collect()
 }
 
-/// systemd's errors.
+/// The D-Bus errors that the fake systemd returns, with the same names as in the real systemd.
 #[derive(Debug, zbus::DBusError)]
 #[zbus(prefix = "org.freedesktop.systemd1")]
 enum SystemdError {
@@ -67,7 +68,7 @@ struct Manager(Units);
 impl Manager {
     async fn emit_job_finished(emitter: &SignalEmitter<'_>, unit: &str) -> OwnedObjectPath {
         let path = OwnedObjectPath::try_from("/job/7").unwrap();
-        // Signals of other jobs arrive as well.
+        // The real systemd also signals the end of unrelated jobs, so send such a signal first.
         let other = OwnedObjectPath::try_from("/job/6").unwrap();
         Self::job_removed(emitter, 6, other, "other.service", "failed").await.unwrap();
         Self::job_removed(emitter, 7, path.clone(), unit, "done").await.unwrap();

@@ -1,8 +1,9 @@
 //! Reads and writes cgroup directories, for cgroup v1 and v2.
 //!
-//! v1 has a hierarchy for each controller, v2 a single one, and a machine may have both
-//! (then v1 has the controllers). Paths are relative to the engine's mount points and
-//! are opened through the engine's root directory, which may differ from the agent's.
+//! cgroup v1 has one hierarchy (directory tree) for each controller, and v2 has a single hierarchy.
+//! If a machine has both, the controllers are in v1. Cgroup paths are relative to the mount points
+//! that the Docker daemon sees. They are opened through the daemon's root directory, which may
+//! differ from the agent's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -18,24 +19,26 @@ pub const SYSTEM_SLICE: &str = "system.slice";
 
 /// The controllers that limit pods.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
-/// The controller that limits huge pages.
+/// The name of the cgroup controller that limits huge pages.
 const HUGE_PAGES: &str = "hugetlb";
-/// The period of CPU quotas.
+/// The period to which a CPU quota applies, in microseconds.
 const CPU_PERIOD_US: i64 = 100_000;
 
 /// Mount points of cgroup hierarchies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hierarchies {
-    /// v1 mount points by controller, or `name=…` for hierarchies without one.
+    /// The mount points of the v1 hierarchies, by controller name. A hierarchy without a controller
+    /// has the key `name=…`.
     v1: BTreeMap<String, PathBuf>,
     v2: Option<PathBuf>,
 }
 
-/// A limit as controller, file name and value.
+/// One value to write into a cgroup, as the controller's name, the file's name and the value.
 type CgroupSetting = (&'static str, &'static str, String);
 
 impl Hierarchies {
-    /// Hierarchies as mounted for the process `pid`, or for this process.
+    /// Reads the cgroup hierarchies that are mounted for the process `pid`, or for this process if
+    /// `pid` is `None`.
     pub fn of_process(pid: Option<i32>) -> io::Result<Self> {
         let process = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
         let mounts = std::fs::read(format!("/proc/{process}/mountinfo"))?;
@@ -65,18 +68,19 @@ impl Hierarchies {
         hierarchies
     }
 
-    /// Whether limits are set in the v2 hierarchy.
+    /// Returns whether the machine uses cgroup v2 (the unified hierarchy) for limits.
     pub fn is_unified(&self) -> bool {
         CONTROLLERS.iter().all(|controller| !self.v1.contains_key(*controller))
     }
 
-    /// The v2 hierarchy, if limits are set in it.
+    /// Returns the mount point of the v2 hierarchy, or `None` if the machine does not use cgroup v2
+    /// for limits.
     pub(super) fn unified_mount_point(&self) -> Option<&Path> {
         self.v2.as_deref().filter(|_| self.is_unified())
     }
 
-    /// The controllers that no hierarchy in use has. `/proc/cgroups` would not do: recent
-    /// kernels list only those with support for v1.
+    /// Returns the controllers that are missing from the hierarchies in use. This does not read
+    /// `/proc/cgroups`, because recent kernels list only the controllers that support v1 there.
     pub(super) fn missing_controllers(&self) -> io::Result<Vec<Controller>> {
         let mut missing = Controller::ALL.to_vec();
         if self.is_unified() {
@@ -111,7 +115,8 @@ impl Hierarchies {
                 None => Err(missing_controller_error()),
             };
             match written {
-                // Without the controller there is no limit to reset.
+                // The controller is missing, but no limit was requested from it, so this is not an
+                // error.
                 Err(error)
                     if error.kind() == ErrorKind::NotFound && sets_no_limit(file, &value) => {}
                 Err(error) => return Err(prefix_error(error, file)),
@@ -121,8 +126,8 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Limits the huge pages of `cgroup`. Some kernels do not count them; there the
-    /// limit is skipped, as in the kubelet.
+    /// Limits the huge pages of `cgroup`. If the kernel does not count huge pages, the limit is
+    /// skipped, as in the kubelet.
     pub fn limit_huge_pages(&self, cgroup: &str, limits: &Limits) -> io::Result<()> {
         if limits.huge_pages.is_empty() {
             return Ok(());
@@ -148,13 +153,13 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Whether huge pages have a v1 hierarchy that systemd does not manage.
+    /// Returns whether huge pages have their own v1 hierarchy, which systemd does not manage.
     pub fn counts_huge_pages_apart(&self) -> bool {
         self.v1.contains_key(HUGE_PAGES)
     }
 
-    /// Creates the parents of `cgroup` in the v2 hierarchy and enables controllers for
-    /// it.
+    /// Creates the parents of `cgroup` in the v2 hierarchy. Enables `controllers` in each parent,
+    /// so that `cgroup` can use them.
     fn enable_controllers_in_parents(&self, cgroup: &str, controllers: &[&str]) -> io::Result<()> {
         let mut parent =
             self.v2.clone().ok_or_else(|| prefix_error(missing_controller_error(), "cgroup2"))?;
@@ -169,13 +174,13 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Whether any hierarchy has this cgroup.
+    /// Returns whether `cgroup` exists in at least one hierarchy.
     pub fn has(&self, cgroup: &str) -> bool {
         self.mount_points().iter().any(|tree| tree.join(cgroup).exists())
     }
 
-    /// Removes `cgroup` from all hierarchies, because the engine creates parents in
-    /// each.
+    /// Removes `cgroup` from all hierarchies, because Docker creates a container's parent cgroup in
+    /// every hierarchy.
     pub fn remove(&self, cgroup: &str) -> io::Result<()> {
         for tree in self.mount_points() {
             let path = tree.join(cgroup);
@@ -184,7 +189,8 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Names of all cgroups next to those of the engine's containers.
+    /// Returns the names of all cgroups directly below `docker` and `system.slice`, which is where
+    /// Docker puts the cgroups of containers.
     pub fn children(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         for tree in self.mount_points() {
@@ -201,19 +207,21 @@ impl Hierarchies {
     }
 }
 
-/// Conversion of v1 CPU shares (2 to 262,144) to a v2 weight (1 to 10,000). A pod's
-/// weight is compared with those of containers, so both need the same one.
+/// The formula that converts the CPU shares of cgroup v1 (2 to 262,144) to a weight of cgroup v2 (1
+/// to 10,000). The kernel compares a pod's weight with the weights of containers, so the agent must
+/// use the same formula as runc.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conversion {
-    /// Of runc up to 1.3.1: the default of 1,024 shares has a weight of 39.
+    /// The formula of runc up to version 1.3.1. The default of 1,024 shares becomes a weight of 39.
     Linear,
-    /// Of runc since 1.3.2: minimum, default and maximum match, so that 1,024 shares
-    /// have the kernel's default weight of 100.
+    /// The formula of runc since version 1.3.2. It maps the minimum, default and maximum shares to
+    /// the minimum, default and maximum weight. So 1,024 shares become the kernel's default weight
+    /// of 100.
     Fitted,
 }
 
 impl Conversion {
-    /// The conversion of this version of runc.
+    /// Returns the formula that this version of runc uses.
     pub fn of_runc(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or(0));
         let mut next = || numbers.next().unwrap_or(0);
@@ -221,23 +229,26 @@ impl Conversion {
         if version >= (1, 3, 2) { Self::Fitted } else { Self::Linear }
     }
 
-    /// The weight for these shares.
+    /// Converts cgroup v1 CPU shares to a cgroup v2 CPU weight.
     pub fn weight(self, cpu_shares: i64) -> i64 {
         let shares = cpu_shares.clamp(2, 262_144);
         match self {
             Self::Linear => 1 + (shares - 2) * 9_999 / 262_142,
             Self::Fitted => {
-                // A parabola through (1, 0), (10, 2) and (18, 4) on logarithmic scales.
+                // With logarithmic scales on both axes, the curve is a parabola through the points
+                // (1, 0), (10, 2) and (18, 4).
                 let log = (shares as f64).log2();
                 let exponent = (log * log + 125.0 * log - 126.0) / 612.0;
-                // Rounding errors must not raise an exact power of ten.
+                // Subtract a tiny amount, so that a floating-point error does not round an exact
+                // power of ten up.
                 (10_f64.powf(exponent) - 1e-6).ceil() as i64
             }
         }
     }
 }
 
-/// The files and values for these limits, in v2 with this conversion of shares.
+/// Returns the cgroup files and values that enforce `limits`. For cgroup v2, `unified` is the
+/// formula for CPU weights. For cgroup v1, it is `None`.
 fn settings_for_limits(limits: &Limits, unified: Option<Conversion>) -> Vec<CgroupSetting> {
     let format_limit = |value: Option<i64>, unlimited: &str| {
         value.map_or_else(|| unlimited.to_owned(), |value| value.to_string())
@@ -257,14 +268,14 @@ fn settings_for_limits(limits: &Limits, unified: Option<Conversion>) -> Vec<Cgro
         ("cpu", "cpu.shares", shares.to_string()),
         ("cpu", "cpu.cfs_period_us", CPU_PERIOD_US.to_string()),
         ("cpu", "cpu.cfs_quota_us", format_limit(limits.cpu_quota_us, "-1")),
-        // Old kernels count child cgroups only with this setting.
+        // Without this setting, old kernels do not count the memory of child cgroups.
         ("memory", "memory.use_hierarchy", "1".into()),
         ("memory", "memory.limit_in_bytes", format_limit(limits.memory_bytes, "-1")),
         pids,
     ]
 }
 
-/// A page size as the kernel spells it.
+/// Formats a page size as it appears in the names of cgroup files, such as `2MB`.
 fn format_page_size(bytes: i64) -> String {
     match bytes {
         _ if bytes >= 1 << 30 => format!("{}GB", bytes >> 30),
@@ -273,7 +284,8 @@ fn format_page_size(bytes: i64) -> String {
     }
 }
 
-/// Whether this value means "no limit".
+/// Returns whether writing `value` to `file` sets no limit. This is the case if the value means
+/// "unlimited", or if the file contains only a weight or a supporting setting.
 fn sets_no_limit(file: &str, value: &str) -> bool {
     let is_auxiliary_file =
         ["cpu.shares", "cpu.weight", "cpu.cfs_period_us", "memory.use_hierarchy"].contains(&file);
@@ -291,13 +303,15 @@ fn ensure_file_value(dir: &Path, file: &str, value: &str) -> io::Result<()> {
 
 fn make_dir(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir).map_err(|error| match error.kind() {
-        // Not `NotFound`, which would stand for a missing controller.
+        // Change the error's kind, because callers take `NotFound` to mean that a controller is
+        // missing.
         ErrorKind::NotFound => io::Error::other(error),
         _ => error,
     })
 }
 
-/// Enables controllers for the children of `dir`, as far as `dir` has them.
+/// Enables `controllers` for the children of the cgroup `dir`. Controllers that `dir` itself lacks
+/// are skipped.
 fn enable_subtree_controllers(dir: &Path, controllers: &[&str]) -> io::Result<()> {
     let words = |file| -> io::Result<BTreeSet<String>> {
         let text = std::fs::read_to_string(dir.join(file));
@@ -317,7 +331,8 @@ fn enable_subtree_controllers(dir: &Path, controllers: &[&str]) -> io::Result<()
     std::fs::write(dir.join(file), text.join(" ")).map_err(|error| prefix_error(error, file))
 }
 
-/// Removes a cgroup with its children. The kernel removes their files.
+/// Removes a cgroup and its child cgroups. Only the directories must be removed, because the kernel
+/// removes the files in them.
 fn remove_tree(dir: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -474,7 +489,7 @@ mod tests {
             std::fs::write(dir.path().join(cgroup).join("cgroup.controllers"), "cpu hugetlb")
                 .unwrap();
         }
-        // Files for other page sizes are missing.
+        // The cgroup has a file for 2MB pages, but none for 1GB pages.
         create_fake_cgroup(dir.path(), "docker/pod", &["hugetlb.2MB.max"]);
         unified.limit_huge_pages("docker/pod", &limits).unwrap();
         assert_eq!(text("docker/pod/hugetlb.2MB.max"), "67108864");

@@ -1,23 +1,24 @@
-//! Pod cgroups: limits for all containers of a pod together.
+//! Manages pod cgroups, which limit the resources of all containers of a pod together.
 //!
-//! Only a pod with such limits has one ([`crate::pod::resources::pod_limits`]). Its
-//! containers, including the sandbox, are created in it (`HostConfig.CgroupParent`).
-//! Pod cgroups are siblings of the cgroups of other containers, so that CPU weights are
-//! compared at the same level:
+//! A pod gets a cgroup only if it has such limits ([`crate::pod::resources::pod_limits`]). The
+//! pod's containers, including the sandbox, are created in this cgroup (`HostConfig.CgroupParent`).
+//! Pod cgroups are siblings of the cgroups of other containers, so that the kernel compares their
+//! CPU weights at the same level:
 //!
-//! | Docker's driver | the pod's cgroup | made and set by |
+//! | Docker's driver | The pod's cgroup | Created and configured by |
 //! |---|---|---|
-//! | `cgroupfs` | `/docker/skiff-INSTANCE-UID` | us ([`files`]) |
+//! | `cgroupfs` | `/docker/skiff-INSTANCE-UID` | the agent ([`files`]) |
 //! | `systemd` | `system.slice/system-skiff_INSTANCE_UID.slice` | systemd ([`slices`]) |
 //!
-//! At its start the agent reads once from the kernel which pods have a cgroup. Limits
-//! are never read back, but set again whenever a container starts. Pods without a
-//! cgroup cost no calls.
+//! When the agent starts, it reads once from the kernel which pods have a cgroup. The agent never
+//! reads limits back, but sets them again whenever a container starts. A pod without a cgroup
+//! causes no calls.
 //!
-//! [`controllers`] detects limits that the kernel cannot enforce. `oom_group` makes an OOM
-//! kill end a whole container, and `oom_log` finds kills that Docker misses.
+//! [`controllers`] detects limits that the kernel cannot enforce. `oom_group` makes the OOM killer
+//! kill all processes of a container together. `oom_log` finds OOM kills that Docker does not
+//! report.
 //!
-//! Left out: rootless engines, and Docker's `cgroup-parent` setting.
+//! Left out: rootless Docker, and Docker's `cgroup-parent` setting.
 
 pub mod controllers;
 #[cfg(test)]
@@ -49,30 +50,32 @@ pub trait PodCgroups: Send + Sync {
     /// Finds cgroups that an earlier agent created.
     async fn find(&self);
 
-    /// UIDs of pods that have a cgroup.
+    /// Returns the UIDs of the pods that have a cgroup.
     fn pods(&self) -> BTreeSet<String>;
 
     /// Creates the pod's cgroup or updates its limits. Returns the `CgroupParent` for
     /// its containers.
     async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String>;
 
-    /// Removes the cgroup of a pod without containers.
+    /// Removes a pod's cgroup. The pod's containers must have been removed first.
     async fn remove(&self, uid: &str) -> Result<(), String>;
 
-    /// The controllers that the machine lacks.
+    /// Returns the cgroup controllers that the machine lacks.
     fn missing(&self) -> Vec<Controller> {
         Vec::new()
     }
 
-    /// Announces that the container `id` is about to start in this sandbox.
+    /// Announces that a container is about to start in the given sandbox, so that its cgroup can be
+    /// configured as soon as it appears.
     fn before_start(&self, _id: &str, _sandbox: &Container) {}
 
-    /// Takes care of the cgroup of a running container, and adds an OOM kill that the
-    /// runtime has missed to an ended one.
+    /// Processes the observed state of a container. If the container is running, its cgroup is
+    /// configured for OOM kills. If it has exited, an OOM kill that the runtime missed is added to
+    /// its state.
     fn observe(&self, _container: &mut Container) {}
 }
 
-/// Cgroups of this machine.
+/// Manages pod cgroups in the kernel of this machine.
 pub struct HostCgroups {
     runtime: Arc<dyn Runtime>,
     docker_socket: PathBuf,
@@ -85,7 +88,7 @@ pub struct HostCgroups {
 }
 
 impl HostCgroups {
-    /// Cgroups of one installation's pods.
+    /// Creates the cgroup manager for the pods of the installation `instance`.
     pub fn new(runtime: Arc<dyn Runtime>, docker_socket: &Path, instance: &str) -> Self {
         Self {
             runtime,
@@ -93,13 +96,14 @@ impl HostCgroups {
             names: CgroupNames { instance: instance.to_owned() },
             missing: controllers::missing(docker_socket).unwrap_or_default(),
             oom_groups: None,
-            // An agent in a container may have no such log.
+            // If the agent runs in a container, it may not be able to open the kernel's log.
             oom_log: OomLog::open(Path::new("/dev/kmsg")).ok().map(Mutex::new),
             known: Mutex::default(),
         }
     }
 
-    /// Makes OOM kills end whole containers where the kernel can. Returns the task for that.
+    /// Returns the task that makes the OOM killer kill all processes of a container together.
+    /// Returns `None` if this machine does not support that.
     pub(crate) async fn enable_oom_group_kills(
         &mut self,
     ) -> Option<impl Future<Output = ()> + use<>> {
@@ -115,8 +119,8 @@ impl HostCgroups {
         Some(async move { warn(&groups.run().await) })
     }
 
-    /// The engine's hierarchies. Not cached, since a restarted engine is another
-    /// process.
+    /// Reads the cgroup hierarchies that the Docker daemon sees. The result is not cached, because
+    /// Docker has another process ID after a restart.
     async fn hierarchies(&self) -> anyhow::Result<Hierarchies> {
         let socket = self.docker_socket.clone();
         let read = run_blocking(move || Hierarchies::of_process(daemon::process(&socket))).await;
@@ -124,7 +128,8 @@ impl HostCgroups {
     }
 
     async fn create_or_update_cgroup(&self, uid: &str, limits: &Limits) -> anyhow::Result<String> {
-        // Other characters could escape the parent path.
+        // The UID becomes part of a path. Allow only letters, digits and dashes, so that the path
+        // cannot leave the parent cgroup.
         let is_allowed = |character: char| character.is_ascii_alphanumeric() || character == '-';
         anyhow::ensure!(
             !uid.is_empty() && uid.chars().all(is_allowed),
@@ -133,7 +138,7 @@ impl HostCgroups {
         let hierarchies = self.hierarchies().await?;
         let runc = match hierarchies.is_unified() {
             true => self.runtime.runc_version().await?,
-            // Shares need no conversion.
+            // cgroup v1 uses CPU shares directly, so runc's version does not matter.
             false => String::new(),
         };
         let conversion = Conversion::of_runc(&runc);
@@ -154,7 +159,7 @@ impl HostCgroups {
                 let systemd = Systemd::connect(None).await?;
                 let unified = hierarchies.is_unified().then_some(conversion);
                 systemd.ensure(&slice, uid, limits, unified).await?;
-                // systemd does not manage huge pages.
+                // systemd does not manage huge pages, so write their limits directly.
                 let slice_path = format!("{}/{slice}", files::SYSTEM_SLICE);
                 let limits = limits.clone();
                 run_blocking(move || hierarchies.limit_huge_pages(&slice_path, &limits)).await?;
@@ -219,7 +224,8 @@ impl PodCgroups for HostCgroups {
     }
 
     async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String> {
-        // Recorded first, since a failed attempt may leave a part of it.
+        // Record the pod first, because a failed attempt may leave a partly created cgroup that
+        // must be removed later.
         self.known.lock().insert(uid.to_owned());
         let limits = controllers::enforceable_limits(limits.clone(), &self.missing);
         self.create_or_update_cgroup(uid, &limits).await.map_err(|error| format!("{error:#}"))
@@ -236,7 +242,7 @@ impl PodCgroups for HostCgroups {
     }
 }
 
-/// Names of an installation's cgroups.
+/// Builds and parses the names of an installation's pod cgroups.
 #[derive(Debug, Clone)]
 struct CgroupNames {
     instance: String,
@@ -247,12 +253,14 @@ impl CgroupNames {
         format!("{}/skiff-{}-{uid}", files::DOCKER, self.instance)
     }
 
-    /// A dash in a slice's name separates it from its parent slice.
+    /// Returns the name of the pod's systemd slice. Dashes in the UID become underscores, because
+    /// systemd reads a dash as the separator between parent and child slices.
     fn slice_name(&self, uid: &str) -> String {
         format!("system-skiff_{}_{}.slice", self.instance, uid.replace('-', "_"))
     }
 
-    /// The UID of the pod with this cgroup or slice name.
+    /// Extracts the pod's UID from the name of a cgroup or a slice. Returns `None` if the name does
+    /// not belong to this installation.
     fn parse_pod_uid(&self, name: &str) -> Option<String> {
         if let Some(uid) = name.strip_prefix(&format!("skiff-{}-", self.instance)) {
             return Some(uid.to_owned());
@@ -268,7 +276,8 @@ pub struct FakeCgroups {
     inner: Mutex<FakeCgroupState>,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `RefUnwindSafe` is part of this type's public API. It must be implemented explicitly, because the
+// mutex of `parking_lot` does not implement it.
 impl std::panic::RefUnwindSafe for FakeCgroups {}
 
 #[derive(Debug, Default)]
@@ -279,17 +288,17 @@ struct FakeCgroupState {
 }
 
 impl FakeCgroups {
-    /// The limits of a pod's cgroup.
+    /// Returns the limits of a pod's cgroup, or `None` if the pod has no cgroup.
     pub fn limits(&self, uid: &str) -> Option<Limits> {
         self.inner.lock().limits.get(uid).cloned()
     }
 
-    /// Takes a controller from the machine.
+    /// Simulates a machine that lacks `controller`.
     pub fn disable(&self, controller: Controller) {
         self.inner.lock().missing.push(controller);
     }
 
-    /// Makes `ensure` fail with this reason.
+    /// Makes `ensure` fail with `reason`. With `None`, `ensure` succeeds again.
     pub fn fail(&self, reason: Option<&str>) {
         self.inner.lock().failure = reason.map(str::to_owned);
     }

@@ -1,13 +1,16 @@
-//! Makes the OOM killer end a whole container on cgroup v2, by `memory.oom.group`.
+//! Makes the OOM killer kill all processes of a container together, by setting `memory.oom.group`
+//! on cgroup v2.
 //!
-//! Docker's API has no field for that file, and systemd resets it whenever it applies a
-//! scope's settings: at the start, in a resize, at `daemon-reload`. So inotify watches the
-//! file, and before a start the directory in which the cgroup will appear. runc creates it
-//! well before the command runs. If the kernel was faster nevertheless, the agent kills
-//! the remaining processes.
+//! Docker's API has no field for this file. systemd also resets the file whenever it applies a
+//! scope's settings: at the start, in a resize, and at `daemon-reload`. Therefore the agent watches
+//! the file with inotify, and sets it again after each reset.
 //!
-//! Left out: systemd's `OOMPolicy=kill`. It needs recent versions of systemd and Docker,
-//! and cannot be set for a running container.
+//! Before a container starts, the agent watches the directory in which the container's cgroup will
+//! appear. runc creates the cgroup well before the container's command runs. If an OOM kill still
+//! happens before the file is set, the agent kills the remaining processes.
+//!
+//! Left out: systemd's `OOMPolicy=kill`. It needs recent versions of systemd and Docker, and cannot
+//! be set for a running container.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
@@ -27,24 +30,27 @@ use tracing::warn;
 use crate::runtime::{Container, State, cgroups};
 
 const OOM_GROUP_FILE: &str = "memory.oom.group";
-/// Time after which a cgroup that has not appeared is forgotten.
+/// Time after which the agent stops waiting for the cgroup of a starting container to appear.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The cgroups of one node's containers.
+/// Keeps `memory.oom.group` set in the cgroups of this node's containers.
 pub(super) struct OomGroups {
-    /// The v2 hierarchy. It stays open, since its path ends with the engine's process.
+    /// The root directory of the v2 hierarchy. It is kept open, because its path leads through
+    /// Docker's process in `/proc` and disappears when that process exits.
     root: File,
     inotify: Receiver,
-    /// By container id.
+    /// The watched cgroups, by container ID.
     groups: Mutex<BTreeMap<String, WatchedCgroup>>,
     added: Notify,
 }
 
 struct WatchedCgroup {
     dir: PathBuf,
-    /// OOM kills that need no action.
+    /// The cgroup's number of OOM kills when the agent started to watch it. Only later kills need
+    /// an action.
     kills: u64,
-    /// Set until the cgroup appears.
+    /// The time at which the container's start was announced. It becomes `None` when the cgroup
+    /// appears.
     expected_since: Option<Instant>,
 }
 
@@ -60,7 +66,8 @@ impl OomGroups {
         }))
     }
 
-    /// Announces a start. The container's cgroup will be a sibling of its sandbox's.
+    /// Starts to wait for the cgroup of the container `id`, which is about to start. That cgroup
+    /// will be a sibling of the sandbox's cgroup.
     pub(super) fn expect_container(&self, id: &str, sandbox: &Container) {
         if let Some(sibling) = self.cgroup_of(sandbox) {
             let dir = sibling.to_string_lossy().replace(&sandbox.id, id);
@@ -68,7 +75,7 @@ impl OomGroups {
         }
     }
 
-    /// Includes a running container.
+    /// Starts to watch the cgroup of a running container, unless it is already watched.
     pub(super) fn watch_running_container(&self, container: &Container) {
         let is_known = self
             .groups
@@ -80,13 +87,14 @@ impl OomGroups {
         }
     }
 
-    /// Keeps the switch on in all cgroups. Returns only if inotify fails.
+    /// Keeps `memory.oom.group` set in all watched cgroups. Returns only if inotify fails.
     pub(super) async fn run(&self) -> io::Error {
         let mut watches = HashSet::new();
         loop {
             let needed = self.ensure_oom_group_everywhere();
             for &watch in watches.difference(&needed) {
-                // Only some kernels end the watch with the cgroup.
+                // Remove the watch explicitly, because only some kernels remove it together with
+                // the cgroup.
                 let _ = inotify::remove_watch(&self.inotify, watch);
             }
             watches = needed;
@@ -113,17 +121,20 @@ impl OomGroups {
 
     fn add(&self, id: &str, dir: PathBuf, expected_since: Option<Instant>) {
         let mut groups = self.groups.lock();
-        // A container that has survived a kill under an earlier agent keeps running.
+        // Ignore the OOM kills that happened before now, so that a container that survived one
+        // under an earlier agent keeps running.
         let kills = groups.get(id).map_or_else(|| count_oom_kills(&dir), |known| known.kills);
         groups.insert(id.to_owned(), WatchedCgroup { dir, kills, expected_since });
         self.added.notify_one();
     }
 
-    /// Sets all switches and forgets removed cgroups. Returns the watches that are needed.
+    /// Sets `memory.oom.group` in all watched cgroups, and forgets the cgroups that were removed.
+    /// Returns the inotify watches that are still needed.
     fn ensure_oom_group_everywhere(&self) -> HashSet<i32> {
         let mut watches = HashSet::new();
         self.groups.lock().retain(|id, group| {
-            // Watched first, so that no change after the check is missed.
+            // Add the watches before checking the file, so that no change after the check is
+            // missed.
             if let Some(parent) = group.expected_since.and(group.dir.parent()) {
                 watches.extend(inotify::add_watch(&self.inotify, parent, WatchFlags::CREATE));
             }
@@ -147,7 +158,8 @@ impl OomGroups {
 }
 
 impl WatchedCgroup {
-    /// Turns the switch on, and completes a kill that happened while it was off.
+    /// Sets `memory.oom.group` to 1. If an OOM kill happened while it was 0, kills the container's
+    /// remaining processes.
     fn ensure_oom_group(&self) -> io::Result<()> {
         let oom_group_file = self.dir.join(OOM_GROUP_FILE);
         if fs::read_to_string(&oom_group_file)?.trim() == "1" {
@@ -157,7 +169,8 @@ impl WatchedCgroup {
         if count_oom_kills(&self.dir) > self.kills {
             let processes = fs::read_to_string(self.dir.join("cgroup.procs"))?;
             for pid in processes.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)) {
-                // It may have ended with the first one.
+                // Ignore errors, because this process may have exited when an earlier one was
+                // killed.
                 let _ = kill_process(pid, Signal::KILL);
             }
         }
@@ -165,7 +178,7 @@ impl WatchedCgroup {
     }
 }
 
-/// OOM kills in a cgroup, without those in containers that are nested in it.
+/// Returns the number of OOM kills in the cgroup `dir`, not counting kills in nested cgroups.
 fn count_oom_kills(dir: &Path) -> u64 {
     let events = fs::read_to_string(dir.join("memory.events.local")).unwrap_or_default();
     events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)
@@ -180,7 +193,7 @@ mod tests {
 
     use super::*;
 
-    /// Lets a cgroup appear at once with its files.
+    /// Creates a fake cgroup `c` atomically, so that it appears with all of its files.
     fn create_fake_cgroup(root: &Path, kills: u64, processes: &str) {
         let dir = root.join("files");
         let events = format!("oom 9\noom_kill {kills}\n");

@@ -1,7 +1,7 @@
 //! Finds OOM kills of containers in the kernel's log.
 //!
-//! Docker misses such a kill if systemd removes the empty cgroup before containerd has
-//! read its counters. The log is read only when a container has ended by SIGKILL.
+//! Docker misses an OOM kill if systemd removes the empty cgroup before containerd has read the
+//! cgroup's counters. The agent reads the log only when a container was terminated by SIGKILL.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,13 +10,13 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 
-/// Number of kills that are remembered; older ones are dropped.
+/// Maximum number of OOM kills that are remembered. Older kills are dropped.
 const MAX_REMEMBERED_KILLS: usize = 256;
 
-/// The kernel's log, as far as it is read.
+/// A reader of the kernel's log that remembers the OOM kills that it has read so far.
 pub(super) struct OomLog {
     log: BufReader<File>,
-    /// Names of the victims' cgroups, newest first.
+    /// The names of the cgroups in which processes were killed, newest first.
     kills: VecDeque<String>,
 }
 
@@ -26,7 +26,7 @@ impl OomLog {
         Ok(Self { log: BufReader::new(log.into()), kills: VecDeque::new() })
     }
 
-    /// Whether the kernel has killed a process of this container.
+    /// Returns whether the kernel's OOM killer has killed a process of the container `id`.
     pub(super) fn was_oom_killed(&mut self, id: &str) -> bool {
         for line in (&mut self.log).lines() {
             match line {
@@ -36,7 +36,8 @@ impl OomLog {
                         self.kills.truncate(MAX_REMEMBERED_KILLS);
                     }
                 }
-                // A broken pipe only reports that records were overwritten.
+                // `BrokenPipe` only means that the kernel has overwritten unread records, so
+                // continue after it. Stop at any other error.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => break,
                 Err(_) => {}
             }
@@ -45,8 +46,11 @@ impl OomLog {
     }
 }
 
-/// The name of the cgroup in a report of a kill, without its parents: nested cgroups do not
-/// count. The kernel limits the rate of reports of single processes, but not of groups.
+/// Returns the name of the affected cgroup if `line` reports an OOM kill.
+///
+/// Only the last part of the cgroup's path is returned, so that a kill in a nested cgroup does not
+/// count for the container. The kernel has two forms of report: one for a single process, which is
+/// rate-limited, and one for a whole group, which is not.
 fn parse_killed_cgroup(line: &str) -> Option<&str> {
     let (cgroup, _) = match line.split_once(",task_memcg=") {
         Some((_, rest)) => rest.split_once(",task=")?,

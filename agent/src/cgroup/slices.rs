@@ -1,5 +1,5 @@
-//! Manages slices over systemd's D-Bus API. Limits are set through systemd, because it
-//! overwrites changes to the cgroup files. Thin.
+//! A thin client that manages slices through systemd's D-Bus API. Limits must be set through
+//! systemd, because systemd overwrites direct changes to the cgroup files.
 
 use anyhow::Context as _;
 use futures::StreamExt;
@@ -18,11 +18,11 @@ pub struct Systemd {
     manager: Proxy<'static>,
 }
 
-/// One property of a unit.
+/// One property of a systemd unit, as its name and its value.
 type Property = (&'static str, Value<'static>);
 
 impl Systemd {
-    /// Connects to the bus at `address`, or to the system bus.
+    /// Connects to the bus at `address`, or to the system bus if `address` is `None`.
     pub async fn connect(address: Option<&str>) -> anyhow::Result<Self> {
         let bus: Connection = dbus::connect(address).await?;
         let manager = Proxy::new(
@@ -35,8 +35,8 @@ impl Systemd {
         Ok(Self { manager })
     }
 
-    /// Starts a slice with these limits, or updates a running one. It lasts until the
-    /// next boot at most.
+    /// Starts a slice with these limits, or updates the limits if the slice is already active. The
+    /// slice does not survive a reboot.
     pub async fn ensure(
         &self,
         slice: &str,
@@ -61,7 +61,7 @@ impl Systemd {
             .await
     }
 
-    /// Stops and thereby removes a slice. A missing one is fine.
+    /// Stops a slice, which also removes it. It is not an error if the slice does not exist.
     pub async fn stop(&self, slice: &str) -> anyhow::Result<()> {
         self.run_job("StopUnit", slice, &(slice, "replace")).await
     }
@@ -76,7 +76,7 @@ impl Systemd {
         unit.get_property::<String>("ActiveState").await.is_ok_and(|state| state == "active")
     }
 
-    /// Starts a job and waits until it is done.
+    /// Calls a systemd method that starts a job, and waits until the job has finished.
     async fn run_job<B>(&self, method: &str, slice: &str, body: &B) -> anyhow::Result<()>
     where
         B: serde::Serialize + zbus::zvariant::DynamicType,
@@ -108,19 +108,20 @@ impl Systemd {
     }
 }
 
-/// Whether the unit does not exist.
+/// Returns whether `error` says that the systemd unit does not exist.
 fn is_no_such_unit(error: &zbus::Error) -> bool {
     matches!(error, zbus::Error::MethodError(name, ..)
         if name.as_str() == "org.freedesktop.systemd1.NoSuchUnit")
 }
 
-/// The limits as systemd properties.
+/// Converts `limits` to the properties of a systemd slice. `unified` is the formula for CPU weights
+/// on cgroup v2, and `None` on cgroup v1.
 fn slice_properties(limits: &Limits, unified: Option<Conversion>) -> Vec<Property> {
     let number = |value: i64| u64::try_from(value).unwrap_or_default();
     let limit_or_infinity = |value: Option<i64>| Value::from(value.map_or(INFINITY, number));
     let shares = limits.cpu_shares.unwrap_or(1024);
-    // From microseconds per 100 ms to per second; systemd rounds to hundredths of a
-    // CPU.
+    // Convert the quota from microseconds per 100 ms to microseconds per second. Round it up to a
+    // hundredth of a CPU, which is the precision that systemd uses.
     let quota =
         limits.cpu_quota_us.map(|quota| (quota.saturating_add(999) / 1_000).saturating_mul(10_000));
     let cpu_weight = match unified {

@@ -1,45 +1,47 @@
-//! Grace periods of pods for a machine shutdown, by priority.
+//! Configures how much time pods get to stop when the machine shuts down, depending on their
+//! priority.
 
 use std::time::Duration;
 
 use skiff_api::pod::SYSTEM_CRITICAL;
 
-/// Grace periods by pod priority. Pods of the lowest rank end first.
+/// The grace periods for a shutdown of the machine, by pod priority. The pods with the lowest
+/// priority are stopped first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GracePeriods {
-    /// Ordered by priority.
+    /// The groups of pods, in order of increasing priority.
     ranks: Vec<Rank>,
 }
 
-/// Pods that end at the same time.
+/// A range of pod priorities whose pods are stopped at the same time during a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rank {
-    /// The lowest priority of the rank. The lowest rank also includes all pods below
-    /// it.
+    /// The lowest pod priority that belongs to this rank. Pods whose priority is below that of
+    /// every rank belong to the lowest rank.
     pub priority: i32,
-    /// Time for its pods to end.
+    /// The time that the pods of this rank get to stop.
     pub grace: Duration,
 }
 
 /// Reasons why grace periods are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GraceError {
-    /// Critical pods get more than the total.
+    /// The grace period for critical pods is longer than the total grace period.
     #[error("critical pods cannot have {critical:?} of {total:?} to shut down in")]
     TooMuchForCritical {
-        /// Grace period for all pods.
+        /// The total grace period for all pods.
         total: Duration,
-        /// Part of it for critical pods.
+        /// The part of the total grace period that is reserved for critical pods.
         critical: Duration,
     },
-    /// Two grace periods for one priority.
+    /// This priority was given more than one grace period.
     #[error("priority {0} has two grace periods")]
     Twice(i32),
 }
 
 impl GracePeriods {
-    /// Divides `total`: its last part, `critical`, is for pods of priority 2000000000
-    /// and above.
+    /// Divides the grace period `total` into two ranks. The last part, of length `critical`, is for
+    /// pods with a priority of 2000000000 or more. The rest is for all other pods.
     pub fn new(total: Duration, critical: Duration) -> Result<Self, GraceError> {
         let others = total
             .checked_sub(critical)
@@ -50,7 +52,7 @@ impl GracePeriods {
         ])
     }
 
-    /// One grace period for each rank.
+    /// Creates grace periods from a list of ranks. Fails if two ranks have the same priority.
     pub fn by_priority(ranks: impl IntoIterator<Item = Rank>) -> Result<Self, GraceError> {
         let mut ranks: Vec<_> = ranks.into_iter().collect();
         ranks.sort_by_key(|rank| rank.priority);
@@ -60,7 +62,7 @@ impl GracePeriods {
         }
     }
 
-    /// The ranks, lowest priority first.
+    /// Returns the ranks, with the lowest priority first.
     pub fn ranks(&self) -> &[Rank] {
         &self.ranks
     }
@@ -75,7 +77,8 @@ impl GracePeriods {
         self.total().is_zero()
     }
 
-    /// Shortens the periods to `limit` in total, starting with the lowest priority.
+    /// Returns grace periods that last at most `limit` in total. The time is taken from the lowest
+    /// priorities first.
     pub(crate) fn shortened_to(&self, limit: Duration) -> Self {
         let mut remaining = limit;
         let mut ranks = self.ranks.clone();

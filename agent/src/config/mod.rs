@@ -18,74 +18,79 @@ use thresholds::Thresholds;
 /// Settings of one agent.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Name of the Node object. Default of the CLI: the host name.
+    /// The name of the Node object. The CLI uses the host name by default.
     pub node_name: String,
-    /// The node's addresses, the primary first; see [`crate::address`]. Default: loopback.
+    /// The node's IP addresses, with the primary family first; see [`crate::address`]. Default: the
+    /// loopback address.
     pub node_ips: Ips,
-    /// Data directory. Pod files are in `pods/UID`.
+    /// The data directory. The files of each pod are in its subdirectory `pods/UID`.
     pub data_dir: PathBuf,
-    /// Identifies this installation's containers on a shared Docker; see
+    /// The ID that tells this installation's containers apart from others in the same Docker; see
     /// [`instance_of`].
     pub instance: String,
     /// Docker's socket. Default: `/var/run/docker.sock`.
     pub docker_socket: PathBuf,
-    /// Listening address for logs and exec. Default: `0.0.0.0:10250`.
+    /// The address on which the agent serves logs and exec. Default: `0.0.0.0:10250`.
     pub listen: SocketAddr,
     /// Address of the cluster DNS. Default: 10.96.0.10.
     pub cluster_dns: IpAddr,
     /// Domain of the cluster DNS. Default: `cluster.local`.
     pub cluster_domain: String,
-    /// Network of all pods. Default: 10.244.0.0/16.
+    /// The address ranges of all pods in the cluster. Default: 10.244.0.0/16.
     pub cluster_cidr: Cidrs,
     /// Additional labels of the Node object.
     pub node_labels: BTreeMap<String, String>,
-    /// Taints of the Node object when it is created, as `key=value:Effect`.
+    /// The taints with which the Node object is created, each in the form `key=value:Effect`.
     pub register_taints: Vec<String>,
     /// Directory of static pod manifests. Default: none.
     pub static_pods: Option<PathBuf>,
-    /// Extended resources by name.
+    /// The quantities of the extended resources that the node offers, by resource name.
     pub extended_resources: BTreeMap<String, String>,
-    /// Directory with the machine's `proc` and `sys`, for hardware detection. Default:
-    /// `/`; tests use fake machines.
+    /// The directory that contains the machine's `proc` and `sys`, from which the agent detects
+    /// hardware. Default: `/`. Tests set it to a directory that imitates a machine.
     pub hardware_root: PathBuf,
-    /// The cluster's CA in PEM. It authenticates clients of the agent, and pods get it
-    /// as `ca.crt`.
+    /// The cluster's CA certificate in PEM format. The agent verifies its clients with this
+    /// certificate, and gives it to pods as `ca.crt`.
     pub server_ca_pem: String,
-    /// Limit of processes and threads per pod; `None` for no limit. Default: none.
+    /// Maximum number of processes and threads in each pod, or `None` for no limit. Default: no
+    /// limit.
     pub pod_pids: Option<i64>,
-    /// Limit of processes and threads per container; `None` for no limit. Default: a
-    /// quarter of the machine's maximum, so that a fork bomb leaves room for others.
+    /// Maximum number of processes and threads in each container, or `None` for no limit. Default:
+    /// a quarter of the machine's maximum, so that a fork bomb cannot use up all process IDs.
     pub container_pids: Option<i64>,
-    /// Grace periods for a machine shutdown. Default: zero, which disables graceful
-    /// shutdown.
+    /// The grace periods that pods get when the machine shuts down. Default: zero, which disables
+    /// graceful shutdown.
     pub shutdown: GracePeriods,
     /// Directory of logind's settings. Default: `/etc/systemd/logind.conf.d`.
     pub logind_conf_dir: PathBuf,
-    /// Eviction thresholds.
+    /// The levels of free memory, disk space and process IDs below which pods are evicted.
     pub thresholds: Thresholds,
     /// Disk usage at which unused images are removed.
     pub image_gc: GcThresholds,
-    /// Resources reserved for the system, by name.
+    /// The quantities that are reserved for the system and not available to pods, by resource name.
     pub reserved: BTreeMap<String, Quantity>,
-    /// Largest number of pods. Default: 110.
+    /// Maximum number of pods on the node. Default: 110.
     pub max_pods: u32,
-    /// Duration of the node's lease, which is renewed four times within it. Default: 40
-    /// s.
+    /// The duration of the node's Lease. The agent renews the Lease four times within this
+    /// duration. Default: 40 seconds.
     pub lease_duration: Duration,
 }
 
-/// The kernel's treatment of containers. Not part of [`Config`], which other crates build by
-/// literal.
+/// Options for the seccomp profiles, OOM kills and sysctls of containers.
+///
+/// They are not part of [`Config`], because other crates build that type with a struct literal, and
+/// a new field would break them.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct ContainerOptions {
     /// Whether a container without a seccomp profile gets `RuntimeDefault` instead of
     /// `Unconfined`. Default: true.
     pub seccomp_default: bool,
-    /// Whether an OOM kill on cgroup v2 spares the container's other processes. Default: false.
+    /// If true, an OOM kill on cgroup v2 kills only one process instead of the whole container.
+    /// Default: false.
     pub single_process_oom_kill: bool,
-    /// Sysctls that pods may set besides the safe ones: names, or prefixes that end in `*`.
-    /// Default: none.
+    /// The sysctls that pods may set in addition to the safe ones. Each entry is a name, or a
+    /// prefix that ends in `*`. Default: none.
     pub allowed_unsafe_sysctls: &'static [String],
 }
 
@@ -95,15 +100,15 @@ impl Default for ContainerOptions {
     }
 }
 
-/// Disk usage at which unused images are removed.
+/// The thresholds of disk usage that control the garbage collection of unused images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcThresholds {
     /// Image garbage collection starts at this usage, in percent. Default: 85.
     pub high_percent: u8,
-    /// It stops at this usage, in percent. Default: 80.
+    /// Image garbage collection stops at this disk usage, in percent. Default: 80.
     pub low_percent: u8,
-    /// Shortest time since an image's last use before it may be removed; a starting pod
-    /// may need a newer one. Default: two minutes.
+    /// Minimum time since an image's last use before the image may be removed. A pod that is
+    /// starting may still need a more recently used image. Default: two minutes.
     pub least_age: Duration,
 }
 
@@ -114,7 +119,7 @@ impl Default for GcThresholds {
 }
 
 impl Config {
-    /// Defaults for a node of this name.
+    /// Returns the default configuration for a node with this name and data directory.
     pub fn new(node_name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         let data_dir = data_dir.into();
         Self {
@@ -145,20 +150,21 @@ impl Config {
         }
     }
 
-    /// The directory of one pod's files.
+    /// Returns the directory that contains the files of the pod `uid`.
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.data_dir.join("pods").join(uid)
     }
 
-    /// The labels of all containers of this node.
+    /// Returns the labels that every container of this node has.
     pub(crate) fn container_labels(&self) -> BTreeMap<String, String> {
         crate::runtime::labels::of_node(&self.instance, &self.node_name)
     }
 
-    /// The UIDs of pods that have a directory. It is named like a UID or has a pod's hosts
-    /// file; others are not Skiff's.
+    /// Returns the UIDs of the pods that have a directory under `pods`. A directory counts only if
+    /// its name looks like a UID or it contains a pod's hosts file. Other directories do not belong
+    /// to Skiff.
     pub(crate) fn pods_with_files(&self) -> Vec<String> {
-        // Without the directory there are no pods.
+        // If the directory `pods` cannot be read, assume that there are no pods.
         let entries = std::fs::read_dir(self.data_dir.join("pods")).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let is_pod = |name: &String| {
@@ -169,7 +175,8 @@ impl Config {
     }
 }
 
-/// The machine's maximum of processes and threads, limited by process ids and memory.
+/// Returns the machine's maximum number of processes and threads. This is the smaller of `pid_max`
+/// and `threads-max`, which depends on the amount of memory.
 pub(crate) fn machine_pid_limit() -> Option<i64> {
     let files = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let read = |file| std::fs::read_to_string(file).ok()?.trim().parse().ok();

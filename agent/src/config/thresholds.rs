@@ -1,31 +1,32 @@
-//! Eviction thresholds: defaults and flag syntax.
+//! Defines the default eviction thresholds, and parses the flags that change them.
 //!
-//! The syntax is the kubelet's: `memory.available<100Mi,nodefs.available<10%`. `nodefs`
-//! is the file system of the data directory, `imagefs` that of Docker.
+//! The syntax is the same as the kubelet's: `memory.available<100Mi,nodefs.available<10%`. `nodefs`
+//! is the file system of the data directory, and `imagefs` is Docker's file system.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skiff_api::quantity::Quantity;
 
-/// Shortest grace period of an evicted pod, and that of a hard threshold; as in the
-/// kubelet.
+/// The shortest grace period of an evicted pod, as in the kubelet. A pod that is evicted for a hard
+/// threshold always gets this grace period.
 pub const EVICTION_GRACE: Duration = Duration::from_secs(1);
-/// Default threshold of available memory; as in the kubelet.
+/// The default eviction threshold for available memory. The kubelet has the same default.
 const MEMORY_LEFT_BYTES: u64 = 100 << 20;
-/// Default threshold of a disk: the smaller of a share in percent and an amount. The
-/// kubelet has only the share, which would call a terabyte disk full with a hundred
-/// gigabytes left.
+/// The default eviction threshold for a disk is the smaller of this percentage and
+/// `DISK_LEFT_BYTES`. The kubelet uses only the percentage, so it treats a disk of one terabyte as
+/// full when a hundred gigabytes are still free.
 const DISK_LEFT_PERCENT: f64 = 10.0;
 const DISK_LEFT_BYTES: u64 = 5 << 30;
 /// Default threshold of free inodes, in percent.
 const INODES_LEFT_PERCENT: f64 = 5.0;
 /// Default threshold of free process ids, in percent.
 const PIDS_LEFT_PERCENT: f64 = 5.0;
-/// Time for which a node condition outlasts the shortage; the kubelet's default.
+/// Time for which a node's pressure condition remains set after the shortage is over. This is the
+/// kubelet's default.
 const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(5 * 60);
 
-/// The fault in the value of an eviction flag.
+/// The reason why the value of an eviction flag is invalid.
 #[derive(Debug, thiserror::Error)]
 enum FlagError {
     #[error("{0:?} is not one of {names}", names = Signal::ALL.map(Signal::name).join(", "))]
@@ -42,25 +43,26 @@ enum FlagError {
     Twice(&'static str),
 }
 
-/// Measured resources, the most urgent first.
+/// An eviction signal, which is a resource whose free amount the agent measures. The most urgent
+/// signal comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Signal {
-    /// `memory.available`.
+    /// The available memory (`memory.available`).
     Memory,
-    /// `nodefs.available`.
+    /// The free space on the data directory's file system (`nodefs.available`).
     Nodefs,
-    /// `nodefs.inodesFree`.
+    /// The free inodes on the data directory's file system (`nodefs.inodesFree`).
     NodefsInodes,
-    /// `imagefs.available`.
+    /// The free space on Docker's file system (`imagefs.available`).
     Imagefs,
-    /// `imagefs.inodesFree`.
+    /// The free inodes on Docker's file system (`imagefs.inodesFree`).
     ImagefsInodes,
-    /// `pid.available`.
+    /// The free process IDs (`pid.available`).
     Pids,
 }
 
 impl Signal {
-    /// All signals.
+    /// All eviction signals, with the most urgent first.
     pub const ALL: [Self; 6] = [
         Self::Memory,
         Self::Nodefs,
@@ -70,7 +72,7 @@ impl Signal {
         Self::Pids,
     ];
 
-    /// The signal's name in flags.
+    /// Returns the name by which flags refer to this signal, such as `memory.available`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory.available",
@@ -88,21 +90,21 @@ impl Signal {
     }
 }
 
-/// An amount or a share of the total.
+/// The value of a threshold, as an absolute amount or as a percentage of the resource's capacity.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Bound {
-    /// Bytes, files or process ids.
+    /// An absolute number of bytes, inodes or process IDs.
     Amount(u64),
-    /// Percent of the total.
+    /// A percentage of the resource's capacity.
     Percent(f64),
-    /// The smaller of a share and an amount.
+    /// A percentage of the capacity or an absolute amount, whichever is smaller.
     PercentUpTo(f64, u64),
 }
 
 impl Bound {
-    /// The amount for this total.
+    /// Returns the threshold as an absolute amount, for a resource with the given `capacity`.
     pub fn of(self, capacity: u64) -> u64 {
-        // Above 2^53 bytes the result is rounded.
+        // The calculation uses `f64`, so the result is rounded for capacities above 2^53.
         let share = |percent: f64| (capacity as f64 * percent / 100.0) as u64;
         match self {
             Self::Amount(amount) => amount,
@@ -121,37 +123,40 @@ impl Bound {
         bytes.map(Self::Amount).ok_or_else(|| FlagError::Amount(text.to_owned()))
     }
 
-    /// Whether the threshold is active. As in the kubelet, 0 and 100% disable it.
+    /// Returns whether the threshold is enabled. As in the kubelet, the values 0 and 100% disable a
+    /// threshold.
     pub(crate) fn is_enabled(self) -> bool {
         !matches!(self, Self::Amount(0))
             && !matches!(self, Self::Percent(share) if share <= 0.0 || share >= 100.0)
     }
 }
 
-/// Thresholds by signal.
+/// The value of a threshold for each eviction signal.
 pub type Bounds = BTreeMap<Signal, Bound>;
-/// Grace periods by signal.
+/// For each eviction signal, the time for which its soft threshold must be crossed before pods are
+/// evicted.
 pub type Graces = BTreeMap<Signal, Duration>;
 
-/// Reads `memory.available<100Mi,nodefs.available<10%`.
+/// Parses a list of eviction thresholds, such as `memory.available<100Mi,nodefs.available<10%`.
 pub fn read_thresholds(text: &str) -> Result<Bounds, String> {
     parse_signal_list(text, '<', "memory.available<100Mi", Bound::parse)
         .map_err(|error| error.to_string())
 }
 
-/// Reads `memory.available=200Mi,nodefs.available=5%`.
+/// Parses a list of minimum amounts to reclaim, such as
+/// `memory.available=200Mi,nodefs.available=5%`.
 pub fn read_reclaims(text: &str) -> Result<Bounds, String> {
     parse_signal_list(text, '=', "nodefs.available=500Mi", Bound::parse)
         .map_err(|error| error.to_string())
 }
 
-/// Reads `memory.available=1m30s`.
+/// Parses a list of grace periods for soft thresholds, such as `memory.available=1m30s`.
 pub fn read_graces(text: &str) -> Result<Graces, String> {
     parse_signal_list(text, '=', "memory.available=1m30s", parse_duration)
         .map_err(|error| error.to_string())
 }
 
-/// Reads `90s`, `1m30s` or `2h`.
+/// Parses a duration such as `90s`, `1m30s` or `2h`.
 pub fn read_duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|error| error.to_string())
 }
@@ -182,18 +187,20 @@ fn parse_signal_list<T>(
 /// Eviction thresholds and how the node reacts to them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Thresholds {
-    /// Thresholds that evict at once.
+    /// Thresholds that cause an eviction as soon as they are crossed.
     pub hard: Bounds,
-    /// Thresholds that evict after a grace period.
+    /// Thresholds that cause an eviction only if they stay crossed for a grace period.
     pub soft: Bounds,
     /// Grace periods of the soft thresholds.
     pub soft_grace: Graces,
-    /// Largest grace period, in seconds, of pods that are evicted for a soft threshold;
-    /// negative for the pod's own. Default: 0, which means one second.
+    /// The maximum grace period, in seconds, of a pod that is evicted for a soft threshold. If it
+    /// is negative, the pod's own grace period applies. Default: 0, which gives the pod one second.
     pub soft_pod_grace: i64,
-    /// Additional amount to reclaim before a shortage is over.
+    /// For each signal, the amount that must be free in addition to the threshold before a shortage
+    /// counts as over.
     pub reclaim: Bounds,
-    /// Time for which a node condition outlasts the shortage. Default: 5 min.
+    /// Time for which a node's pressure condition remains set after the shortage is over. Default:
+    /// 5 minutes.
     pub transition: Duration,
 }
 
@@ -221,12 +228,14 @@ impl Default for Thresholds {
 }
 
 impl Thresholds {
-    /// Grace period for an evicted pod whose spec asks for `requested`.
+    /// Returns the grace period for an evicted pod whose spec has the grace period `requested`.
+    /// `is_hard` tells whether a hard threshold caused the eviction.
     pub fn pod_grace(&self, is_hard: bool, requested: Duration) -> Duration {
         if is_hard {
             return EVICTION_GRACE;
         }
-        // A negative value means no limit.
+        // If `soft_pod_grace` is negative, the conversion fails, and the pod's own grace period
+        // applies.
         let maximum = u64::try_from(self.soft_pod_grace).map_or(requested, Duration::from_secs);
         maximum.min(requested).max(EVICTION_GRACE)
     }

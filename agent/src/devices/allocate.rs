@@ -1,7 +1,8 @@
-//! Assigns devices to the containers of a pod. Pure.
+//! Chooses the devices for the containers of a pod, without any I/O.
 //!
-//! The pod as a whole gets no more devices than the scheduler counted for it: later
-//! containers reuse those of an init container, while a sidecar keeps its own.
+//! The pod as a whole must not get more devices than the scheduler counted for it. Therefore later
+//! containers reuse the devices of an init container. A sidecar keeps running, so its devices are
+//! not reused.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +10,26 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use serde::{Deserialize, Serialize};
 use skiff_api::pod::{is_sidecar, parse_quantity, spec};
 
-/// Devices of a pod: ids by resource, by container.
+/// The devices of a pod. The outer map has an entry for each container, and the inner map lists the
+/// device IDs for each resource.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Allocation(BTreeMap<String, BTreeMap<String, Vec<String>>>);
 
 impl Allocation {
-    /// Whether no container has a device.
+    /// Returns true if no container of the pod has a device.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The devices of one container.
+    /// Returns the device IDs of one container by resource name, or `None` if the container has no
+    /// devices.
     pub fn of(&self, container: &str) -> Option<&BTreeMap<String, Vec<String>>> {
         self.0.get(container)
     }
 
-    /// Ids of the devices of one resource, possibly with duplicates.
+    /// Returns the IDs of the pod's devices of one resource. An ID appears several times if several
+    /// containers use the device.
     pub(super) fn ids_of(&self, resource: &str) -> Vec<String> {
         self.0
             .values()
@@ -35,13 +39,14 @@ impl Allocation {
             .collect()
     }
 
-    /// Ids of all devices, possibly with duplicates.
+    /// Returns the IDs of all of the pod's devices. An ID appears several times if several
+    /// containers use the device.
     pub fn ids(&self) -> impl Iterator<Item = &str> {
         self.0.values().flat_map(BTreeMap::values).flatten().map(String::as_str)
     }
 }
 
-/// Too few free devices.
+/// The error for a container that requests more devices than are free.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "Allocate failed due to requested number of devices unavailable for {resource}. Requested: {asked}, Available: {free}, which is unexpected"
@@ -51,15 +56,15 @@ pub struct Short {
     pub resource: String,
     /// Number of devices that a container requests.
     pub asked: usize,
-    /// Number of devices available to it.
+    /// The number of devices that are available to the container.
     pub free: usize,
 }
 
-/// Assigns devices from `free`, by resource. Resources that are not in `free` are
-/// ignored.
+/// Chooses devices for each container of the pod. `free` lists the IDs of the free devices for each
+/// resource. Requests for resources that are not in `free` are ignored.
 pub fn allocate(pod: &Pod, mut free: BTreeMap<String, Vec<String>>) -> Result<Allocation, Short> {
     let mut allocation = Allocation::default();
-    // Devices of ended init containers.
+    // The devices of init containers, which later containers can reuse.
     let mut reusable: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let spec = spec(pod);
     let inits = spec.init_containers.iter().flatten().map(|init| (init, !is_sidecar(init)));
@@ -87,7 +92,8 @@ pub fn allocate(pod: &Pod, mut free: BTreeMap<String, Vec<String>>) -> Result<Al
     Ok(allocation)
 }
 
-/// Numbers of devices that a container requests. For devices, requests equal limits.
+/// Returns the name and the requested number of each extended resource of a container. For these
+/// resources, the request always equals the limit.
 pub(super) fn requested_device_counts(
     container: &Container,
 ) -> impl Iterator<Item = (String, usize)> {

@@ -1,5 +1,5 @@
-//! Tests GPU requests on a real Docker: an engine of its own, with a program in place
-//! of NVIDIA's hook and a fake machine.
+//! Tests GPU requests against a real Docker. Each test starts a private Docker daemon, and uses a
+//! script instead of NVIDIA's hook and fake files instead of real GPUs.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -15,20 +15,20 @@ use crate::config::Config;
 use crate::runtime::docker::Docker;
 use crate::runtime::{ContainerSpec, DeviceRequest, Runtime, labels, sandbox_image};
 
-/// Time-out for the engine's answers.
+/// Maximum time for the test's Docker daemon to start responding.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Docker serves GPUs if it finds this program.
+/// Docker offers NVIDIA GPUs if it finds an executable with this name in its `PATH`.
 const HOOK: &str = "nvidia-container-runtime-hook";
 
-/// An engine with its own directory; it stops when this is dropped.
+/// A Docker daemon that has its own temporary directory. It is stopped when this value is dropped.
 struct PrivateDocker {
     dir: tempfile::TempDir,
     process: Child,
 }
 
 impl PrivateDocker {
-    /// Starts an engine, with or without the hook in its `PATH`. `None` if the user
-    /// skips these tests.
+    /// Starts a Docker daemon. If `hook` is true, NVIDIA's hook is in the daemon's `PATH`. Returns
+    /// `None` if the user has chosen to skip these tests.
     async fn start(hook: bool) -> Option<Self> {
         let path = std::env::var("PATH").unwrap_or_default();
         if skipped(ROOT) || skipped(DOCKER) || skipped(FAKE_GPUS) {
@@ -41,12 +41,13 @@ impl PrivateDocker {
         if hook {
             write_hook(&bin, &path_of("seen"));
         }
-        // The machine's settings, such as its image store, may contradict the flags.
+        // Use an empty configuration, because the machine's settings, such as its image store, may
+        // conflict with the flags below.
         std::fs::write(path_of("daemon.json"), "{}").unwrap();
         let flag = |name: &str, value: PathBuf| format!("--{name}={}", value.display());
         let name = dir.path().file_name().unwrap().to_string_lossy().replace('.', "");
-        // In its own network namespace: a Docker without a bridge removes the bridge of
-        // the machine's Docker.
+        // Run the daemon in its own network namespace. Otherwise, `--bridge=none` would make it
+        // remove the bridge of the machine's Docker.
         let process = Command::new("unshare")
             .args(["--net", "dockerd"])
             .arg(flag("config-file", path_of("daemon.json")))
@@ -56,7 +57,8 @@ impl PrivateDocker {
                 format!("--host=unix://{}", path_of("sock").display()),
             ])
             .args(["--bridge=none", "--iptables=false", "--ip-forward=false", "--ip-masq=false"])
-            // Works on every file system, including that of another Docker.
+            // The `vfs` driver works on every file system, even inside a container of another
+            // Docker.
             .arg("--storage-driver=vfs")
             .args([format!("--containerd-namespace=skiff{name}")])
             .args([format!("--containerd-plugins-namespace=skiff{name}-plugins")])
@@ -85,7 +87,8 @@ impl PrivateDocker {
         Docker::new(self.dir.path().join("sock"))
     }
 
-    /// The offers of a machine with two GPUs.
+    /// Simulates a machine with two GPUs, and returns the devices that the agent would offer with
+    /// this Docker.
     async fn offers(&self) -> Offers {
         write_fake_nvidia_files(self.dir.path(), &["GPU-a", "GPU-b"]);
         let config = Config::new("n", self.dir.path());
@@ -144,7 +147,8 @@ async fn docker_serves_gpus_with_the_hook() {
     docker.start(&id).await.unwrap();
     docker.remove(&id).await.unwrap();
     let seen = std::fs::read_to_string(engine.dir.path().join("seen")).unwrap();
-    // Docker 28 also sets the variable for the trial container, which asks for no GPU.
+    // Docker 28 also sets the variable for the container with which the agent tests for GPU
+    // support, although that container requests no GPU.
     let seen = seen.trim_start_matches("NVIDIA_VISIBLE_DEVICES=void\n");
     assert_eq!(seen, "NVIDIA_VISIBLE_DEVICES=GPU-b\n");
 }

@@ -1,19 +1,20 @@
 //! Detects the machine's GPUs from `/proc` and `/sys`.
 //!
-//! NVIDIA's driver describes each GPU in
-//! `/proc/driver/nvidia/gpus/ADDRESS/information`; AMD's adds files to the PCI device
-//! in `/sys`. A GPU without a driver is of no use to a container and is not counted,
-//! but it still gets a PCI label.
+//! NVIDIA's driver describes each GPU in `/proc/driver/nvidia/gpus/ADDRESS/information`. AMD's
+//! driver adds files to the PCI device in `/sys`. A container cannot use a GPU without a driver, so
+//! such a GPU is not counted, but the node still gets a PCI label for it.
 //!
-//! The labels are those of GPU Feature Discovery and of AMD's node labeller.
+//! The node labels have the same names as those of NVIDIA's GPU Feature Discovery and of AMD's node
+//! labeller.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// The vendor id and driver of AMD GPUs.
+/// The PCI vendor ID and the name of the kernel driver of AMD GPUs.
 const AMD: (&str, &str) = ("0x1002", "amdgpu");
-/// Placeholder in the UUID of an NVIDIA GPU that was never used.
+/// The driver shows this character instead of the UUID's digits if an NVIDIA GPU has never been
+/// used.
 const UUID_PLACEHOLDER: char = '?';
 
 /// The GPUs of one machine.
@@ -27,19 +28,19 @@ pub struct Facts {
     pub amd: Vec<Gpu>,
 }
 
-/// One GPU.
+/// The facts that the driver reports about one GPU.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gpu {
     /// The model's name.
     pub model: Option<String>,
-    /// Identifies the GPU independently of its slot.
+    /// A unique ID that remains the same if the GPU moves to another PCI slot.
     pub uuid: Option<String>,
-    /// Memory of the GPU in bytes; unknown for NVIDIA.
+    /// The GPU's memory in bytes. It is always `None` for NVIDIA GPUs.
     pub memory_bytes: Option<u64>,
 }
 
 impl Facts {
-    /// Reads the machine whose `/proc` and `/sys` are below `root`.
+    /// Detects the GPUs from the directories `proc` and `sys` below `root`.
     pub fn read(root: &Path) -> Self {
         let version = fs::read_to_string(root.join("proc/driver/nvidia/version"));
         Self {
@@ -55,7 +56,7 @@ impl Facts {
         }
     }
 
-    /// Node labels for the GPUs.
+    /// Returns the node labels that describe the GPUs.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = BTreeMap::new();
         let mut put = |name: &str, value: Option<String>| {
@@ -91,8 +92,8 @@ fn subdirectories(dir: &Path) -> impl Iterator<Item = std::path::PathBuf> {
     found.into_iter()
 }
 
-/// Parses the information file of an NVIDIA GPU; `None` for one that the driver
-/// excludes.
+/// Parses the `information` file of an NVIDIA GPU. Returns `None` if the driver has excluded the
+/// GPU from use.
 fn parse_nvidia_gpu(information: &str) -> Option<Gpu> {
     let field = |name: &str| {
         let fields = information.lines().filter_map(|line| line.split_once(':'));
@@ -110,7 +111,8 @@ fn parse_nvidia_gpu(information: &str) -> Option<Gpu> {
     })
 }
 
-/// The PCI device, if it is a GPU or accelerator with AMD's driver.
+/// Reads the PCI device in `dir`. Returns `None` unless the device is a GPU or an accelerator that
+/// uses AMD's driver.
 fn read_amd_gpu(dir: &Path) -> Option<Gpu> {
     let read = |name: &str| {
         let text = fs::read_to_string(dir.join(name)).ok()?;
@@ -128,8 +130,9 @@ fn read_amd_gpu(dir: &Path) -> Option<Gpu> {
     })
 }
 
-/// The version in `NVRM version: NVIDIA UNIX x86_64 Kernel Module  535.104.05  …`:
-/// the first word that is numbers with dots between them.
+/// Extracts the driver's version from a line such as `NVRM version: NVIDIA UNIX x86_64 Kernel
+/// Module  535.104.05  …`. The version is the first word that consists of numbers separated by
+/// dots.
 fn driver_version(text: &str) -> Option<String> {
     let first = text.lines().next()?;
     let is_version =
@@ -137,16 +140,16 @@ fn driver_version(text: &str) -> Option<String> {
     first.split_whitespace().find(is_version).map(str::to_owned)
 }
 
-/// A model's name as a label value, with dashes for spaces.
+/// Converts a GPU's model name to a label value, in which dashes replace the spaces.
 fn product_label_value(model: &str) -> Option<String> {
     let words: Vec<_> = model.split_whitespace().collect();
     label_value(&words.join("-"))
 }
 
-/// Longest value of a label.
+/// Maximum length of a label value in Kubernetes.
 const MAX_LABEL_VALUE_LENGTH: usize = 63;
 
-/// Converts text to a valid label value; `None` when no character is left.
+/// Converts `text` to a valid label value. Returns `None` if the value would be empty.
 pub(crate) fn label_value(text: &str) -> Option<String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let text: String = text
@@ -162,7 +165,7 @@ pub(crate) fn label_value(text: &str) -> Option<String> {
 pub(crate) mod tests {
     use super::*;
 
-    /// Writes the files of a machine with NVIDIA GPUs of these UUIDs.
+    /// Writes fake driver files below `root`, for a machine that has NVIDIA GPUs with these UUIDs.
     pub(crate) fn write_fake_nvidia_files(root: &Path, uuids: &[&str]) {
         let driver = root.join("proc/driver/nvidia");
         for (slot, uuid) in uuids.iter().enumerate() {

@@ -1,16 +1,18 @@
-//! Assigns GPUs and the devices of plug-ins to containers.
+//! Assigns GPUs, and the devices of device plug-ins, to containers.
 //!
-//! [`facts`] detects the machine's GPUs, [`offer`] finds out which of them the runtime
-//! can give to a container, and how; [`allocate`] assigns them and is pure. [`Devices`]
-//! tracks the assignments: offered devices are part of the node's capacity as
-//! `nvidia.com/gpu` or `amd.com/gpu`, an admitted pod is allocated whole devices, and
-//! its containers get them by device requests.
+//! - [`facts`] detects the machine's GPUs.
+//! - [`offer`] finds out which of these GPUs the runtime can give to a container, and how.
+//! - [`allocate`] chooses the GPUs for a pod, without any I/O.
+//! - [`Devices`] tracks the assignments.
 //!
-//! Assignments are stored only on the containers. Each carries its pod's allocation as
-//! a label, so a restarted agent reads it back before it admits pods.
+//! The offered GPUs are part of the node's capacity, as `nvidia.com/gpu` or `amd.com/gpu`. An
+//! admitted pod gets whole devices, which its containers receive through Docker's device requests.
 //!
-//! Parts of a GPU, device health and other hardware need a device plug-in; see `plugin`. One
-//! for the resource of the built-in GPUs takes it over.
+//! Assignments are stored only in Docker. A pod's sandbox has the pod's allocation in a label, and
+//! a restarted agent reads the labels back before it admits pods.
+//!
+//! Sharing a GPU, device health and other hardware need a device plug-in; see `plugin`. If a
+//! plug-in registers for the resource of the built-in GPUs, the plug-in takes over that resource.
 
 pub mod allocate;
 pub mod facts;
@@ -38,11 +40,11 @@ use crate::runtime::{Container, DeviceRequest, labels};
 
 /// Environment variable that tells NVIDIA's tools which GPUs a container sees.
 pub const VISIBLE: &str = "NVIDIA_VISIBLE_DEVICES";
-/// Value of [`VISIBLE`] for no GPU and no driver. Without it, an image that sets `all` would see
-/// every GPU if NVIDIA's runtime is Docker's default.
+/// The value of [`VISIBLE`] that gives a container no GPU and no driver. If NVIDIA's runtime is
+/// Docker's default, an image that sets the variable to `all` would otherwise see every GPU.
 const NO_VISIBLE_GPUS: &str = "void";
 
-/// The devices of a node and their assignments.
+/// Tracks the devices of a node, and the pods to which they are assigned.
 #[derive(Debug, Default)]
 pub struct Devices {
     offers: Offers,
@@ -52,61 +54,67 @@ pub struct Devices {
     pub(crate) plugins: Arc<plugin::Plugins>,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// Unwind safety is part of this type's public API. It must be implemented explicitly, because the
+// mutex of `parking_lot` does not implement it.
 impl std::panic::UnwindSafe for Devices {}
 impl std::panic::RefUnwindSafe for Devices {}
 
-/// The devices of one pod.
+/// The devices that are assigned to one pod.
 #[derive(Debug, Default)]
 struct AssignedDevices {
     allocation: Allocation,
-    /// Whether the pod is ending, so that its devices will soon be free.
+    /// Whether the pod is terminating, which means that its devices will soon be free.
     is_terminating: bool,
 }
 
-/// Reasons why a pod cannot have its devices.
+/// The reasons why the devices that a pod requests cannot be assigned to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// Pods that keep running have them.
+    /// There are too few devices, even after the terminating pods have released theirs.
     Short(Short),
-    /// Pods that are ending still have them.
+    /// There will be enough devices when the terminating pods have released theirs.
     NotYet,
 }
 
-/// The devices of one container.
+/// The runtime settings that give one container access to its devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Granted {
-    /// Device requests to the runtime.
+    /// The device requests to pass to the container runtime.
     pub requests: Vec<DeviceRequest>,
-    /// Value of [`VISIBLE`]; `None` on a node without NVIDIA GPUs.
+    /// The value for the environment variable [`VISIBLE`]. It is `None` on a node without NVIDIA
+    /// GPUs.
     pub visible: Option<String>,
 }
 
-/// Whether a resource is a GPU that nodes offer.
+/// Returns whether `resource` is the name of a GPU resource, such as `nvidia.com/gpu`.
 pub fn is_gpu(resource: &str) -> bool {
     resource.split_once('/').is_some_and(|(_, class)| class == offer::GPU_CLASS)
 }
 
 impl Devices {
-    /// Tracks these offers, all free.
+    /// Starts to track the devices in `offers`. At first, all of them are free.
     pub fn new(offers: Offers) -> Self {
         Self { offers, ..Self::default() }
     }
 
-    /// Like [`Self::new`], with the plug-ins' assignments from the data directory.
+    /// Works like [`Self::new`], and also loads the saved assignments of device plug-ins from the
+    /// data directory.
     pub(crate) fn open(config: &Config, offers: Offers) -> Self {
         let plugins = Arc::new(plugin::Plugins::open(config, &offers));
         Self { plugins, ..Self::new(offers) }
     }
 
-    /// Number of built-in devices by resource.
+    /// Returns the number of built-in devices for each resource. Built-in devices are the GPUs that
+    /// need no plug-in.
     pub fn capacity(&self) -> BTreeMap<String, Quantity> {
         let count = |pool: &Pool| Quantity(pool.ids.len().to_string());
         self.offers.pools.iter().map(|(name, pool)| (name.clone(), count(pool))).collect()
     }
 
-    /// Adopts the devices in the label of a pod's sandbox. A pod without one has ended, and
-    /// keeps none. Other containers inherit their image's labels, which may say anything.
+    /// Restores a pod's device assignment from the label of the pod's sandbox.
+    ///
+    /// A pod without a sandbox has finished, and keeps no devices. The labels of other containers
+    /// are not trusted, because a container inherits arbitrary labels from its image.
     pub fn adopt(&self, uid: &str, containers: &[Container]) {
         let sandboxes = containers
             .iter()
@@ -122,7 +130,7 @@ impl Devices {
         }
     }
 
-    /// Reserves the devices that the pod requests. It keeps those that it has.
+    /// Reserves the devices that the pod requests. If the pod already has devices, it keeps them.
     pub fn allocate(&self, pod: &Pod) -> Result<(), Refused> {
         let mut assignments = self.assignments.lock();
         if assignments.contains_key(uid(pod)) {
@@ -156,14 +164,14 @@ impl Devices {
         }
     }
 
-    /// Marks the pod as ending.
+    /// Records that the pod is terminating, so that new pods can wait for its devices.
     pub fn ends(&self, uid: &str) {
         if let Some(assigned) = self.assignments.lock().get_mut(uid) {
             assigned.is_terminating = true;
         }
     }
 
-    /// Releases the devices of an ended pod.
+    /// Releases the devices of a pod whose containers have stopped.
     pub fn release(&self, uid: &str) {
         self.plugins.release(uid);
         if self.assignments.lock().remove(uid).is_some() {
@@ -171,8 +179,8 @@ impl Devices {
         }
     }
 
-    /// The allocation as a label for the pod's sandbox; `None` for a pod without
-    /// devices.
+    /// Returns the pod's allocation as JSON, to be stored in a label of the pod's sandbox. Returns
+    /// `None` if the pod has no devices.
     pub fn label(&self, pod: &Pod) -> Option<String> {
         let assignments = self.assignments.lock();
         assignments
@@ -180,11 +188,13 @@ impl Devices {
             .and_then(|assigned| serde_json::to_string(&assigned.allocation).ok())
     }
 
-    /// The devices of one container. Waits until ending pods have released them.
+    /// Returns the settings that give `container` its devices. If terminating pods still use the
+    /// devices, waits until they are released.
     pub async fn grant(&self, pod: &Pod, container: &Spec) -> Result<Granted, String> {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
-            // Registers for notifications first, so that no release is missed.
+            // Register for the notification before trying to allocate, so that no release is
+            // missed.
             released.as_mut().enable();
             match self.allocate(pod) {
                 Ok(()) => break,

@@ -1,10 +1,12 @@
-//! Finds out which devices the runtime can give to a container, and how.
+//! Finds out which devices the container runtime can give to a container, and through which driver.
 //!
-//! Recent engines list the devices that they know by the Container Device Interface. No
-//! engine lists NVIDIA's own driver: an engine has it if the program
-//! `nvidia-container-runtime-hook` was in its `PATH` when it started. To find out, on a
-//! machine with such GPUs the agent starts a container of the sandbox image with a
-//! request for zero GPUs; the engine accepts it or reports that it has no such driver.
+//! Recent versions of Docker list the devices that they know through the Container Device Interface
+//! (CDI). But no version reports whether it has NVIDIA's own device driver. Docker has that driver
+//! if `nvidia-container-runtime-hook` was in its `PATH` when it started.
+//!
+//! On a machine with NVIDIA GPUs, the agent therefore starts a test container from the sandbox
+//! image, with a request for zero GPUs. Docker either accepts the request, or reports that it has
+//! no such driver.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +16,14 @@ use super::facts::Facts;
 use crate::config::Config;
 use crate::runtime::{ContainerSpec, DeviceRequest, Runtime, RuntimeError, labels, sandbox_image};
 
-/// Device driver that NVIDIA's hook serves.
+/// The name of Docker's device driver that uses NVIDIA's hook.
 pub const NVIDIA: &str = "nvidia";
-/// Device driver for requests by CDI name.
+/// The name of Docker's device driver for devices that are requested by their Container Device
+/// Interface (CDI) name.
 pub(super) const CDI: &str = "cdi";
 /// Resource name of NVIDIA GPUs.
 const NVIDIA_GPU: &str = "nvidia.com/gpu";
-/// Device class that is offered, for any vendor.
+/// The only class of CDI devices that the node offers. The vendor does not matter.
 pub(super) const GPU_CLASS: &str = "gpu";
 /// Docker's error message for an unknown driver.
 const NO_DRIVER: &str = "could not select device driver";
@@ -28,24 +31,25 @@ const NO_DRIVER: &str = "could not select device driver";
 /// The devices that a node offers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Offers {
-    /// Devices by resource.
+    /// The offered devices, by resource name.
     pub pools: BTreeMap<String, Pool>,
-    /// Whether the machine has NVIDIA GPUs. Then every container must state which it
-    /// sees, or an engine with NVIDIA's runtime as default may show all of them.
+    /// Whether the machine has NVIDIA GPUs. If so, every container must be told which GPUs it may
+    /// see. Otherwise, a Docker whose default runtime is NVIDIA's may show all GPUs to the
+    /// container.
     pub nvidia: bool,
 }
 
-/// The devices of one resource.
+/// The devices that a node offers under one resource name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pool {
-    /// The driver for device requests.
+    /// The name of Docker's device driver through which containers request these devices.
     pub driver: &'static str,
-    /// Device ids, as that driver knows them.
+    /// The IDs of the devices, in the form that `driver` expects.
     pub ids: Vec<String>,
 }
 
-/// Detects the devices that the runtime serves. Skips resources that `config` names as
-/// extended resources: the user counts those.
+/// Detects the devices that the runtime can give to containers. A resource is skipped if `config`
+/// lists it as an extended resource, because the user then specifies its quantity.
 pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offers {
     let known = match runtime.version().await {
         Ok(version) => version.devices,
@@ -76,10 +80,10 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
     Offers { pools, nvidia: !facts.nvidia.is_empty() }
 }
 
-/// Groups CDI names such as `nvidia.com/gpu=0` by resource.
+/// Groups CDI device names such as `nvidia.com/gpu=0` by their resource.
 ///
-/// One device can have several names; those that do not depend on the slot take
-/// precedence. `all` is not a device.
+/// One device can have several names. Names that contain a UUID are preferred, because they do not
+/// depend on the PCI slot. The name `all` is skipped, because it is not a single device.
 fn group_cdi_devices(cdi_names: &[String]) -> BTreeMap<String, Pool> {
     let mut kinds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for name in cdi_names {
@@ -101,19 +105,22 @@ fn group_cdi_devices(cdi_names: &[String]) -> BTreeMap<String, Pool> {
     kinds.into_iter().map(|(kind, devices)| (kind.to_owned(), pool(kind, devices))).collect()
 }
 
-/// UUIDs, or the driver's indexes while a UUID is unknown.
+/// Returns the UUIDs of the NVIDIA GPUs. If any UUID is unknown, returns the driver's index of each
+/// GPU instead.
 fn nvidia_ids(facts: &Facts) -> Vec<String> {
     let uuids: Option<Vec<String>> = facts.nvidia.iter().map(|gpu| gpu.uuid.clone()).collect();
     uuids.unwrap_or_else(|| (0..facts.nvidia.len()).map(|number| number.to_string()).collect())
 }
 
-/// Whether the runtime accepts a request to NVIDIA's driver.
+/// Starts a test container to find out whether the runtime accepts a device request for NVIDIA's
+/// driver.
 async fn supports_nvidia_driver(
     runtime: &dyn Runtime,
     config: &Config,
 ) -> Result<bool, RuntimeError> {
     let mut labels = config.container_labels();
-    // Labelled as a sandbox without a pod, so that it is not measured.
+    // Label the container as a sandbox without a pod, so that the agent does not measure its
+    // resource usage.
     labels.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
     let spec = ContainerSpec {
         name: format!("skiff_{}_devices_{}", config.instance, config.node_name),
@@ -124,7 +131,7 @@ async fn supports_nvidia_driver(
         devices: vec![DeviceRequest { driver: NVIDIA.into(), ids: Vec::new() }],
         ..ContainerSpec::default()
     };
-    // Left over from an agent that was killed.
+    // Remove any test container that an earlier agent left behind when it was killed.
     runtime.remove(&spec.name).await?;
     let id = runtime.create(&spec).await?;
     let started = runtime.start(&id).await;

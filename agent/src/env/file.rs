@@ -1,13 +1,13 @@
-//! Parses environment files, for `fileKeyRef`. Pure.
+//! Parses the environment files that `fileKeyRef` refers to. This module does no I/O.
 //!
-//! A file consists of lines `NAME='value'`, empty lines, and comments after `#`. The
-//! text between the quotes is taken literally and may span several lines; a shell that
-//! sources the file gets the same value.
+//! A file consists of lines of the form `NAME='value'`, empty lines, and comments that start with
+//! `#`. The text between the quotes is taken literally, and may span several lines. A shell that
+//! sources the file gets the same values.
 
 use super::EnvError;
 
-/// The value of `key` in the file `text`; `None` when it is missing. Lines after it are
-/// not checked.
+/// Returns the value of `key` in the environment file `text`, or `None` if the key is missing. The
+/// syntax of the lines after the key is not checked.
 pub(super) fn find_value(text: &str, key: &str) -> Result<Option<String>, EnvError> {
     let mut rest = text;
     let mut line = 0;

@@ -1,7 +1,9 @@
-//! Environment variables of a container, and `$(NAME)` in commands. Pure.
+//! Computes the environment variables of a container, and expands `$(NAME)` in commands. This
+//! module does no I/O.
 //!
-//! Later entries win: services first, then `envFrom` in order, then `env`. A reference
-//! sees only variables that are defined before it.
+//! The variables of Services are defined first, then those of `envFrom` in order, and then those of
+//! `env`. A later definition overrides an earlier one. A reference such as `$(NAME)` sees only the
+//! variables that are defined before it.
 
 mod file;
 
@@ -17,38 +19,41 @@ use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE};
 use skiff_api::pod::{parse_quantity, spec};
 use skiff_api::quantity::Quantity as Amount;
 
-/// Objects that variables come from. `None` stands for an object that the API does not
-/// have.
+/// The objects and facts from which environment variables get their values. In the maps, `None`
+/// means that the object does not exist in the API.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// Config maps named by the container.
+    /// The ConfigMaps that the container refers to, by name.
     pub config_maps: BTreeMap<String, Option<Arc<ConfigMap>>>,
-    /// Secrets named by the container.
+    /// The Secrets that the container refers to, by name.
     pub secrets: BTreeMap<String, Option<Arc<Secret>>>,
-    /// The services of the pod's namespace, and `kubernetes` of `default`.
+    /// The Services in the pod's namespace, and the Service `kubernetes` in the namespace
+    /// `default`.
     pub services: Vec<Arc<Service>>,
     /// Addresses of the node.
     pub host_ips: Vec<String>,
     /// Addresses of the pod.
     pub pod_ips: Vec<String>,
-    /// Contents of files in volumes that variables refer to, or the error.
+    /// The files in volumes that variables refer to. Each entry has the file's content, or the
+    /// error from reading it.
     pub files: BTreeMap<FileKey, EnvFile>,
-    /// The node's allocatable resources, which stand for limits that a container does
+    /// The node's allocatable resources. They are used instead of the limits that a container does
     /// not set.
     pub allocatable: BTreeMap<String, Quantity>,
 }
 
-/// A file in a volume: the volume's name and the path in it.
+/// Identifies a file in a volume by the volume's name and the file's path within the volume.
 pub type FileKey = (String, String);
-/// The file's text, or an error message.
+/// The text of an environment file, or the error message if the file cannot be read.
 pub type EnvFile = Result<String, String>;
 
-/// An unresolvable reference. Users see the message.
+/// The error for a variable whose source cannot be resolved. The message is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct EnvError(pub String);
 
-/// All variables of `container`, in the order of definition.
+/// Returns the names and values of all environment variables of `container`, in the order in which
+/// they are defined.
 pub fn resolve(
     pod: &Pod,
     container: &Container,
@@ -74,7 +79,8 @@ pub fn resolve(
     Ok(env.entries)
 }
 
-/// Warnings for the variables that come from `binaryData`, which a kubelet does not read.
+/// Returns a warning for each variable that reads a key from a ConfigMap's `binaryData`. Skiff
+/// allows this, but the kubelet does not.
 pub(crate) fn binary_data_warnings(container: &Container, sources: &Sources) -> Vec<String> {
     let warnings = container.env.iter().flatten().filter_map(|variable| {
         let key = variable.value_from.as_ref()?.config_map_key_ref.as_ref()?;
@@ -87,14 +93,16 @@ pub(crate) fn binary_data_warnings(container: &Container, sources: &Sources) -> 
     warnings.collect()
 }
 
-/// A key of `binaryData` as text, unless it has a zero byte, which no variable can hold.
+/// Returns the value of `key` in the ConfigMap's `binaryData` as text. Returns `None` if the key is
+/// missing, or if the value has a zero byte, which an environment variable cannot contain.
 fn binary_data_as_text(map: &ConfigMap, key: &str) -> Option<String> {
     let bytes = &map.binary_data.as_ref()?.get(key)?.0;
     (!bytes.contains(&0)).then(|| String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// Services whose variables the pod gets: those of its namespace, unless
-/// `enableServiceLinks` is false, and always that of the API server.
+/// Returns the Services for which the pod gets environment variables. The API server's Service is
+/// always included. The Services of the pod's namespace are included unless `enableServiceLinks` is
+/// false.
 fn visible_services<'a>(pod: &Pod, sources: &'a Sources) -> impl Iterator<Item = &'a Service> {
     let links = spec(pod).enable_service_links.unwrap_or(true);
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
@@ -106,7 +114,7 @@ fn visible_services<'a>(pod: &Pod, sources: &'a Sources) -> impl Iterator<Item =
     })
 }
 
-/// Adds all keys of a config map or secret that `envFrom` names.
+/// Adds a variable for each key of the ConfigMap or Secret that an `envFrom` entry refers to.
 fn add_env_from_variables(
     from: &EnvFromSource,
     sources: &Sources,
@@ -139,8 +147,8 @@ fn add_env_from_variables(
     Ok(())
 }
 
-/// The value of one variable with a `valueFrom`; `None` when it is optional and
-/// missing.
+/// Returns the value of a variable that has a `valueFrom`. Returns `None` if the source is optional
+/// and missing.
 fn resolve_value_from(
     pod: &Pod,
     container: &Container,
@@ -151,7 +159,8 @@ fn resolve_value_from(
     if let Some(field) = &from.field_ref {
         field_value(pod, field, sources).map(Some)
     } else if let Some(resource) = &from.resource_field_ref {
-        // In variables, but not in volumes, the pod's limits stand before the node's.
+        // If the container has no limit, a variable uses the pod's limit, and only then the node's
+        // allocatable amount. Downward API volumes do not use the pod's limit.
         let pod_limits =
             spec(pod).resources.as_ref().and_then(|resources| resources.limits.clone());
         let mut defaults = sources.allocatable.clone();
@@ -181,7 +190,10 @@ fn resolve_value_from(
     }
 }
 
-/// The value of a config map or secret key; `None` when it is optional and missing.
+/// Converts the lookup of a key in a ConfigMap or Secret into a value or an error. Returns `None`
+/// if the key is optional and missing.
+///
+/// `found` is `None` if the object is missing, and `Some(None)` if only the key is missing.
 fn key_lookup_result(
     found: Option<Option<String>>,
     optional: Option<bool>,
@@ -200,7 +212,8 @@ fn key_lookup_result(
     }
 }
 
-/// The value of a key in a file; `None` when it is optional and missing.
+/// Returns the value of `key` in an environment file. Returns `None` if the key is optional and
+/// missing.
 fn value_from_env_file(
     file: Option<&EnvFile>,
     key: &FileKeySelector,
@@ -223,7 +236,7 @@ fn value_from_env_file(
     }
 }
 
-/// The value of a pod field, as named by `fieldRef`.
+/// Returns the value of the pod field that a `fieldRef` selects.
 pub fn field_value(
     pod: &Pod,
     field: &ObjectFieldSelector,
@@ -264,7 +277,8 @@ pub fn field_value(
     Ok(value.unwrap_or_default())
 }
 
-/// A string literal of Go, whose readers do not know Rust's `\u{…}`.
+/// Quotes `text` as a Go string literal. Rust's quoting cannot be used, because parsers for Go's
+/// syntax do not understand `\u{…}`.
 fn quote_as_go_string(text: &str) -> String {
     let escape = |character: char| match character {
         '"' | '\\' | '\n' | '\r' | '\t' => character.escape_default().to_string(),
@@ -274,14 +288,14 @@ fn quote_as_go_string(text: &str) -> String {
     format!("\"{}\"", text.chars().map(escape).collect::<String>())
 }
 
-/// Splits `metadata.labels['key']`.
+/// Splits a field path such as `metadata.labels['key']` into the map's path and the key.
 fn split_subscript(path: &str) -> Option<(&str, &str)> {
     let (map, rest) = path.split_once("['")?;
     Some((map, rest.strip_suffix("']")?))
 }
 
-/// A container's request or limit, as named by `resourceFieldRef`. An unset limit
-/// defaults to the node's allocatable amount.
+/// Returns the container's request or limit that a `resourceFieldRef` selects. If a limit is not
+/// set, the amount from `allocatable` is used.
 pub fn resource_value(
     pod: &Pod,
     container: &Container,
@@ -315,16 +329,17 @@ pub fn resource_value(
         .map(Amount::millis)
         .filter(|divisor| *divisor > 0)
         .unwrap_or(1_000);
-    // Rounded up, so that a container never sees zero.
+    // Round up, so that a small amount does not appear to the container as zero.
     Ok((milli.div_euclid(divisor) + i64::from(milli.rem_euclid(divisor) != 0)).to_string())
 }
 
-/// Zero stands for no limit.
+/// Returns whether `limit` really limits something. A limit of zero means that there is no limit.
 fn is_nonzero_limit(limit: &Quantity) -> bool {
     parse_quantity(limit).is_some_and(|limit| limit.millis() > 0)
 }
 
-/// Adds the variables of a service, named as Docker links name them.
+/// Adds the variables for one Service, such as `NAME_SERVICE_HOST`. The names are compatible with
+/// those of Docker's container links.
 fn add_service_variables(service: &Service, env: &mut OrderedVariables) {
     let Some(service_spec) = &service.spec else { return };
     let Some(ip) = service_spec.cluster_ip.as_deref().filter(|ip| !ip.is_empty() && *ip != "None")
@@ -370,13 +385,13 @@ impl OrderedVariables {
     }
 }
 
-/// The value of the variable `name` in a resolved environment.
+/// Returns the value of the variable `name` from a list of resolved variables.
 pub(crate) fn variable_value(env: &[(String, String)], name: &str) -> Option<String> {
     env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
 }
 
-/// Replaces `$(NAME)` by its value. References to unknown names stay, and `$$` becomes
-/// `$`.
+/// Replaces each `$(NAME)` in `text` with the value that `get` returns. A reference to an unknown
+/// name is left unchanged, and `$$` becomes `$`.
 pub fn expand(text: &str, get: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;

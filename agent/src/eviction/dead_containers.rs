@@ -1,4 +1,4 @@
-//! Selects ended containers that can be removed to free disk space. Pure.
+//! Selects the exited containers that can be removed to free disk space. This module does no I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -8,8 +8,10 @@ use skiff_api::pod::{is_terminal_phase, uid};
 
 use crate::runtime::{Container, State, labels};
 
-/// Ids of containers that are kept only for their logs: all of terminal and `evicted` pods,
-/// and all but the newest of each name in other pods. That one holds the restart count.
+/// Returns the IDs of the exited containers that are kept only for their logs.
+///
+/// For a finished or `evicted` pod, these are all of its exited containers. For any other pod, the
+/// newest container of each name is kept, because it records the restart count.
 pub(super) fn removable_container_ids(
     containers: &[Container],
     pods: &[Arc<Pod>],

@@ -1,4 +1,5 @@
-//! Measures the pods that have disk limits: rarely, and only while there are any.
+//! Periodically measures the disk usage of the pods that have disk limits. While no pod has such a
+//! limit, nothing is measured.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,13 +21,15 @@ use crate::runtime::Runtime;
 
 /// Shortest time between two measurements.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
-/// Pause after a measurement, as a multiple of the time it took, so that directories
-/// with a million files do not keep the disk busy.
+/// The pause after a measurement is this many times as long as the measurement took. This prevents
+/// directories with a million files from keeping the disk busy.
 const PAUSE_FACTOR: u32 = 20;
-/// Limit of that pause, because a measurement also takes long while Docker is busy.
+/// The longest pause between two measurements. The limit is needed because a measurement is also
+/// slow when Docker is merely busy.
 const MAX_PAUSE: Duration = Duration::from_secs(120);
 
-/// Sends each pod that is beyond a limit, with the message for its eviction.
+/// Measures the pods in an endless loop. Sends each pod that exceeds a disk limit to `offenders`,
+/// with the message for its eviction.
 pub(super) async fn run(
     config: Config,
     runtime: Arc<dyn Runtime>,
@@ -55,7 +58,8 @@ async fn exceeded_limit_message(
     runtime: &dyn Runtime,
     pod: &Arc<Pod>,
 ) -> Option<String> {
-    // A pod cannot free what ended containers hold.
+    // Do not measure for ranking. That would count exited containers too, and a pod cannot free
+    // their disk space.
     let place =
         MeasuredParts { volumes: true, containers: pod_limit(pod).is_some(), for_ranking: false };
     match measure::disk_usage_by_pod(runtime, config, std::slice::from_ref(pod), Kind::Disk, place)

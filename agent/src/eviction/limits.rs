@@ -1,8 +1,9 @@
-//! Detects pods beyond their disk limits: `sizeLimit` of an emptyDir and limits of
-//! `ephemeral-storage`. Pure.
+//! Detects pods that exceed their disk limits, which are the `sizeLimit` of an `emptyDir` volume
+//! and the limits for `ephemeral-storage`. This module does no I/O.
 //!
-//! Writes are not limited; a pod that is found beyond a limit is evicted. Volumes in
-//! memory do not count, because the kernel limits their size.
+//! Nothing stops a pod from writing more than its limit. Instead, the pod is evicted when a
+//! measurement shows that it exceeds the limit. Volumes in memory are not checked, because the
+//! kernel limits their size.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -11,7 +12,8 @@ use skiff_api::messages::{EMPTY_DIR, EXCEEDED_ITS, EXCEEDS_THE};
 use super::rank::PodUse;
 use crate::pod::disk_limits::{container_limit, limit_bytes, limited_volumes, pod_limit};
 
-/// The message for the limit that the pod exceeds, as the kubelet words it.
+/// Returns the kubelet's eviction message for the first disk limit that the pod exceeds, or `None`
+/// if the pod is within all limits.
 pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
     for (volume, limit) in limited_volumes(pod) {
         if exceeds_limit(used.volumes.get(&volume.name).copied(), limit) {

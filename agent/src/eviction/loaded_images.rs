@@ -1,16 +1,19 @@
-//! Words the advice about loaded images for the messages of a node under disk pressure. Pure.
+//! Builds the advice that tells the user how to remove loaded images from a node that is under disk
+//! pressure.
 
 use super::rank::format_bytes;
 use crate::runtime::Image;
 
-/// Number of images that the advice names.
+/// Maximum number of images that the advice lists by name.
 const MAX_LISTED_IMAGES: usize = 3;
 
-/// The advice for the `unused` loaded images of a node, which are sorted with the largest first.
+/// Returns advice on removing the `unused` loaded images of a node, or `None` if there are no such
+/// images. `unused` must be sorted with the largest image first.
 ///
-/// The command has a placeholder instead of the images' names. An image without a container may
-/// be the only copy of what a CronJob or an evicted pod needs next, and the agent cannot know that.
-/// No image can have the name `IMAGE`, so the command removes nothing until the user has chosen.
+/// The suggested command contains the placeholder `IMAGE` instead of real image names. An unused
+/// image may be the only copy of an image that a CronJob or an evicted pod needs next, and the
+/// agent cannot know that. `IMAGE` is not a valid image name, so the command removes nothing until
+/// the user has chosen an image.
 pub(super) fn removal_advice(node: &str, unused: &[Image]) -> Option<String> {
     if unused.is_empty() {
         return None;

@@ -1,4 +1,4 @@
-//! Measures what each pod uses of a resource that runs short.
+//! Measures how much each pod uses of a resource that the node is short of.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,8 @@ use crate::tree_size::TreeSize;
 use crate::usage::Meter;
 use crate::volume::{run_blocking, volume_path};
 
-/// Memory in bytes, or number of processes, of running containers by pod UID.
+/// Returns the usage of each pod's running containers, by pod UID. The usage is the number of
+/// processes for [`Kind::Pids`], and otherwise the memory in bytes.
 pub(super) async fn memory_or_process_usage(
     meter: &Meter,
     kind: Kind,
@@ -36,18 +37,22 @@ pub(super) async fn memory_or_process_usage(
     Ok(uses)
 }
 
-/// Parts of a pod to measure.
+/// Selects the parts of a pod whose disk usage is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct MeasuredParts {
     pub(super) volumes: bool,
-    /// Writable layers and logs of containers.
+    /// Whether to measure the writable layers and the logs of containers.
     pub(super) containers: bool,
-    /// Also the parts that count against no limit: ended containers and anonymous volumes.
+    /// Whether to also measure exited containers and anonymous volumes. These count when pods are
+    /// ranked for eviction, but not against a pod's limits.
     pub(super) for_ranking: bool,
 }
 
-/// Disk use of `pods` by UID, in bytes, or in files for [`Kind::Inodes`]. Reads every
-/// directory in question, since the runtime counts only bytes of containers.
+/// Returns the disk usage of `pods` by UID. The usage is the number of files for [`Kind::Inodes`],
+/// and otherwise the number of bytes.
+///
+/// The function walks every relevant directory itself, because the runtime reports only the bytes
+/// of containers.
 pub(super) async fn disk_usage_by_pod(
     runtime: &dyn Runtime,
     config: &Config,
@@ -60,7 +65,8 @@ pub(super) async fn disk_usage_by_pod(
     for pod in pods {
         let Some(used) = uses.get_mut(uid(pod)) else { continue };
         if parts.containers {
-            // Lists only the pod's containers: listing one also inspects it.
+            // List only this pod's containers, because the runtime also inspects each container
+            // that it lists.
             let mut selector = config.container_labels();
             selector.insert(labels::POD_UID.into(), uid(pod).into());
             for container in runtime.list(&selector).await? {
@@ -81,7 +87,8 @@ pub(super) async fn disk_usage_by_pod(
                 used.volumes.insert(volume.name.clone(), amount);
             }
         }
-        // Containers write here as well: three files of /etc, and termination messages.
+        // Containers can also write to their termination messages and to three files in `/etc`,
+        // which are all stored in the pod's directory.
         used.files = directory_usage(dir.join("containers"), kind).await.unwrap_or_default();
         for file in ["etc-hosts", "resolv.conf", "hostname"] {
             let Ok(metadata) = tokio::fs::symlink_metadata(dir.join(file)).await else { continue };
@@ -91,7 +98,7 @@ pub(super) async fn disk_usage_by_pod(
     Ok(uses)
 }
 
-/// Bytes or files of one container.
+/// Returns the disk usage of one container, in files for [`Kind::Inodes`] and otherwise in bytes.
 async fn container_disk_usage(
     runtime: &dyn Runtime,
     container: &Container,
@@ -107,13 +114,15 @@ async fn container_disk_usage(
     Ok(taken)
 }
 
-/// Bytes or files in a directory. A pod that has not started or was removed has none.
+/// Returns the number of bytes or files in a directory. Returns `None` if the directory cannot be
+/// read, as when its pod has not started yet or was removed.
 async fn directory_usage(dir: PathBuf, kind: Kind) -> Option<u64> {
     let tree = run_blocking(move || TreeSize::measure(&dir)).await.ok()?;
     Some(if kind == Kind::Inodes { tree.files } else { tree.bytes })
 }
 
-/// Bytes of a container's layer and log, or files in its layer.
+/// Returns the bytes in a container's writable layer and log. For [`Kind::Inodes`], returns the
+/// number of files in the writable layer instead.
 async fn layer_and_log_usage(
     runtime: &dyn Runtime,
     container: &Container,
@@ -139,7 +148,8 @@ async fn layer_and_log_usage(
     }
 }
 
-/// The upper directory of the overlay at `/` in a process's `mountinfo`.
+/// Finds the directory of a container's writable layer in the `mountinfo` of its process. This is
+/// the `upperdir` of the overlay file system at `/`.
 fn writable_layer_path(mounts: &str) -> Option<&str> {
     let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
     root.split(',').find_map(|option| option.strip_prefix("upperdir="))

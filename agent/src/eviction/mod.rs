@@ -1,14 +1,16 @@
-//! Node-pressure eviction, and eviction of pods beyond their disk limits.
+//! Evicts pods when the node is short of a resource, or when a pod exceeds its disk limits.
 //!
-//! [`crate::config::thresholds`] define a shortage, [`rank`] selects the pod to evict,
-//! and [`limits`] finds pods beyond a limit; all are pure. The [`Evictor`] measures and
-//! tells the pod's worker, whose plan ends the pod. The node module measures resources
-//! with every heartbeat; the evictor acts on its result. It evicts one pod at a time,
-//! and selects the next after another measurement.
+//! [`crate::config::thresholds`] defines what a shortage is. [`rank`] selects the pod to evict, and
+//! [`limits`] detects pods that exceed a limit. None of these modules does I/O.
 //!
-//! When the runtime's disk is short of space, ended containers that are kept for their
-//! logs and unused images that Skiff pulled are removed before any pod is evicted.
-//! Loaded images are kept, so the messages tell the user how to remove them.
+//! The module `node` measures the free resources at every heartbeat, and the [`Evictor`] acts on
+//! the result. It measures the usage of each pod, and tells the worker of the selected pod to stop
+//! that pod. It evicts one pod at a time, and selects the next pod only after another measurement.
+//!
+//! If the runtime's disk is short of space, the evictor tries other steps before it evicts a pod.
+//! It removes exited containers that are kept only for their logs, and unused images that Skiff
+//! pulled. Images that the user loaded are never removed, so the messages tell the user how to
+//! remove them.
 
 mod dead_containers;
 mod limit_monitor;
@@ -47,10 +49,11 @@ use measure::MeasuredParts;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
 use skiff_clock::after;
 
-/// The signal in metrics for a pod that exceeds one of its own limits.
+/// The value of the metric label `eviction_signal` for a pod that is evicted because it exceeds one
+/// of its disk limits.
 const DISK_LIMIT_SIGNAL: &str = "ephemeralpodfs.limit";
-/// Time for an evicted pod to end after its grace period before another one is
-/// selected; as in the kubelet.
+/// Time that an evicted pod gets to stop, in addition to its grace period. After that, the next pod
+/// may be selected for eviction, as in the kubelet.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Evicts pods of one node.
@@ -63,23 +66,24 @@ pub struct Evictor {
     recorder: Recorder,
     /// The pod that was evicted last.
     victim: Option<Victim>,
-    /// UIDs of evicted pods. Their objects do not show it while the API is unavailable.
+    /// The UIDs of the evicted pods. They are recorded here, because a Pod object does not show the
+    /// eviction while the API server is unavailable.
     evicted: BTreeSet<String>,
-    /// Whether the last pass removed containers or images instead of a pod.
+    /// Whether the previous pass removed containers or images instead of evicting a pod.
     has_reclaimed: bool,
 }
 
 /// A pod that is being evicted.
 struct Victim {
     uid: String,
-    /// The node evicts no other pod before this time.
+    /// Until this time, the node evicts no other pod, unless this pod has stopped.
     deadline: Instant,
-    /// The pod's grace period.
+    /// The grace period that the pod got for its eviction.
     grace: Duration,
 }
 
 impl Evictor {
-    /// An evictor for the pods of these workers.
+    /// Creates an evictor for the pods that `workers` run.
     pub fn new(
         config: Config,
         runtime: Arc<dyn Runtime>,
@@ -106,14 +110,15 @@ impl Evictor {
         }
     }
 
-    /// Runs until cancelled. `pressures` changes with every measurement while a
-    /// resource runs short.
+    /// Evicts pods as needed, until `cancel` fires. While a resource is short, `pressures` receives
+    /// a new value after every measurement.
     pub async fn run(
         mut self,
         mut pressures: watch::Receiver<Pressures>,
         cancel: CancellationToken,
     ) {
-        // Checking disk limits can take minutes, so it runs beside the reaction to shortages.
+        // Checking disk limits can take minutes, so it runs concurrently with the handling of
+        // shortages.
         let (offenders_tx, mut offenders_rx) = mpsc::channel(1);
         let runtime = self.runtime.clone();
         let workers = self.workers.clone();
@@ -127,11 +132,13 @@ impl Evictor {
                     if let Some(shortage) = shortage && let Err(error) = self.relieve_shortage(&shortage).await {
                         warn!(%error, "cannot select a pod to evict");
                     }
-                    // A measurement taken meanwhile does not show what the pass has freed.
+                    // Skip any measurement that arrived during this pass, because it does not show
+                    // what the pass has freed.
                     self.has_reclaimed &= pressures.borrow_and_update().urgent.is_some();
                 }
                 Some((pod, message)) = offenders_rx.recv() => {
-                    // It may have ended during the measurement.
+                    // The pod may have finished during the measurement, so check that it can still
+                    // be evicted.
                     if self.workers.pods().iter().any(|current| uid(current) == uid(&pod) && is_evictable(current)) {
                         self.evict(&pod, DISK_LIMIT_SIGNAL, message, EVICTION_GRACE);
                     }
@@ -141,7 +148,8 @@ impl Evictor {
         }
     }
 
-    /// Frees unused images and containers, or evicts a pod.
+    /// Reacts to a shortage. First tries to free disk space by removing files, containers and
+    /// images, and otherwise evicts one pod.
     async fn relieve_shortage(&mut self, shortage: &Shortage) -> Result<()> {
         let kind = Kind::of(shortage.signal);
         let is_disk = matches!(kind, Kind::Disk | Kind::Inodes);
@@ -161,15 +169,15 @@ impl Evictor {
         };
         let removed =
             if place.containers { self.remove_unused_containers_and_images().await? } else { 0 };
-        // The next measurement shows whether this was enough. It is awaited only once,
-        // because a busy node always has something to remove.
+        // Wait for the next measurement to show whether the removal was enough. Do not wait twice
+        // in a row, because a busy node always has something to remove.
         self.has_reclaimed = removed > 0 && !self.has_reclaimed;
         if self.has_reclaimed {
             return Ok(());
         }
         let node = About::node(&self.config.node_name);
         let advice = if place.containers { self.advice_on_loaded_images().await } else { None };
-        // The node's Event has the advice too, because there may be no pod left to evict.
+        // Add the advice to the node's Event too, because there may be no pod left to evict.
         let mut message = format!("Attempting to reclaim {}", kind.resource());
         if let Some(advice) = &advice {
             message = format!("{message}. {advice}");
@@ -193,8 +201,8 @@ impl Evictor {
         Ok(())
     }
 
-    /// Tells how to remove the unused loaded images, if there are any. An error only leaves the
-    /// advice out, because it must not prevent an eviction.
+    /// Returns advice on how to remove unused images that the user loaded, or `None` if there are
+    /// no such images. An error is only logged, because it must not prevent an eviction.
     async fn advice_on_loaded_images(&self) -> Option<String> {
         match self.images.unused_loaded_images().await {
             Ok(unused) => loaded_images::removal_advice(&self.config.node_name, &unused),
@@ -205,8 +213,10 @@ impl Evictor {
         }
     }
 
-    /// Parts of a pod that are on the disk of a signal: volumes are on the agent's
-    /// disk, layers and logs of containers on the runtime's. Both may be the same.
+    /// Returns which parts of a pod are stored on the disk that `signal` measures.
+    ///
+    /// Volumes are on the disk of the data directory. The writable layers and logs of containers
+    /// are on the runtime's disk. These two may be the same disk.
     async fn pod_parts_on_disk(&self, signal: Signal) -> Result<MeasuredParts> {
         let root = self.runtime.version().await?.root_dir;
         let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
@@ -219,8 +229,8 @@ impl Evictor {
         })
     }
 
-    /// Removes ended containers that are kept for their logs, and unused images that
-    /// Skiff pulled. Returns the number of both.
+    /// Removes the exited containers that are kept only for their logs, and the unused images that
+    /// Skiff pulled. Returns the total number of removed containers and images.
     async fn remove_unused_containers_and_images(&self) -> Result<usize> {
         let selector = self.config.container_labels();
         let containers = self.runtime.list(&selector).await?;
@@ -246,9 +256,11 @@ impl Evictor {
         Ok(count)
     }
 
-    /// Removes the files of an evicted pod as soon as none of its containers runs. Its
-    /// worker does this only after the API has the final status, which takes too long
-    /// for a full disk while the API is unavailable. Returns whether there were files.
+    /// Removes the files of an evicted pod if none of its containers is running. Returns whether
+    /// any files were removed.
+    ///
+    /// The pod's worker removes the files only after the API server has accepted the pod's final
+    /// status. While the API server is unavailable, a node with a full disk cannot wait for that.
     async fn remove_evicted_files(&self, uid: &str) -> Result<bool> {
         let dir = self.config.pod_dir(uid);
         if !dir.exists() {
@@ -278,14 +290,16 @@ impl Evictor {
         Instant::now() < victim.deadline && self.workers.pods().iter().any(is_running_victim)
     }
 
-    /// Ends the grace period of a soft eviction when a hard threshold is crossed.
+    /// Shortens the grace period of the pod that is being evicted for a soft threshold, if a hard
+    /// threshold has now been crossed.
     fn shorten_grace(&mut self, shortage: &Shortage) {
         let Some(victim) = &mut self.victim else { return };
         let grace = self.config.thresholds.pod_grace(shortage.is_hard, victim.grace);
         if grace < victim.grace {
             victim.grace = grace;
             victim.deadline = after(Instant::now(), EVICTION_TIMEOUT.saturating_add(grace));
-            // The earlier message stays.
+            // The pod's worker keeps the message of the first eviction, so no new message is
+            // needed.
             let message = String::new();
             self.workers.disrupt(&victim.uid, Disruption::Evicted { message, grace });
         }
@@ -294,7 +308,8 @@ impl Evictor {
     fn evict(&mut self, pod: &Pod, signal: &str, message: String, grace: Duration) {
         let pods = self.workers.pods();
         self.evicted.retain(|known| pods.iter().any(|pod| uid(pod) == known));
-        // Without the API, an evicted pod keeps its files and is found again at every pass.
+        // Count each pod only once. While the API server is unavailable, an evicted pod keeps its
+        // files and is selected again in every pass.
         if self.evicted.insert(uid(pod).to_owned()) {
             EVICTIONS.add(&[("eviction_signal", signal)], 1);
             let deadline = after(Instant::now(), EVICTION_TIMEOUT.saturating_add(grace));

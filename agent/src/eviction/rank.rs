@@ -1,8 +1,13 @@
-//! Selects the pod to evict when a resource runs short, and words the message. Pure.
+//! Selects the pod to evict when the node is short of a resource, and builds the eviction message.
+//! This module does no I/O.
 //!
-//! The order is the kubelet's: first pods that exceed their requests, then by lower
-//! priority, then by the largest excess. The request of inodes is zero. For process
-//! ids only the last two apply.
+//! The order is the same as in the kubelet:
+//!
+//! 1. Pods that use more than they request come first.
+//! 2. Then pods with a lower priority come first.
+//! 3. Then pods whose usage exceeds their request by more come first.
+//!
+//! For inodes, every pod's request counts as zero. For process IDs, the first rule does not apply.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,28 +22,30 @@ use crate::node::{Kind, Shortage};
 /// A pod's use of one resource.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PodUse {
-    /// By container.
+    /// The usage of each container, by container name.
     pub containers: BTreeMap<String, u64>,
-    /// By volume.
+    /// The usage of each volume, by volume name.
     pub volumes: BTreeMap<String, u64>,
-    /// The pod's own files, such as its `/etc/hosts`.
+    /// The usage of the files that belong to the pod as a whole, such as its `/etc/hosts`.
     pub files: u64,
 }
 
 impl PodUse {
-    /// The sum.
+    /// Returns the pod's total usage, over all containers, volumes and files.
     pub fn total(&self) -> u64 {
         self.containers.values().chain(self.volumes.values()).chain([&self.files]).sum()
     }
 }
 
-/// The pod to evict for `kind`. `uses` is by UID; a missing pod uses nothing.
+/// Selects the pod to evict when the resource `kind` is short. `uses` contains each pod's usage by
+/// UID, and a pod without an entry counts as using nothing.
 pub fn victim<'a, P: AsRef<Pod>>(
     kind: Kind,
     pods: &'a [P],
     uses: &BTreeMap<String, PodUse>,
 ) -> Option<&'a Pod> {
-    // Includes deleted pods: others must not go for what one uses in its grace period.
+    // Terminating pods are candidates too. Otherwise, other pods would be evicted for the resources
+    // that a terminating pod uses during its grace period.
     let candidates =
         pods.iter().map(AsRef::as_ref).filter(|pod| !is_critical(pod) && !is_terminal(pod));
     candidates.min_by_key(|pod| {
@@ -59,7 +66,8 @@ pub fn victim<'a, P: AsRef<Pod>>(
     })
 }
 
-/// The pod's request; `None` for resources that cannot be requested.
+/// Returns the amount of the resource `kind` that the pod requests, or `None` if pods cannot
+/// request this resource.
 fn requested_amount(kind: Kind, pod: &Pod) -> Option<i64> {
     match kind {
         Kind::Memory | Kind::Disk => {
@@ -70,7 +78,7 @@ fn requested_amount(kind: Kind, pod: &Pod) -> Option<i64> {
     }
 }
 
-/// The message for the pod's status and event, as the kubelet words it.
+/// Returns the eviction message for the pod's status and Event, in the kubelet's wording.
 pub fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
     let Shortage { signal, least, left, .. } = *shortage;
     let kind = Kind::of(signal);
@@ -106,7 +114,7 @@ pub fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
     text
 }
 
-/// Formats bytes as a quantity.
+/// Formats a number of bytes as a Kubernetes quantity, such as `100Mi`.
 pub(super) fn format_bytes(amount: u64) -> String {
     Quantity::from_bytes(i64::try_from(amount).unwrap_or(i64::MAX)).to_string()
 }

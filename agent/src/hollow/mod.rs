@@ -1,14 +1,15 @@
-//! Hollow nodes: many nodes in one process, which run nothing and only report.
+//! Simulates many nodes in one process. These hollow nodes run no containers, and only report a
+//! status.
 //!
-//! Schedulers and controllers see thousands of nodes on a machine that could run a few.
-//! Pods become Running and Ready as soon as they are bound, those of Jobs then succeed,
-//! and a deleted pod is gone at once.
+//! In this way, the scheduler and the controllers see thousands of nodes on a machine that could
+//! run only a few real ones. A pod becomes Running and Ready as soon as it is bound, and the pod of
+//! a Job then succeeds. A deleted pod is removed immediately.
 //!
-//! Writes Nodes, their leases and the status of their pods, as real agents do. The
-//! status comes from the same function ([`crate::pod::status`]).
+//! Like real agents, hollow nodes write their Nodes, their Leases and the status of their pods. The
+//! pod status is computed by the same code ([`crate::pod::status`]).
 //!
-//! A renewal costs the masters a write. So these leases last for minutes, and are
-//! renewed a few hundred at a time, which the store syncs to disk together.
+//! Each renewal of a Lease costs the masters a write. Therefore the Leases of hollow nodes last for
+//! minutes. They are renewed in batches of a few hundred, which the store syncs to disk together.
 
 mod node;
 mod pod;
@@ -38,27 +39,31 @@ use self::pod::{PodAddressAllocator, PodReport, plan_report};
 use crate::node::new_lease;
 use crate::pod::api::{delete_object, write_status};
 
-/// Requests at a time.
+/// Maximum number of concurrent requests that register nodes or report their status.
 const CONCURRENCY: usize = 64;
-/// Reports of pods at a time. Real nodes take their time to start containers, so that in a
-/// burst the bindings come first; so they do here.
+/// Maximum number of concurrent reports about pods. Real nodes need time to start containers, so in
+/// a burst of new pods the scheduler's bindings reach the API server first. This low limit has the
+/// same effect.
 const MAX_CONCURRENT_POD_REPORTS: usize = 8;
-/// Duration of a lease. The masters take a node for lost when its own lease is over.
+/// The duration of a hollow node's Lease. The masters consider a node lost when the duration in
+/// that node's Lease has passed.
 const LEASE_DURATION: Duration = Duration::from_secs(300);
-/// Time in which all leases are renewed once.
+/// The period in which every Lease is renewed once.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(100);
-/// Number of renewals in that time, each of an equal part of the leases.
+/// The Leases are renewed in this number of equal batches, which are spread over the renewal
+/// period.
 const RENEWAL_BATCHES: u32 = 20;
 /// Delay before a failed request is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Time for which the pod of a Job runs.
+/// The time for which the pod of a Job appears to run before it succeeds.
 const JOB_RUN_TIME: Duration = Duration::from_secs(1);
 
 /// Runs `count` hollow nodes until cancelled.
 pub async fn run(client: Client, count: u32, cancel: CancellationToken) {
     let nodes = HollowNodes { client, count: count.min(MAX_NODES) };
     let work = async {
-        // Pods may be bound to the first nodes while others register.
+        // Handle pods from the start, because pods may be bound to the first nodes while the other
+        // nodes still register.
         tokio::join!(nodes.run_pods(), async {
             nodes.register_all().await;
             info!(nodes = nodes.count, "hollow nodes registered");
@@ -96,7 +101,8 @@ impl HollowNodes {
         .await;
     }
 
-    /// Creates a node and its lease. Those of an earlier start are brought up to date.
+    /// Creates one Node and its Lease. If they already exist from an earlier start, they are
+    /// updated instead.
     async fn register_one(&self, number: u32) -> kube::Result<()> {
         let name = name(number);
         let now = Timestamp::now();
@@ -116,7 +122,8 @@ impl HollowNodes {
         }
     }
 
-    /// Reports the node as ready; `None` if it is gone.
+    /// Reports the node as ready, and returns the updated Node. Returns `None` if the Node was
+    /// deleted.
     async fn report_ready(&self, number: u32) -> kube::Result<Option<Node>> {
         let patch =
             Patch::Strategic(json!({ "status": ready_node_status(number, Timestamp::now()) }));
@@ -137,7 +144,8 @@ impl HollowNodes {
                     warn!(error = chain(&error), "leases not renewed, will be tried again");
                 }
             } else if has_missed_renewals {
-                // The masters may have marked the nodes as lost.
+                // Renewals work again, but the masters may have marked the nodes as lost in the
+                // meantime. Report all nodes as ready.
                 let all = stream::iter(1..=self.count).map(|number| self.report_ready(number));
                 let reported: Vec<_> = all.buffer_unordered(CONCURRENCY).collect().await;
                 has_missed_renewals = reported.iter().any(Result::is_err);
@@ -145,7 +153,8 @@ impl HollowNodes {
         }
     }
 
-    /// Renews a lease, or creates it again. A deleted node stays deleted.
+    /// Renews a node's Lease, or creates the Lease again if it is missing. If the Node itself was
+    /// deleted, nothing is created.
     async fn renew_lease(&self, number: u32) -> kube::Result<()> {
         let now = MicroTime(Timestamp::now());
         let patch = Patch::Merge(json!({ "spec": { "renewTime": now } }));
@@ -159,7 +168,7 @@ impl HollowNodes {
         self.leases().create(&PostParams::default(), &lease).await.map(drop)
     }
 
-    /// Reports the pods of all nodes.
+    /// Watches the pods on all hollow nodes, and reports their status. This function never returns.
     async fn run_pods(&self) {
         let bound = Config::default().fields("spec.nodeName!=");
         let mut pods = Reflector::new(Api::<Pod>::all(self.client.clone()), bound);
@@ -189,13 +198,14 @@ impl HollowNodes {
     }
 }
 
-/// Limits concurrent reports. Deletions do not queue behind the statuses of a burst.
+/// Limits the number of concurrent reports about pods. Deletions have a separate limit, so that
+/// they do not wait behind a burst of status updates.
 struct ReportLimits {
     statuses: Semaphore,
     deletions: Semaphore,
 }
 
-/// Sends a report until the API accepts it.
+/// Sends a report about a pod, and retries until the API server accepts it.
 async fn send_pod_report(client: Client, slots: Arc<ReportLimits>, pod: Pod, report: PodReport) {
     if matches!(report, PodReport::Completed(_)) {
         tokio::time::sleep(JOB_RUN_TIME).await;

@@ -1,4 +1,4 @@
-//! The Node object of a hollow node.
+//! Builds the Node object of a hollow node.
 
 use std::net::Ipv4Addr;
 
@@ -13,37 +13,40 @@ use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use crate::node::{KUBELET_VERSION, Pressures, conditions};
 use crate::runtime::sandbox_image::architecture;
 
-/// Maximum number of hollow nodes, limited by their pod addresses.
+/// Maximum number of hollow nodes. Each node needs a /24 of pod addresses, and the address range
+/// has room for this many.
 pub const MAX_NODES: u32 = 1 << 14;
 
 const PREFIX: &str = "hollow-";
-/// Zones over which the nodes are spread.
+/// The number of zones over which the hollow nodes are spread.
 const ZONES: u32 = 3;
-/// The first address of the pods: 100.64.0.0/10, which no cluster uses by default. Real
-/// agents set no routes to these nodes, since they have no address of their own.
+/// The first address of the range for the pods of hollow nodes. The range is 100.64.0.0/10, which
+/// no cluster uses by default. Real agents add no routes to hollow nodes, because hollow nodes have
+/// no node address.
 const POD_NETWORK: u32 = u32::from_be_bytes([100, 64, 0, 0]);
 const VOLUMES: &str = "/var/lib/skiff/volumes";
 const RESOURCES: [(&str, &str); 4] =
     [("cpu", "8"), ("memory", "32Gi"), ("ephemeral-storage", "100Gi"), ("pods", "110")];
 
-/// Name of a hollow node, by its number from 1.
+/// Returns the name of the hollow node with this number. The numbers start at 1.
 pub fn name(number: u32) -> String {
     format!("{PREFIX}{number}")
 }
 
-/// Number of the hollow node to which the pod is bound.
+/// Returns the number of the hollow node to which the pod is bound, or `None` if the pod is not on
+/// a hollow node.
 pub(super) fn hollow_node_number(pod: &Pod) -> Option<u32> {
     pod.spec.as_ref()?.node_name.as_ref()?.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// An address of a node's pods.
+/// Returns the address in the pod range of node `number` that has `last` as its last byte.
 pub(super) fn pod_address(number: u32, last: u8) -> Ipv4Addr {
     let network = number.saturating_sub(1).min(MAX_NODES) << 8;
     Ipv4Addr::from(POD_NETWORK | network | u32::from(last))
 }
 
-/// The Node object. It names its pod addresses, so that the masters assign none: the
-/// cluster's are enough for some hundred nodes.
+/// Builds the Node object of a hollow node. The object already has a podCIDR, so that the masters
+/// do not assign one. The cluster's own range is only large enough for a few hundred nodes.
 pub(super) fn new_node(number: u32, now: Timestamp) -> Node {
     let name = name(number);
     let zone = format!("zone-{}", number.saturating_sub(1) % ZONES + 1);
@@ -60,7 +63,8 @@ pub(super) fn new_node(number: u32, now: Timestamp) -> Node {
         metadata: ObjectMeta {
             name: Some(name),
             labels: Some(labels.into()),
-            // Claims are bound to volumes here, of which only the objects exist.
+            // This annotation lets claims be bound to local volumes on this node. Only the objects
+            // of these volumes exist, and no files.
             annotations: Some([(LOCAL_VOLUMES_DIR.to_owned(), VOLUMES.to_owned())].into()),
             ..ObjectMeta::default()
         },
@@ -73,7 +77,7 @@ pub(super) fn new_node(number: u32, now: Timestamp) -> Node {
     }
 }
 
-/// The status of a ready node.
+/// Returns the status of a hollow node, which is always ready.
 pub(super) fn ready_node_status(number: u32, now: Timestamp) -> NodeStatus {
     let resources = RESOURCES.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
     NodeStatus {

@@ -1,4 +1,5 @@
-//! Reports of hollow nodes about their pods. Pure.
+//! Decides what hollow nodes report about their pods, and assigns the pods' addresses. This module
+//! does no I/O.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,18 +16,19 @@ use crate::pod::status;
 use crate::probe::Health;
 use crate::runtime::{Container, State, labels};
 
-/// A report about a pod.
+/// The next change that a hollow node reports to the API server about a pod.
 #[derive(Debug, PartialEq)]
 pub(super) enum PodReport {
-    /// It runs.
+    /// The pod is running and has this status.
     Running(Box<PodStatus>),
-    /// It has done the work of its Job.
+    /// The pod belongs to a Job and has succeeded with this status.
     Completed(Box<PodStatus>),
-    /// It has ended after its deletion.
+    /// The pod was deleted and has stopped, so its object can be removed.
     Gone,
 }
 
-/// The next report about a pod, if one is due. `address` is for a pod without one.
+/// Returns the next report about a pod, or `None` if there is nothing new to report. `address` is
+/// used if the pod has no address yet.
 pub(super) fn plan_report(
     pod: &Pod,
     address: Option<Ipv4Addr>,
@@ -41,7 +43,8 @@ pub(super) fn plan_report(
     let changed_status = |has_finished| {
         let status =
             status::compute(pod, &simulate_containers(pod, address, has_finished, now), &[], now);
-        // The phase decides for a new pod; the full comparison would encode both statuses.
+        // Compare the phases first, which is enough for a new pod. The full comparison is slower,
+        // because it serializes both statuses.
         let is_same = |known: &PodStatus| known.phase == status.phase && equal(known, &status);
         (!pod.status.as_ref().is_some_and(is_same)).then(|| Box::new(status))
     };
@@ -53,7 +56,8 @@ pub(super) fn plan_report(
     if belongs_to_job { changed_status(true).map(PodReport::Completed) } else { None }
 }
 
-/// The containers that a runtime would have: all run, or all have ended.
+/// Simulates the containers that a real runtime would have for the pod. They are running, or they
+/// have all exited if `has_finished` is true.
 fn simulate_containers(
     pod: &Pod,
     address: Option<Ipv4Addr>,
@@ -101,7 +105,7 @@ fn simulate_containers(
     let mut observed = Observed::new(
         [simulate(labels::SANDBOX, None, !has_finished)].into_iter().chain(init).chain(main),
     );
-    // As if all probes had passed.
+    // Pretend that all probes have passed.
     let health = Health { ready: Some(true), started: Some(true), ..Health::default() };
     observed.health =
         observed.running().map(|(_, attempt)| (attempt.id().to_owned(), health.clone())).collect();
@@ -110,13 +114,14 @@ fn simulate_containers(
     observed
 }
 
-/// The addresses in use, a bit for each, by the number of the node.
+/// Tracks the pod addresses that are in use. For each node number, a bitmap has one bit for each of
+/// the node's 256 addresses.
 #[derive(Debug, Default)]
 pub(super) struct PodAddressAllocator(HashMap<u32, [u128; 2]>);
 
 impl PodAddressAllocator {
-    /// Takes the pod's address, or a free one for a pod without any. A pod of the host
-    /// network has none.
+    /// Marks the pod's address as used, and returns it. If the pod has no address yet, a free one
+    /// is chosen. Returns `None` for a pod with `hostNetwork`, or if no address is free.
     pub(super) fn reserve_address(&mut self, pod: &Pod, number: u32) -> Option<Ipv4Addr> {
         if spec(pod).host_network == Some(true) {
             return None;
@@ -132,7 +137,7 @@ impl PodAddressAllocator {
         Some(pod_address(number, last))
     }
 
-    /// Frees the address of a pod that is gone.
+    /// Frees the address of a pod that was deleted.
     pub(super) fn release_address(&mut self, pod: &Pod) {
         let used = hollow_node_number(pod).and_then(|number| self.0.get_mut(&number));
         if let (Some(used), Some(last)) = (used, last_byte_of_pod_ip(pod)) {

@@ -1,11 +1,12 @@
-//! Access control for images that were pulled with a secret.
+//! Decides which pods may use an image that was pulled with an image pull secret.
 //!
-//! A registry that requires credentials has authorized only those that it checked. The
-//! pull records keep hashes of the Secrets with which an image was pulled. A pod with
-//! none of them must authenticate to the registry before it may use the local image
-//! ("Ensure image pull credential verification" in Kubernetes' page on images, with its
-//! default, `NeverVerifyPreloadedImages`). Images that were pulled without credentials,
-//! or not by Skiff, are available to all pods.
+//! A private registry authorizes only the credentials that it has checked. So the pull records keep
+//! hashes of the Secrets with which an image was pulled. A pod that has none of these Secrets must
+//! authenticate to the registry before it may use the local image. All pods may use an image that
+//! was pulled without credentials, or that Skiff did not pull.
+//!
+//! This follows the section "Ensure image pull credential verification" in Kubernetes' page on
+//! images, with its default policy `NeverVerifyPreloadedImages`.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -24,13 +25,14 @@ use crate::runtime::Credentials;
 pub struct PullSecret {
     /// The UID of the Secret.
     pub uid: String,
-    /// The credentials.
+    /// The user name and password for the registry.
     pub credentials: Credentials,
 }
 
 impl PullSecret {
-    /// Hashes that identify the Secret. It still matches after its password has
-    /// changed, and another Secret with the same credentials matches as well.
+    /// Returns two values that identify the Secret: its UID, and a hash of its credentials. The UID
+    /// still matches after the password has changed. The hash also matches another Secret with the
+    /// same credentials.
     fn fingerprints(&self) -> [String; 2] {
         let Credentials { username, password, registry } = &self.credentials;
         let mut hasher = Sha256::new();
@@ -49,22 +51,24 @@ pub enum Access {
     /// Every pod.
     #[default]
     Everybody,
-    /// Pods with a Secret that has one of these hashes.
+    /// Only pods that have a Secret whose UID or credentials hash is in this set.
     Bearers(BTreeSet<String>),
 }
 
 impl Access {
-    /// The access of pods with one of these secrets.
+    /// Returns the access that admits only pods with at least one of these pull secrets.
     pub fn of<'a>(secrets: impl IntoIterator<Item = &'a PullSecret>) -> Self {
         Self::Bearers(secrets.into_iter().flat_map(PullSecret::fingerprints).collect())
     }
 
-    /// The access after a registry accepted `secret`, or required none.
+    /// Returns who may use an image that was pulled with `secret`. If the pull needed no secret,
+    /// every pod may use the image.
     pub fn given_to(secret: Option<&PullSecret>) -> Self {
         secret.map_or(Self::Everybody, |secret| Self::of([secret]))
     }
 
-    /// Whether a pod with access `pod` may use the image.
+    /// Returns whether a pod may use the image. The argument `pod` describes the pod's pull
+    /// secrets.
     pub fn permits(&self, pod: &Self) -> bool {
         match (self, pod) {
             (Self::Everybody, _) => true,
@@ -73,7 +77,7 @@ impl Access {
         }
     }
 
-    /// Adds the access of `other`. Returns whether that changes anything.
+    /// Also admits the pods that `other` admits. Returns `true` if this changed the access.
     pub fn extend(&mut self, other: Self) -> bool {
         match (&mut *self, other) {
             (Self::Everybody, _) => false,
@@ -92,7 +96,8 @@ impl Access {
 
 const EVERYBODY: &str = "everybody";
 
-/// Wire format between nodes: `everybody`, or comma-separated hashes.
+/// Writes the format that nodes send to each other: either `everybody`, or a comma-separated list
+/// of Secret UIDs and credentials hashes.
 impl fmt::Display for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,10 +1,12 @@
-//! Registry credentials from pull secrets of any type with a `.dockerconfigjson` or `.dockercfg`.
+//! Finds the registry credentials for an image in a pod's image pull secrets.
 //!
-//! An entry applies to a registry, or to a path in it. Parts of the host name may be
-//! patterns, as in `*.example.com`; see "Interpretation of config.json" in Kubernetes'
-//! page on images.
+//! A Secret of any type is read if it has the key `.dockerconfigjson` or `.dockercfg`. Each entry
+//! in that Docker configuration applies to a registry, or to a path in a registry. Parts of the
+//! host name may be patterns, as in `*.example.com`. See "Interpretation of config.json" in
+//! Kubernetes' page on images.
 //!
-//! Root's `~/.docker/config.json` is not read, because it would lend root's logins to every pod.
+//! Root's `~/.docker/config.json` is not read, because then every pod could use root's registry
+//! logins.
 
 use std::sync::Arc;
 
@@ -17,7 +19,8 @@ use super::access::PullSecret;
 use crate::runtime::Credentials;
 use crate::runtime::image_name::{DOCKER_HUB, canonical};
 
-/// The entries of `secrets` that match the image, longest path first.
+/// Returns the credentials in `secrets` that apply to `image`. The entry with the longest registry
+/// path comes first.
 pub fn pull_secrets(image: &str, secrets: &[Arc<Secret>]) -> Vec<PullSecret> {
     let mut matches = Vec::new();
     for secret in secrets {
@@ -34,8 +37,9 @@ pub fn pull_secrets(image: &str, secrets: &[Arc<Secret>]) -> Vec<PullSecret> {
     matches
 }
 
-/// The entries of a Docker configuration that match the image; `has_auths_key` if they are
-/// below `auths`. Invalid JSON has none.
+/// Returns the credentials in a Docker configuration that apply to `image`. If `has_auths_key` is
+/// true, the entries are under the key `auths` instead of at the top level. Invalid JSON gives an
+/// empty list.
 pub(super) fn credentials_for_image(
     image: &str,
     config: &[u8],
@@ -53,7 +57,8 @@ pub(super) fn credentials_for_image(
     entries.filter_map(|(server, entry)| entry_credentials(server, entry)).collect()
 }
 
-/// A field by its name in any case, as Go reads JSON.
+/// Returns the field `name` of a JSON object. Upper and lower case are treated as equal, as in Go's
+/// JSON parser.
 fn field_ignoring_case<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     object
         .as_object()?
@@ -61,8 +66,9 @@ fn field_ignoring_case<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
         .find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
 }
 
-/// The host and path of an entry. Docker Hub has several names, and some clients add
-/// the API version.
+/// Splits the server address of a Docker configuration entry into host and path. All host names of
+/// Docker Hub are mapped to one name. An API version at the start of the path, which some clients
+/// add, is removed.
 fn registry_host_and_path(server: &str) -> (&str, &str) {
     let server = server.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = server.split_once('/').unwrap_or((server, ""));
@@ -74,7 +80,8 @@ fn registry_host_and_path(server: &str) -> (&str, &str) {
     (if is_docker_hub { DOCKER_HUB } else { host }, path.trim_matches('/'))
 }
 
-/// Whether `host` matches `pattern`, compared by label and with the same port.
+/// Returns whether `host` matches `pattern`. The ports must be equal, and each dot-separated part
+/// of the host must match the same part of the pattern.
 fn host_matches_pattern(pattern: &str, host: &str) -> bool {
     let (pattern, pattern_port) = pattern.split_once(':').unwrap_or((pattern, ""));
     let (host, port) = host.split_once(':').unwrap_or((host, ""));
@@ -85,14 +92,15 @@ fn host_matches_pattern(pattern: &str, host: &str) -> bool {
         && patterns.zip(parts).all(|(pattern, part)| matches_wildcard_pattern(pattern, part))
 }
 
-/// Whether `text` matches a pattern with `*` for any text and `?` for any character.
-/// Backtracks only to the last `*`, so matching is never exponential.
+/// Returns whether `text` matches a pattern in which `*` stands for any text and `?` for any
+/// character. The search backtracks only to the last `*`, so it never takes exponential time.
 fn matches_wildcard_pattern(pattern: &str, text: &str) -> bool {
     let pattern = pattern.as_bytes();
     let text = text.as_bytes();
     let mut pattern_index = 0;
     let mut text_index = 0;
-    // Position to continue at when the text after the last `*` does not match.
+    // The positions in the pattern and in the text at which to try again if the part after the last
+    // `*` does not match.
     let mut backtrack_to = None;
     while text_index < text.len() {
         match pattern.get(pattern_index) {
@@ -117,8 +125,8 @@ fn matches_wildcard_pattern(pattern: &str, text: &str) -> bool {
     pattern[pattern_index..].iter().all(|byte| *byte == b'*')
 }
 
-/// The credentials of an entry. As in Kubernetes, `auth` takes precedence over separate
-/// user name and password.
+/// Reads the credentials from one entry of a Docker configuration. As in Kubernetes, the field
+/// `auth` takes precedence over the fields `username` and `password`.
 fn entry_credentials(server: &str, entry: &Value) -> Option<Credentials> {
     let text =
         |key: &str| field_ignoring_case(entry, key)?.as_str().filter(|text| !text.is_empty());
@@ -129,7 +137,8 @@ fn entry_credentials(server: &str, entry: &Value) -> Option<Credentials> {
     Some(Credentials { username, password, registry: server.to_owned() })
 }
 
-/// Decodes `USER:PASSWORD` from base64; some tools omit the padding or add line breaks.
+/// Decodes `USER:PASSWORD` from base64. Missing padding and line breaks are accepted, because some
+/// tools write the value that way.
 fn decode_auth(auth: &str) -> Option<(String, String)> {
     const ANY_PADDING: GeneralPurpose = GeneralPurpose::new(
         &base64::alphabet::STANDARD,
@@ -160,7 +169,7 @@ mod tests {
             "docker.io/library/nginx": user("official"),
             "capitals.example": {"Username": "big", "Password": "b"},
             "broken.example": {"auth": "no base64!"},
-            // `ab:cd` without padding and with line breaks.
+            // These two entries encode `ab:cd`, once without padding and once with line breaks.
             "unpadded.example": {"auth": "YWI6Y2Q"},
             "lines.example": {"auth": "YWI6\r\nY2Q=\n"},
             "both.example": {"auth": "dTpw", "username": "other", "password": "b"},

@@ -1,6 +1,7 @@
-//! Image garbage collection: when the runtime's disk is nearly full, removes unused
-//! images that Skiff pulled, the least recently used first. A loaded image stays while it has
-//! its tag.
+//! Image garbage collection, which frees space when the runtime's disk is nearly full.
+//!
+//! It removes unused images that Skiff pulled, starting with the least recently used image. An
+//! image that the user loaded is kept as long as it has its tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -17,20 +18,20 @@ use crate::config::GcThresholds;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Image, Runtime, RuntimeError};
 
-/// Interval of disk checks while no image is pulled.
+/// The interval at which the free disk space is checked if no new image arrives.
 const DISK_CHECK_PERIOD: Duration = Duration::from_secs(300);
 
 /// Size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// Total bytes.
+    /// The total size of the disk in bytes.
     pub capacity: u64,
-    /// Available bytes.
+    /// The free space on the disk in bytes.
     pub available: u64,
 }
 
 impl Disk {
-    /// The file system of `path`; `None` on errors.
+    /// Measures the file system that contains `path`. Returns `None` if that fails.
     pub fn of(path: &Path) -> Option<Self> {
         let file_system = nix::sys::statvfs::statvfs(path).ok()?;
         let block_size = file_system.fragment_size();
@@ -40,7 +41,8 @@ impl Disk {
         })
     }
 
-    /// Number of bytes to free; zero below the high threshold.
+    /// Returns how many bytes must be freed to reach the low threshold. Returns zero if the disk
+    /// usage is below the high threshold.
     fn bytes_to_free(self, thresholds: GcThresholds) -> u64 {
         let used = self.capacity.saturating_sub(self.available);
         // As in the kubelet, a threshold of 100 disables garbage collection.
@@ -54,8 +56,8 @@ impl Disk {
     }
 }
 
-/// Names of images to remove, in order, to free `bytes`. Skips images that were used
-/// after `unused_since`.
+/// Chooses the images to remove in order to free `bytes`, and returns their names, least recently
+/// used first. Skips images that are in use or were used after `unused_since`.
 fn plan_image_removals(
     records: &BTreeMap<String, PullRecord>,
     images: &[Image],
@@ -81,7 +83,7 @@ fn plan_image_removals(
             break;
         }
         names.push(name.clone());
-        // Only the removal of its last tag frees an image's space.
+        // An image's disk space is freed only when its last tag is removed.
         if image.tags.iter().all(|tag| names.contains(&canonical(tag))) && counted.insert(&image.id)
         {
             freed = freed.saturating_add(u64::try_from(image.size).unwrap_or(0));
@@ -90,8 +92,8 @@ fn plan_image_removals(
     names
 }
 
-/// Whether an image still belongs to this pull record. A newer pull may have taken its
-/// tag; then the record has its id as name.
+/// Returns whether `image` still belongs to the pull record called `name`. If a newer pull has
+/// taken the image's tag, the record's name is the image id, and the image must have no tags.
 fn image_matches_record(name: &str, image: &Image) -> bool {
     let mut names = image.tags.iter().chain(&image.digests);
     if name == image.id {
@@ -102,7 +104,8 @@ fn image_matches_record(name: &str, image: &Image) -> bool {
 }
 
 impl Images {
-    /// Checks the disk at the start, after each pull and periodically, until cancelled.
+    /// Runs image garbage collection until it is cancelled. Checks the free disk space at the
+    /// start, after each pull, and at regular intervals.
     pub async fn keep_room(self, cancel: CancellationToken) {
         loop {
             if let Err(error) = self.make_room().await {
@@ -119,8 +122,9 @@ impl Images {
         }
     }
 
-    /// Removes the records of images that are gone, and of interrupted pulls that brought
-    /// nothing. They would claim an image that the user pulls or builds later.
+    /// Removes the records of images that no longer exist, and of interrupted pulls that brought no
+    /// image. Otherwise such a record would wrongly apply to an image that the user pulls or builds
+    /// later.
     async fn prune_stale_records(&self) -> Result<(), RuntimeError> {
         let mut records = self.records.all();
         if !records.is_empty() {
@@ -152,7 +156,8 @@ impl Images {
         }
     }
 
-    /// Removes unused images down to the low threshold. Returns their number.
+    /// Removes unused images if the usage of `disk` has reached the high threshold, until it is
+    /// down to the low threshold. Returns the number of removed images.
     pub async fn collect(&self, disk: Disk, now: Timestamp) -> Result<usize, RuntimeError> {
         let in_use = self.record_images_in_use(now).await?;
         match disk.bytes_to_free(self.gc_thresholds) {
@@ -161,14 +166,15 @@ impl Images {
         }
     }
 
-    /// Removes all unused images that Skiff pulled. Returns their number.
+    /// Removes all unused images that Skiff pulled. Returns the number of removed images.
     pub async fn remove_unused(&self, now: Timestamp) -> Result<usize, RuntimeError> {
         let in_use = self.record_images_in_use(now).await?;
         self.remove_images_to_free(u64::MAX, &in_use, now).await
     }
 
-    /// Ids of images with containers of any owner. Records their use, so that an image
-    /// does not expire while a pod runs for long.
+    /// Returns the ids of all images that have a container, even a container that Skiff did not
+    /// create. Also records that these images are used `now`, so that the image of a long-running
+    /// pod does not look old.
     async fn record_images_in_use(&self, now: Timestamp) -> Result<BTreeSet<String>, RuntimeError> {
         let in_use = self.runtime.images_in_use().await?;
         self.records.in_use(&in_use, now);
@@ -266,7 +272,7 @@ mod tests {
         let redis = format!("docker.io/library/redis@{digest}");
         let all = [&redis, "docker.io/library/web:latest", "docker.io/me/app:1", "sha256:c"];
         assert_eq!(planned, all);
-        // Another user tagged the old image, so it is no longer Skiff's.
+        // Another user has tagged the old image, so Skiff must no longer remove it.
         let retagged = [image("sha256:c", &["mine:1"], &[])];
         assert_eq!(
             plan_image_removals(&records.all(), &retagged, &BTreeSet::new(), u64::MAX, time),
@@ -305,7 +311,7 @@ mod tests {
         assert_eq!(left, ["fresh:1", "replaced:1", "theirs:1", "used:1"]);
         assert_eq!(images.remove_unused(at_second(1010)).await.unwrap(), 0);
         assert_eq!(images.remove_unused(at_second(2000)).await.unwrap(), 1, "nobody waits for it");
-        // The first one was in use all the time.
+        // The image `used:1` was in use until now, so it is not yet old enough to be removed.
         fake.remove(&container).await.unwrap();
         assert_eq!(images.remove_unused(at_second(2100)).await.unwrap(), 0);
         assert_eq!(images.remove_unused(at_second(2120)).await.unwrap(), 1);

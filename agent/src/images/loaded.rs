@@ -9,7 +9,8 @@ use super::Images;
 use crate::runtime::{Image, RuntimeError};
 
 impl Images {
-    /// The loaded images that have a tag but no container, the largest first.
+    /// Lists the images that the user loaded, that still have a tag, and that no container uses.
+    /// The largest image comes first.
     pub(crate) async fn unused_loaded_images(&self) -> Result<Vec<Image>, RuntimeError> {
         let in_use = self.runtime.images_in_use().await?;
         let mut images = self.runtime.images().await?;

@@ -1,11 +1,14 @@
-//! Finds and pulls images, each pull once.
+//! Finds container images on this node, and pulls the images that are missing.
 //!
-//! A local image is used without asking a registry unless the policy is `Always`. Pods
-//! that need the same image share one look-up and one pull. A pull belongs to the node: it
-//! outlasts the pod that began it, because Docker discards an interrupted one. An image that no registry
-//! provides is fetched from another node ([`peers`]). Every pull is recorded
-//! ([`pull_records`]), its image is available only to pods that its registry authorized
-//! ([`access`]), and it is removed when the disk is full ([`garbage_collection`]).
+//! A local image is used without contacting a registry, unless the pull policy is `Always`. Pods
+//! that need the same image share one look-up and one pull. A pull continues even if the pod that
+//! started it is deleted, because Docker discards an interrupted pull.
+//!
+//! The submodules do the related work:
+//! - [`peers`] fetches an image from another node if no registry provides the image.
+//! - [`pull_records`] records every pull.
+//! - [`access`] lets a pod use a pulled image only if the registry has authorized the pod.
+//! - [`garbage_collection`] removes pulled images when the disk is nearly full.
 
 pub mod access;
 mod credentials;
@@ -42,26 +45,27 @@ use crate::config::GcThresholds;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Credentials, Image, Progress, Runtime, RuntimeError, Tar};
 
-/// Lifetime of a cached look-up. Short, because an image may be rebuilt under the same
-/// name at any time; long enough for pods that start together.
+/// The time for which the result of an image look-up is cached. The time is short, because a user
+/// may rebuild an image under the same name at any moment. It is still long enough for pods that
+/// start together to share one look-up.
 const LOOK_UP_CACHE_TTL: Duration = Duration::from_secs(1);
-/// Time-out for data from another node. Docker writes the whole image to disk before it
-/// sends the first byte.
+/// The longest wait for the next piece of an image that another node sends. The timeout is long,
+/// because Docker writes the whole image to disk before it sends the first byte.
 const PEER_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Reasons why a container has no image.
+/// The reasons why the agent cannot provide the image for a container.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
-    /// Invalid image name.
+    /// The image name is not valid.
     #[error(
         "Failed to apply default image tag \"{0}\": couldn't parse image name \"{0}\": invalid reference format"
     )]
     InvalidName(String),
-    /// The image is missing, and the policy forbids to pull it.
+    /// The image is not on this node, and the pull policy `Never` forbids pulling it.
     #[error("Container image \"{0}\" is not present with pull policy of Never")]
     Never(String),
-    /// The local image requires credentials, and the policy forbids to ask the
-    /// registry.
+    /// The image is on this node, but it was pulled with a secret that the pod does not have. The
+    /// pull policy `Never` forbids checking the pod's credentials with the registry.
     #[error(
         "Container image \"{0}\" is present with pull policy of Never, but came with an image pull secret that this pod does not bring"
     )]
@@ -75,7 +79,7 @@ pub enum ImageError {
 }
 
 impl ImageError {
-    /// The reason that the container's status shows.
+    /// Returns the reason to show in the container's status, such as `ErrImagePull`.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::InvalidName(_) => reasons::INVALID_IMAGE_NAME,
@@ -85,7 +89,7 @@ impl ImageError {
     }
 }
 
-/// Finds and pulls images.
+/// The node's image manager, which finds, pulls, loads and removes container images.
 #[derive(Clone)]
 pub struct Images {
     runtime: Arc<dyn Runtime>,
@@ -93,57 +97,60 @@ pub struct Images {
     running_pulls: Arc<Mutex<HashMap<String, AbortHandle>>>,
     peers: Arc<dyn Peers>,
     records: Arc<PullRecords>,
-    /// Docker configuration with credentials for all pods.
+    /// The path of a Docker configuration file with registry credentials that all pods may use.
     node_logins_file: Option<PathBuf>,
     gc_thresholds: GcThresholds,
-    /// Notified after a pull, to check the disk.
+    /// Wakes the garbage collector after a new image has arrived, so that it checks the free disk
+    /// space.
     image_added: Arc<Notify>,
 }
 
-/// A pulled image.
+/// The result of a successful image pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
-    /// The image.
+    /// The image that is now on this node.
     pub image: Image,
-    /// The node that provided it; `None` for a registry.
+    /// The other node that provided the image, or `None` if the image came from a registry.
     pub node: Option<String>,
 }
 
-/// A pulled image with its origin.
+/// The result of a successful image pull, with details if the registry could not provide the image.
 #[derive(Clone)]
 pub(crate) struct ObtainedImage {
     pub(crate) image: Image,
-    /// Set if the registry has failed.
+    /// Describes which image is used instead if the registry failed. It is `None` if the registry
+    /// provided the image.
     pub(crate) fallback: Option<RegistryFallback>,
 }
 
-/// The use of another image than the registry's.
+/// Describes a pull in which the registry failed, so that an image from a node of the cluster is
+/// used instead.
 #[derive(Clone)]
 pub(crate) struct RegistryFallback {
-    /// The registry's error.
+    /// The error with which the pull from the registry failed.
     pub(crate) error: String,
     /// Another node that has an image of this name.
     pub(crate) node: String,
-    /// Whether this node has kept its own image instead.
+    /// Whether this node kept its local image instead of downloading the other node's image.
     pub(crate) is_kept: bool,
 }
 
-/// One image name. The lock is held during a look-up or pull, so others wait
-/// for the result instead of asking again.
+/// The cache entry for one image name. A task holds the lock during a look-up or pull, so that
+/// other tasks wait for the result instead of repeating the request.
 type CacheSlot = AsyncMutex<Option<CachedImage>>;
 
-/// Cached result of the last look-up or pull.
+/// The cached result of the last look-up or pull of an image name.
 struct CachedImage {
     image: Image,
     cached_at: Instant,
     pull: Option<FinishedPull>,
 }
 
-/// A finished pull.
+/// The details of a finished pull, which decide whether a waiting pod may share the result.
 struct FinishedPull {
     began: Instant,
-    /// Pods with the same secrets share the result; others must authenticate
-    /// themselves.
+    /// The pull secrets that the pull used. A pod with the same secrets may share the result. Any
+    /// other pod must authenticate to the registry itself.
     secrets: Vec<PullSecret>,
     fallback: Option<RegistryFallback>,
 }
@@ -151,22 +158,23 @@ struct FinishedPull {
 /// A container's image pull policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// Pull before every start.
+    /// Pulls the image before every start of the container.
     Always,
-    /// Pull if the image is missing.
+    /// Pulls the image only if it is not on the node.
     IfNotPresent,
-    /// Never pull it.
+    /// Never pulls the image.
     Never,
 }
 
 impl Policy {
-    /// The policy of a container.
+    /// Returns the image pull policy that applies to `container`.
     pub fn of(container: &Container) -> Self {
         let image = container.image.as_deref().unwrap_or_default();
         Self::new(container.image_pull_policy.as_deref(), image)
     }
 
-    /// The policy of this name. Without one, the tag `latest` means `Always`.
+    /// Parses `name`, the value of `imagePullPolicy`. If no policy is set, an image with the tag
+    /// `latest` or without a tag gets `Always`, and other images get `IfNotPresent`.
     pub fn new(name: Option<&str>, image: &str) -> Self {
         match name {
             Some("Always") => Self::Always,
@@ -181,7 +189,8 @@ impl Policy {
 }
 
 impl Images {
-    /// Images of one runtime.
+    /// Creates an image manager for `runtime` that knows no other nodes and keeps its pull records
+    /// only in memory.
     pub fn new(runtime: Arc<dyn Runtime>) -> Self {
         Self {
             runtime,
@@ -195,12 +204,13 @@ impl Images {
         }
     }
 
-    /// Sets the thresholds of garbage collection.
+    /// Sets the disk usage thresholds for image garbage collection.
     pub fn within(self, thresholds: GcThresholds) -> Self {
         Self { gc_thresholds: thresholds, ..self }
     }
 
-    /// Sets the nodes to fetch images from, and the pull records.
+    /// Sets the other nodes from which images can be fetched, and the records in which pulls are
+    /// noted.
     pub fn with(self, peers: Arc<dyn Peers>, records: PullRecords) -> Self {
         Self { peers, records: Arc::new(records), ..self }
     }
@@ -210,11 +220,13 @@ impl Images {
         Self { node_logins_file: Some(file), ..self }
     }
 
-    /// The image, if it is local.
+    /// Returns the image `name` if it is on this node. The result may come from a short-lived
+    /// cache.
     pub async fn local(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
         self.records.used(name, Timestamp::now());
         let slot = self.cache_slot(name);
-        // Another pod's pull may take minutes.
+        // Another pod's pull may hold the lock for minutes. In that case, skip the cache and query
+        // the runtime directly.
         let Ok(mut slot) = tokio::time::timeout(LOOK_UP_CACHE_TTL, slot.lock()).await else {
             return self.runtime.image(name).await;
         };
@@ -229,18 +241,19 @@ impl Images {
         Ok(image)
     }
 
-    /// The pods that may use a local image.
+    /// Returns which pods may use a local image.
     pub fn access(&self, image: &Image) -> Access {
         self.records.access(image)
     }
 
-    /// The error, if the pull records are unreadable.
+    /// Returns the error message if the file with the pull records could not be read.
     pub(crate) fn unreadable_records_error(&self) -> Option<&str> {
         self.records.unreadable_file_error()
     }
 
-    /// Pulls the image: tries each login, then the other nodes of the cluster. `told`
-    /// gets the progress, unless another task is already pulling it.
+    /// Pulls the image `name`. Tries the registry with each set of credentials, and then the other
+    /// nodes of the cluster. Reports progress to `on_progress`, unless another task is already
+    /// pulling the image.
     pub async fn pull(
         &self,
         name: &str,
@@ -252,8 +265,8 @@ impl Images {
         Ok(Pulled { image, node: fallback.map(|fallback| fallback.node) })
     }
 
-    /// Like [`Self::pull`], with the registry's error after a fallback. A pull that has begun
-    /// goes on if the caller is dropped.
+    /// Pulls an image like [`Self::pull`], but also returns the registry's error if an image from a
+    /// node is used instead. A pull that has begun continues even if the caller drops this future.
     pub(crate) async fn pull_with_policy(
         &self,
         name: &str,
@@ -263,8 +276,9 @@ impl Images {
     ) -> Result<ObtainedImage, ImageError> {
         let requested_at = Instant::now();
         let mut slot = self.cache_slot(name).lock_owned().await;
-        // Another task pulled it while this one waited for the lock. For `Always`, a pull that
-        // began much earlier may have missed a push.
+        // Reuse the result if another task pulled the image while this task waited for the lock.
+        // With the policy `Always`, that pull must not have begun much earlier than this request,
+        // because it may have missed a push to the registry.
         if let Some(CachedImage { image, cached_at: at, pull: Some(pull) }) = slot.as_ref()
             && *at > requested_at
             && (policy != Policy::Always
@@ -308,25 +322,28 @@ impl Images {
         })
     }
 
-    /// The pulls in progress, by canonical name.
+    /// Locks and returns the pulls that are in progress. The key is the canonical image name.
     fn lock_running_pulls(&self) -> MutexGuard<'_, HashMap<String, AbortHandle>> {
         let mut running = self.running_pulls.lock();
         running.retain(|_, pull| !pull.is_finished());
         running
     }
 
+    /// Pulls the image from its registry. If that fails, tries the other nodes of the cluster.
     async fn pull_from_registry_or_peer(
         &self,
         name: &str,
         secrets: &[PullSecret],
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<ObtainedImage, ImageError> {
-        // Without this answer the user's own image would pass for a pulled one.
+        // Look up the local image before the pull, and give up if that fails. Otherwise an image
+        // that the user put on this node could be mistaken for a pulled image.
         let before = self.runtime.image(name).await;
         let before = before.map_err(|error| ImageError::Pull { message: error.to_string() })?;
         let verified_image =
             before.as_ref().filter(|image| !self.records.is_from_unfinished_pull(name, image));
         let verified_id = verified_image.map(|image| &image.id);
+        // A preloaded image is a local image that Skiff has not recorded under this name.
         let preloaded_image = verified_image
             .filter(|image| self.records.get(name).is_none_or(|record| record.id != image.id));
         if let Some(preloaded_image) = preloaded_image
@@ -353,7 +370,8 @@ impl Images {
         errors.dedup();
         let pod_access = Access::of(secrets);
         let error = errors.join("; ");
-        // Another node's copy may be older than a built, loaded or pulled image.
+        // Keep a local image that was built here, loaded, or pulled from a registry, because
+        // another node's copy may be older.
         let image_to_keep = preloaded_image
             .or(verified_image.filter(|image| self.records.is_from_registry_or_loaded(image)));
         // The user may have built a new image with this name during the requests to the registry.
@@ -371,7 +389,8 @@ impl Images {
             let fallback = Some(RegistryFallback { error, node, is_kept: image_to_keep.is_some() });
             return Ok(ObtainedImage { image, fallback });
         }
-        // Docker may have finished a pull whose answer was lost.
+        // Docker may have finished a pull although its response was lost, so look for a new local
+        // image.
         match self.runtime.image(name).await {
             Ok(Some(image)) if Some(&image.id) != verified_id => errors.push(format!(
                 "an image {name} is on this node, perhaps from an interrupted pull with a secret; \
@@ -381,14 +400,17 @@ impl Images {
             Err(_) => {}
         }
         if verified_image.is_some_and(|image| self.access(image).permits(&pod_access)) {
-            // Common with images that were built on this machine.
+            // This case is common for images that were built on this machine and are in no
+            // registry.
             errors
                 .push(format!("an image {name} is on this node; to use it, set {IF_NOT_PRESENT}"));
         }
         Err(ImageError::Pull { message: errors.join("; ") })
     }
 
-    /// Credentials to try, with the access that each gives: the pod's, then the node's.
+    /// Lists the registry credentials to try: first the pod's, then the node's. Each entry also
+    /// says which pods may use the image if that pull succeeds. If there are no credentials, the
+    /// list has one entry for an anonymous pull.
     async fn credentials_to_try(
         &self,
         name: &str,
@@ -409,8 +431,9 @@ impl Images {
         attempts
     }
 
-    /// Records that a private image may arrive. No pod may use it before the pull has
-    /// succeeded, since nobody has checked the secret yet.
+    /// Records the start of a pull that may bring a private image, and fails if the record cannot
+    /// be saved. No pod may use the image until the pull has succeeded, because the secret has not
+    /// been checked yet.
     fn record_private_pull_start(&self, name: &str, access: &Access) -> Result<(), RuntimeError> {
         if *access == Access::Everybody {
             return Ok(());
@@ -421,10 +444,13 @@ impl Images {
         Err(RuntimeError::Refused(format!("cannot record the pull in {file}; is its disk full?")))
     }
 
-    /// Fetches the image from another node that has it for `pod_access`. Returns it with that node
-    /// and its access; appends errors to `errors`. Only names with a tag: only registries can
-    /// resolve a digest. After a broken transfer the next node is tried. A local image that must
-    /// be `image_to_keep` stands in for the other node's.
+    /// Fetches the image from another node that lets the pod use it. Returns the image, the name of
+    /// that node, and which pods may use the image. Appends each failure to `errors`. After a
+    /// broken transfer, the next node is tried.
+    ///
+    /// A name with a digest is never fetched, because only a registry can resolve a digest. If
+    /// `image_to_keep` is set, the function returns that local image instead of downloading the
+    /// other node's image.
     async fn fetch_from_peers(
         &self,
         name: &str,
@@ -466,7 +492,8 @@ impl Images {
                     errors.push(format!("from node {}: {message}", offer.node))
                 }
                 (Err(error), None) => {
-                    // A local error, such as a full disk: other nodes would not help.
+                    // The error happened on this node, for example because the disk is full. Trying
+                    // other nodes would not help.
                     errors.push(format!("from node {}: {error}", offer.node));
                     return None;
                 }
@@ -477,7 +504,8 @@ impl Images {
         }
     }
 
-    /// Records an image that is new here, or that more pods may use now.
+    /// Updates the pull records after a pull or load. A new image gets a new record. If the image
+    /// was already on this node, the pods in `access` may now use it too.
     fn record_obtained_image(
         &self,
         name: &str,
@@ -485,11 +513,13 @@ impl Images {
         previous_id: Option<&String>,
         access: Access,
     ) {
-        // A digest may outlive the tag by which Skiff pulled the image.
+        // A name with a digest needs its own record, because the digest may remain after the
+        // removal of the tag by which Skiff pulled the image.
         let is_new_digest = name.contains('@')
             && self.records.get(name).is_none_or(|record| record.id != image.id)
             && self.records.all().values().any(|record| record.id == image.id);
-        // In a lab, another node may have pulled it with other secrets.
+        // The nodes of a lab share one Docker, so another node may have pulled this image with
+        // other secrets.
         let was_pulled_by_neighbour =
             self.records.get(name).is_none_or(|record| record.id != image.id)
                 && self.records.is_restricted_by_neighbour(name, &image.id);
@@ -503,14 +533,15 @@ impl Images {
         }
     }
 
-    /// All images on this machine.
+    /// Lists all images on this machine.
     pub async fn all(&self) -> Result<Vec<Image>, RuntimeError> {
         self.runtime.images().await
     }
 
-    /// Loads a tar of `docker save`. Returns the names of its images.
+    /// Loads the images from a tar archive in the format of `docker save`, and returns their names.
     pub async fn load(&self, tar: Tar) -> Result<Vec<String>, RuntimeError> {
-        // One damaged image can fail the list, and a load may be its repair.
+        // A single damaged image can make the listing fail. Ignore that error, because this load
+        // may be what repairs the image.
         let before = self.runtime.images().await.unwrap_or_default();
         let names = self.runtime.load_stream(tar).await?;
         for name in &names {
@@ -531,17 +562,19 @@ impl Images {
         Ok(names)
     }
 
-    /// The image, if it is local, without the cache.
+    /// Returns the image `name` if it is on this node. Always queries the runtime, and never uses
+    /// the cache.
     pub async fn now(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
         self.runtime.image(name).await
     }
 
-    /// The image as a tar of `docker save`.
+    /// Exports the image as a tar archive in the format of `docker save`.
     pub async fn save(&self, name: &str) -> Result<Tar, RuntimeError> {
         self.runtime.save(name).await
     }
 
-    /// Removes an image by name, and ends its pull; fails while a container uses it.
+    /// Removes the image `name`, and aborts any running pull of that name. Fails if a container
+    /// uses the image.
     pub async fn remove(&self, name: &str) -> Result<(), RuntimeError> {
         self.runtime.remove_image(name).await?;
         self.abort_pull(name);
@@ -550,19 +583,19 @@ impl Images {
         Ok(())
     }
 
-    /// Whether the image is being pulled.
+    /// Returns whether a pull of the image `name` is in progress.
     pub(crate) fn is_pulling(&self, name: &str) -> bool {
         self.lock_running_pulls().contains_key(&canonical(name))
     }
 
-    /// Ends a pull that would take this name.
+    /// Aborts the running pull of the image `name`, if there is such a pull.
     fn abort_pull(&self, name: &str) {
         self.lock_running_pulls().remove(&canonical(name)).iter().for_each(AbortHandle::abort);
     }
 
-    /// Removes the image from the cache.
+    /// Removes the cached look-up result for the image `name`.
     fn clear_cached_look_up(&self, name: &str) {
-        // A look-up in progress replaces the entry itself.
+        // If the entry is locked, a look-up is in progress and will replace the entry anyway.
         if let Ok(mut cached) = self.cache_slot(name).try_lock() {
             *cached = None;
         }
@@ -570,7 +603,7 @@ impl Images {
 
     fn cache_slot(&self, name: &str) -> Arc<CacheSlot> {
         let mut slots = self.cache_slots.lock();
-        // Removes unused names once there are many.
+        // When the cache has grown large, remove the entries that no task is using.
         if slots.len() > 256 {
             slots.retain(|_, slot| Arc::strong_count(slot) > 1);
         }
@@ -578,15 +611,16 @@ impl Images {
     }
 }
 
-/// Passes a tar on and keeps the error that interrupted it, since the runtime reports
-/// only an incomplete tar. Too long a pause counts as an error as well.
+/// Wraps a tar stream, and returns it with a cell that receives the first error of the transfer.
+/// The cell is needed because the runtime only reports that the archive is incomplete, not why. A
+/// pause longer than `PEER_READ_TIMEOUT` also counts as an error.
 fn track_transfer_error(tar: Tar) -> (Tar, Arc<OnceLock<RuntimeError>>) {
     let transfer_error = Arc::new(OnceLock::new());
     let first_error = transfer_error.clone();
     let pieces = tokio_stream::StreamExt::timeout(tar, PEER_READ_TIMEOUT).map(move |piece| {
         let timed_out = |_| Err(RuntimeError::Refused("it went silent".into()));
         piece.unwrap_or_else(timed_out).inspect_err(|error| {
-            // Keeps only the first error.
+            // The cell keeps the first error and ignores later errors.
             let _ = first_error.set(error.clone());
         })
     });

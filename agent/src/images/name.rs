@@ -1,11 +1,12 @@
-//! Image names in statuses and requests.
+//! Validates and completes image names, and builds the `imageID` for a container's status.
 
 use crate::runtime::Image;
 use crate::runtime::image_name::{canonical, split_registry, split_tag};
 
-/// The `imageID` of a container that asked for `name`: the registry's digest, with that
-/// name's repository if there are several, or the local id of an image without a
-/// digest.
+/// Returns the `imageID` for the status of a container whose spec refers to the image `name`.
+///
+/// This is the image's registry digest. If the image has several digests, the digest from the
+/// repository of `name` is preferred. If it has no digest, the result is the local image id.
 pub fn reference(name: &str, image: &Image) -> String {
     let name = canonical(name);
     let wanted_repository = without_tag_and_digest(&name);
@@ -15,12 +16,13 @@ pub fn reference(name: &str, image: &Image) -> String {
     best.unwrap_or_else(|| image.id.clone())
 }
 
-/// The name without tag and digest.
+/// Returns the image name without its tag and digest.
 fn without_tag_and_digest(name: &str) -> &str {
     split_tag(name.split_once('@').map_or(name, |(rest, _)| rest)).0
 }
 
-/// The name with its tag, as Docker completes it; `None` for an invalid name.
+/// Validates an image name, and adds the tag `latest` if the name has no tag or digest, as Docker
+/// does. Returns `None` if the name is invalid.
 pub fn normalized(name: &str) -> Option<String> {
     let (rest, digest) = match name.split_once('@') {
         Some((rest, digest)) => (rest, Some(digest)),
@@ -63,7 +65,7 @@ pub fn normalized(name: &str) -> Option<String> {
             valid.then(|| name.to_owned())
         }
         (Some(_), None) => Some(name.to_owned()),
-        // An id without its algorithm.
+        // Reject 64 hexadecimal digits, because they are an image id without the prefix `sha256:`.
         (None, None) if name.len() == 64 && name.chars().all(|c| c.is_ascii_hexdigit()) => None,
         (None, None) => Some(format!("{name}:latest")),
     }
@@ -85,7 +87,7 @@ mod tests {
             ("you/busybox:1", "docker.io/you/busybox@sha256:y"),
             ("b.example:5000/busybox", "b.example:5000/busybox@sha256:b"),
             ("docker.io/you/busybox:1", "docker.io/you/busybox@sha256:y"),
-            // Tagged locally, or referenced by id.
+            // These names match no repository: one is a local tag, and the other is the image id.
             ("own:1", "b.example:5000/busybox@sha256:b"),
             ("sha256:i", "b.example:5000/busybox@sha256:b"),
         ];

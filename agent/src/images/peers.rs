@@ -1,15 +1,16 @@
 //! Fetches images from other nodes when no registry provides them.
 //!
-//! Agents serve their images to each other over HTTPS and authenticate with their node
-//! certificates; Docker is not reachable from outside. Nodes whose status lists the
-//! image are asked first.
+//! Agents serve their images to each other over HTTPS, and authenticate with their node
+//! certificates. Docker itself is not reachable from outside. Nodes whose status lists the image
+//! are tried first.
 //!
-//! A request names the pod's secrets ([`Access`]); a node sends only images that pods
-//! with these secrets may use, together with the image's own access. So no pod gets an
-//! image that its registry would refuse. The serving node trusts the requesting node,
-//! not the pod.
+//! A request identifies the pod's pull secrets ([`Access`]). A node sends an image only if a pod
+//! with these secrets may use it, and the response says which pods may use the image. So no pod
+//! gets an image that the registry would refuse to that pod. The serving node trusts the requesting
+//! node, not the pod.
 //!
-//! A peer's certificate proves its name, but nothing verifies the content that it sends for a tag.
+//! The certificate of another node proves that node's name. However, nothing verifies the content
+//! that the node sends for a tag.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,40 +39,40 @@ use crate::runtime::image_name::canonical;
 use crate::runtime::{Result as Answer, RuntimeError, sandbox_image};
 use crate::tls;
 
-/// Largest number of nodes to ask for one image.
+/// The maximum number of nodes from which one image is requested.
 const MAX_CANDIDATES: usize = 32;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time-out for the start of a node's response.
+/// The longest wait for the start of another node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of an error response that are read.
+/// The maximum number of bytes to read from the body of an error response.
 const MAX_ERROR_BODY_BYTES: usize = 1024;
-/// Port of agents whose Node does not name another.
+/// The port of another node's agent, unless its Node object specifies a different port.
 const DEFAULT_AGENT_PORT: u16 = 10250;
 
-/// Header with hashes of secrets: those of the pod in a request, those of the image in
-/// a response.
+/// The HTTP header that identifies pull secrets. In a request it lists the pod's secrets. In a
+/// response it lists the secrets that give access to the image.
 pub const ACCESS_HEADER: &str = "skiff-image-access";
 
 /// An image that another node provides.
 pub struct Offer {
-    /// The node's name.
+    /// The name of the node that provides the image.
     pub node: String,
-    /// The pods that may use it.
+    /// The pods that may use the image.
     pub access: Access,
-    /// The image as a tar of `docker save`.
+    /// The image as a tar archive in the format of `docker save`.
     pub tar: BoxStream<'static, Answer<Bytes>>,
 }
 
 /// Other nodes that may have an image.
 #[async_trait]
 pub trait Peers: Send + Sync {
-    /// Requests the image `name` from one node after the other, as the stream is
-    /// polled. An error names a node that lists the image but is unreachable, or that
-    /// refuses it to `pod`.
+    /// Requests the image `name` from one node after another, while the caller polls the stream.
+    /// The stream yields an error for a node that lists the image but is unreachable, and for a
+    /// node that does not let `pod` use the image.
     async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>>;
 }
 
-/// The nodes of the cluster.
+/// A client for the agents on the other nodes of the cluster.
 pub struct ClusterPeers {
     client: kube::Client,
     node: String,
@@ -81,13 +82,14 @@ pub struct ClusterPeers {
 }
 
 impl ClusterPeers {
-    /// The other nodes of the cluster with the CA `ca_pem`.
+    /// Creates the client for the node called `node`. `ca_pem` is the CA certificate with which the
+    /// other nodes are verified.
     pub fn new(client: kube::Client, node: &str, ca_pem: &str) -> Self {
         let identity = Mutex::default();
         Self { client, node: node.to_owned(), ca_pem: ca_pem.to_owned(), identity }
     }
 
-    /// Gets `path` from the agent of another node.
+    /// Sends a GET request for `path` to the agent of another node.
     pub(crate) async fn get_from_agent(
         &self,
         node: &Node,
@@ -99,6 +101,8 @@ impl ClusterPeers {
             .await
     }
 
+    /// Returns the TLS configuration for requests to other nodes. Obtains a new client certificate
+    /// if there is none, or if it is due for renewal.
     async fn client_tls_config(&self) -> anyhow::Result<Arc<ClientConfig>> {
         let mut identity = self.identity.lock().await;
         let now = skiff_clock::now();
@@ -157,13 +161,14 @@ impl Peers for ClusterPeers {
 struct CandidateNode {
     node: String,
     address: SocketAddr,
-    /// Whether its status lists the image.
+    /// Whether the node's status lists the image.
     lists_image: bool,
     ready: bool,
 }
 
-/// Nodes to ask: those of the same architecture that are ready or list the image. The
-/// latter come first. Quarantined nodes are left out.
+/// Chooses the nodes from which to request `image`. A node must have the architecture `arch`, must
+/// not be quarantined, and must be ready or list the image in its status. Nodes that list the image
+/// come first.
 fn candidate_nodes(
     nodes: &[Node],
     local_node: &str,
@@ -218,13 +223,14 @@ async fn send_to_agent(
     address: SocketAddr,
     request: http::request::Builder,
 ) -> anyhow::Result<http::Response<Incoming>> {
-    // The certificate names the node, so another machine with the same address is
-    // rejected.
+    // Verify the certificate against the node's name, so that another machine with the same IP
+    // address is rejected.
     let server = skiff_http::server_name(node)?;
     let dial = async {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        // By itself, TLS reads 4 KiB with each system call.
+        // Use a large read buffer, because the TLS library alone reads only 4 KiB with each system
+        // call.
         skiff_http::connect_tls(tls, server, BufReader::with_capacity(256 << 10, stream)).await
     };
     let stream = tokio::time::timeout(DIAL_TIMEOUT, dial).await??;
@@ -232,7 +238,7 @@ async fn send_to_agent(
     Ok(tokio::time::timeout(RESPONSE_TIMEOUT, skiff_http::send_once(stream, request)).await??)
 }
 
-/// Requests the image from one node; `None` when it does not have it.
+/// Requests the image from one node. Returns `None` if that node does not have the image.
 async fn request_image(
     tls: Arc<ClientConfig>,
     candidate: &CandidateNode,
@@ -253,7 +259,7 @@ async fn request_image(
         http::StatusCode::NOT_FOUND => return Ok(None),
         status => {
             let refusal = Limited::new(response.into_body(), MAX_ERROR_BODY_BYTES).collect().await;
-            // Without a readable body, the status code has to do.
+            // If the body cannot be read, the error message contains only the status code.
             let refusal = refusal.map(|refusal| refusal.to_bytes()).unwrap_or_default();
             let refusal = String::from_utf8_lossy(&refusal);
             if status == http::StatusCode::FORBIDDEN {
@@ -270,12 +276,12 @@ async fn request_image(
     Ok(Some(Offer { node: candidate.node.clone(), access, tar: Box::pin(body) }))
 }
 
-/// The node refuses the image to this pod; with its message.
+/// The error when another node does not let the pod use an image. It contains that node's message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct ImageAccessDenied(String);
 
-/// A cluster without other nodes.
+/// The implementation of `Peers` for a cluster without other nodes. It never offers an image.
 pub struct Alone;
 
 #[async_trait]

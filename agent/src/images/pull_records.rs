@@ -1,17 +1,18 @@
-//! Records of the images that Skiff pulled: garbage collection removes only these, and
-//! they tell which pods may use an image.
+//! Keeps records of the images that Skiff pulled. The records say which pods may use an image, and
+//! garbage collection removes only images that have a record.
 //!
-//! They are kept in one JSON file, `DATA/agent/images.json`, readable only by root. It
-//! maps the canonical name of an image to its id at the time of the pull, and to hashes
-//! of the secrets that the pull used. If the name now belongs to an image with another
-//! id, another user retagged it. An image that lost its name to a newer pull is listed
+//! The records are kept in one JSON file, `DATA/agent/images.json`, which only root can read. The
+//! file maps the canonical name of an image to the image's id at the time of the pull, and to
+//! hashes of the secrets that the pull used. If the name now belongs to an image with a different
+//! id, then another user has moved the tag. An image that lost its name to a newer pull is listed
 //! under its id.
 //!
-//! A pull with a secret is recorded before it starts: otherwise an agent that dies
-//! during the pull would leave a private image open to all pods. Until the pull ends, a
-//! second record names the user's own image of that name, which stays available.
+//! A pull with a secret is recorded before it starts. Otherwise, if the agent died during the pull,
+//! all pods could use the private image. The user may already have a local image of that name,
+//! called a preloaded image. A second record identifies the preloaded image until the pull has
+//! finished, so that it remains available to all pods.
 //!
-//! The nodes of a lab share one Docker, so each also obeys the records of the others.
+//! The nodes of a lab share one Docker, so each node also obeys the records of the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -29,33 +30,37 @@ use crate::runtime::image_name::canonical;
 
 const RECORDS_FILE: &str = "agent/images.json";
 
-/// Ends the key of a record for a user's own image. No image has such a name.
+/// The suffix for the record key of a preloaded image, which the user put on the node. No real
+/// image name ends like this, so the key cannot collide with another record.
 const PRELOADED_SUFFIX: &str = " (preloaded)";
 
-/// One pulled image.
+/// The record of one image that Skiff pulled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PullRecord {
-    /// The image's id; empty during the first pull of its name.
+    /// The image's id. It is empty while this image name is being pulled for the first time.
     pub id: String,
-    /// Time of the last use by a container.
+    /// The time at which a container last used the image.
     pub used: Timestamp,
-    /// Pods that may use it; records of early versions lack this and allow all.
+    /// The pods that may use the image. A record from an early Skiff version lacks this field, and
+    /// then all pods may use the image.
     #[serde(default)]
     pub access: Access,
-    /// Access for the result of a pull in progress.
+    /// The pods that may use the image that is being pulled, or `None` if no private pull is in
+    /// progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pulling: Option<Access>,
 }
 
 impl PullRecord {
-    /// Whether Skiff pulled `image`, which has this record's name.
+    /// Returns whether this record applies to `image`, which must have the record's name. That is
+    /// the case if the ids are equal, or if an unfinished pull may have brought the image.
     pub fn is(&self, image: &Image) -> bool {
         self.id == image.id || self.pulling.is_some()
     }
 }
 
-/// A record in the file.
+/// A pull record as it is stored in the JSON file, together with the image's origin.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Saved {
@@ -67,11 +72,13 @@ struct Saved {
     loaded: Option<bool>,
 }
 
-/// The source of an image. Of several, the last in this order counts.
+/// Where an image came from. If an image has arrived in several ways, the variant that is declared
+/// last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Origin {
     Node,
-    /// Records of version 0.1.4 do not tell these apart.
+    /// The image came from another node or was loaded. Records written by Skiff 0.1.4 do not say
+    /// which of the two happened.
     NodeOrLoaded,
     Registry,
     Loaded,
@@ -88,34 +95,37 @@ impl Saved {
     }
 }
 
-/// Records by canonical name.
+/// The pull records of this node, indexed by canonical image name.
 #[derive(Debug, Default)]
 pub struct PullRecords {
     file: Option<PathBuf>,
     images: Mutex<BTreeMap<String, PullRecord>>,
-    /// By image id. Locked after `images`.
+    /// The origin of each image, by image id. If both locks are needed, take `images` first.
     origins: Mutex<HashMap<String, Origin>>,
     /// The directory of the lab that this node belongs to.
     lab_dir: Option<PathBuf>,
-    /// Whether the last write of the file failed.
+    /// Whether the last attempt to write the records file failed.
     last_write_failed: AtomicBool,
     unreadable: Option<UnreadableRecords>,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `PullRecords` is part of the released public API, where it is unwind safe. The mutexes of
+// `parking_lot` do not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for PullRecords {}
 
-/// State of an agent that cannot read its records. Any local image may be private.
+/// The state that is used if the records file cannot be read. In that case, any local image may be
+/// private.
 #[derive(Debug)]
 struct UnreadableRecords {
     message: String,
-    /// Access by image id, from the pulls and loads since the agent's start.
+    /// The pods that may use each image, by image id. Only pulls and loads since the agent's start
+    /// are known.
     verified: Mutex<HashMap<String, Access>>,
 }
 
 impl PullRecords {
-    /// Opens the records in this data directory. An unreadable file is left as it is, and
-    /// no pod may use an image before it is pulled or loaded again.
+    /// Reads the pull records from the data directory. If the file is unreadable, it is left
+    /// unchanged, and no pod may use a local image until that image is pulled or loaded again.
     pub fn open(data_dir: &Path) -> Self {
         let file = data_dir.join(RECORDS_FILE);
         let images = match read_records_file(&file) {
@@ -133,7 +143,8 @@ impl PullRecords {
         };
         let id_and_origin = |saved: &Saved| Some((saved.record.id.clone(), saved.origin()?));
         let origins = Mutex::new(images.values().filter_map(id_and_origin).collect());
-        // Early versions stored names as pods spell them.
+        // Early Skiff versions stored image names as they are written in pod specs, so convert each
+        // name to its canonical form.
         let images = images.into_iter().map(|(name, saved)| (canonical(&name), saved.record));
         Self {
             file: Some(file),
@@ -147,7 +158,8 @@ impl PullRecords {
         }
     }
 
-    /// Notes the origin of an image that has a record.
+    /// Records where the image with this id came from. Does nothing if the image has no pull
+    /// record.
     pub(super) fn record_origin(&self, id: &str, origin: Origin) {
         self.edit_and_save(|images| {
             let mut origins = self.origins.lock();
@@ -157,31 +169,37 @@ impl PullRecords {
         });
     }
 
-    /// Whether the image came from a registry or was loaded. The earliest records do not tell;
-    /// then a digest is the sign, although the containerd image store gives every image one.
+    /// Returns whether the image came from a registry or was loaded, rather than copied from
+    /// another node.
+    ///
+    /// The oldest records have no origin. For those, the result is `true` if the image has a
+    /// digest. This is only a guess, because the containerd image store gives every image a digest.
     pub(super) fn is_from_registry_or_loaded(&self, image: &Image) -> bool {
         let origin = self.origins.lock().get(&image.id).copied();
         origin.map_or(!image.digests.is_empty(), |origin| origin >= Origin::Registry)
     }
 
-    /// Whether garbage collection treats the image with this id as a loaded one.
+    /// Returns whether the user loaded, or may have loaded, the image with this id. Garbage
+    /// collection keeps such an image.
     pub(super) fn is_loaded(&self, id: &str) -> bool {
         matches!(self.origins.lock().get(id), Some(Origin::Loaded | Origin::NodeOrLoaded))
     }
 
-    /// The records without those of a loaded image's tags, since it may have no other copy.
+    /// Returns the records of the images that garbage collection may remove. The tags of loaded
+    /// images are left out, because this node may have the only copy of such an image.
     pub(super) fn removable_records(&self) -> BTreeMap<String, PullRecord> {
         let mut records = self.all();
         records.retain(|name, PullRecord { id, .. }| name == id || !self.is_loaded(id));
         records
     }
 
-    /// The error, if the file is unreadable.
+    /// Returns the error message if the records file could not be read.
     pub(super) fn unreadable_file_error(&self) -> Option<&str> {
         self.unreadable.as_ref().map(|unreadable| unreadable.message.as_str())
     }
 
-    /// Adds to the verified access of an image, and returns it; `None` if the file is sound.
+    /// If the records file is unreadable, also lets the pods in `added` use the image, and returns
+    /// all pods that may now use it. Returns `None` if the file is readable.
     fn extend_verified_access(&self, id: &str, added: &Access) -> Option<Access> {
         let mut verified = self.unreadable.as_ref()?.verified.lock();
         let access = verified.entry(id.to_owned()).or_insert_with(|| Access::of([]));
@@ -189,7 +207,7 @@ impl PullRecords {
         Some(access.clone())
     }
 
-    /// Records the start of a pull whose result only these pods may use.
+    /// Records the start of a pull of a private image, which only the pods in `access` may use.
     pub fn begins(&self, name: &str, access: &Access, now: Timestamp) {
         if *access == Access::Everybody {
             return;
@@ -206,14 +224,16 @@ impl PullRecords {
         });
     }
 
-    /// Notes the user's own image before a pull of its name, whose start writes the file.
+    /// Records that the user's own image has this name, before a pull of the same name starts. The
+    /// record is written to the file when the start of the pull is recorded.
     pub(super) fn record_preloaded_image(&self, name: &str, id: &str, used: Timestamp) {
         let record =
             PullRecord { id: id.to_owned(), used, access: Access::Everybody, pulling: None };
         self.images.lock().insert(canonical(name) + PRELOADED_SUFFIX, record);
     }
 
-    /// Whether the image may have come by a pull whose end was not recorded.
+    /// Returns whether the image may have come from a pull whose end was never recorded, so that
+    /// nobody knows whether the registry accepted the secret.
     pub(super) fn is_from_unfinished_pull(&self, name: &str, image: &Image) -> bool {
         self.get(name).is_some_and(|record| record.pulling.is_some() && record.id != image.id)
             && self
@@ -221,17 +241,17 @@ impl PullRecords {
                 .is_none_or(|preloaded| preloaded.id != image.id)
     }
 
-    /// The record of a name.
+    /// Returns the pull record for the image `name`.
     pub(super) fn get(&self, name: &str) -> Option<PullRecord> {
         self.images.lock().get(&canonical(name)).cloned()
     }
 
-    /// The file, if it lacks the last change.
+    /// Returns the path of the records file if the last change could not be written to it.
     pub(super) fn file_if_write_failed(&self) -> Option<&Path> {
         self.file.as_deref().filter(|_| self.last_write_failed.load(Ordering::Relaxed))
     }
 
-    /// Records the end of a pull that brought no new image.
+    /// Records the end of a pull that failed or brought no new image.
     pub fn failed(&self, name: &str) {
         self.edit_and_save(|images| {
             images.remove(&(canonical(name) + PRELOADED_SUFFIX));
@@ -245,8 +265,8 @@ impl PullRecords {
         });
     }
 
-    /// Records a pulled image and its access. The image that had the name is kept under
-    /// its id.
+    /// Records that a pull brought the image `id`, and which pods may use it. If another image had
+    /// this name before, that image's record is kept under its id.
     pub fn brought(&self, name: &str, id: &str, access: Access, now: Timestamp) {
         self.extend_verified_access(id, &access);
         self.edit_and_save(|images| {
@@ -261,7 +281,7 @@ impl PullRecords {
         });
     }
 
-    /// Extends the access to an image that Skiff pulled.
+    /// Also lets the pods in `access` use the image `id`, which Skiff pulled earlier.
     pub fn opened(&self, id: &str, access: &Access) {
         self.extend_verified_access(id, access);
         self.edit_and_save(|images| {
@@ -273,8 +293,8 @@ impl PullRecords {
         });
     }
 
-    /// The pods that may use a local image. An image with a name that another user gave
-    /// it is available to all.
+    /// Returns which pods may use a local image. If the image has a tag that did not come from
+    /// Skiff's pull, all pods may use the image.
     pub fn access(&self, image: &Image) -> Access {
         if let Some(verified) = self.extend_verified_access(&image.id, &Access::of([])) {
             return verified;
@@ -313,14 +333,15 @@ impl PullRecords {
         combined.unwrap_or_default()
     }
 
-    /// Whether another node of a lab has pulled this image under this name with a secret.
+    /// Returns whether another node of the same lab has pulled the image `id` under this name,
+    /// using a pull secret.
     pub(super) fn is_restricted_by_neighbour(&self, name: &str, id: &str) -> bool {
         self.read_neighbour_records().unwrap_or_default().iter().any(|(record_name, record)| {
             *record_name == canonical(name) && record.id == id && record.access != Access::Everybody
         })
     }
 
-    /// The records of the other nodes of a lab.
+    /// Reads the pull records of the other nodes of the lab. The list is empty outside a lab.
     fn read_neighbour_records(&self) -> io::Result<Vec<(String, PullRecord)>> {
         let mut records = Vec::new();
         for machine in
@@ -337,22 +358,22 @@ impl PullRecords {
         Ok(records)
     }
 
-    /// Records the use of an image. Kept only in memory: after a restart, an older time
-    /// removes no image that is in use.
+    /// Records that the image `name` is used now. This does not write the file. After a restart the
+    /// time may be too old, but that is harmless, because an image that is in use is never removed.
     pub fn used(&self, name: &str, now: Timestamp) {
         if let Some(record) = self.images.lock().get_mut(&canonical(name)) {
             record.used = now;
         }
     }
 
-    /// Records the use of all images with containers; kept only in memory.
+    /// Records that the images with these ids are used now. This does not write the file.
     pub fn in_use(&self, ids: &BTreeSet<String>, now: Timestamp) {
         for record in self.images.lock().values_mut().filter(|record| ids.contains(&record.id)) {
             record.used = now;
         }
     }
 
-    /// Removes a record.
+    /// Removes the pull record of the image `name`, after the image was removed.
     pub fn gone(&self, name: &str) {
         self.edit_and_save(|images| {
             images.remove(&(canonical(name) + PRELOADED_SUFFIX));
@@ -360,14 +381,14 @@ impl PullRecords {
         });
     }
 
-    /// The records of all pulls.
+    /// Returns all pull records, without the temporary records of preloaded images.
     pub fn all(&self) -> BTreeMap<String, PullRecord> {
         let mut records = self.images.lock().clone();
         records.retain(|name, _| !name.ends_with(PRELOADED_SUFFIX));
         records
     }
 
-    /// Applies `edit`, and writes the file if it returns true.
+    /// Applies `edit` to the records, and writes the file if `edit` returns `true`.
     fn edit_and_save(&self, edit: impl FnOnce(&mut BTreeMap<String, PullRecord>) -> bool) {
         let mut images = self.images.lock();
         if edit(&mut images)
@@ -380,7 +401,8 @@ impl PullRecords {
         }
     }
 
-    /// The records with their origins. Forgets the origins of all other images.
+    /// Combines each record with its image's origin, in the form that is written to the file. Also
+    /// drops the origins of images that no longer have a record.
     fn to_saved_records(&self, images: &BTreeMap<String, PullRecord>) -> BTreeMap<String, Saved> {
         let mut origins = self.origins.lock();
         origins.retain(|id, _| images.values().any(|record| record.id == *id));
@@ -406,7 +428,8 @@ fn write_records_file(file: &Path, images: &BTreeMap<String, Saved>) -> io::Resu
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }
-    // Synced: losing the records in a power cut would open private images.
+    // The file is synced to disk, because if a power cut destroyed the records, all pods could use
+    // the private images.
     skiff_files::replace(file, &serde_json::to_vec(images)?, skiff_files::Access::Private)
 }
 
@@ -524,7 +547,7 @@ mod tests {
         let time = Timestamp::from_second(10).unwrap();
         let records = PullRecords::open(dir.path());
         records.begins("docker.io/me/app:1", &access_for("x"), time);
-        // Simulates an agent that dies after Docker has the image.
+        // Reopen the records, as if the agent had died after Docker received the image.
         let records = PullRecords::open(dir.path());
         let arrived = image_with_tags("sha256:a", &["me/app:1"]);
         assert_eq!(records.access(&arrived), access_for("x"));
@@ -532,7 +555,7 @@ mod tests {
         assert_eq!(records.access(&arrived), Access::Everybody, "somebody else's after a failure");
         assert!(records.all().is_empty());
 
-        // The same name already has an image with other access.
+        // Now pull a name that already belongs to an image that other pods may use.
         records.brought("me/app:1", "sha256:a", access_for("y"), time);
         records.begins("me/app:1", &access_for("x"), time);
         assert_eq!(records.access(&arrived), access_for("y"));

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::*;
 use crate::runtime::fake::FakeRuntime;
 
-/// Scripted nodes that offer `a:1`, one after the other.
+/// Fake nodes that offer the image `a:1` one after another, each with a scripted behaviour.
 struct ScriptedPeers(Vec<(&'static str, PeerBehaviour)>);
 
 #[derive(Clone, Copy)]
@@ -97,7 +97,7 @@ async fn pods_with_the_same_secrets_share_a_pull() {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_remote_image("a:1");
         let images = Images::new(fake.clone());
-        // Both wait for a task that only looks the image up.
+        // Hold the lock as a look-up would, so that both pulls have to wait.
         let slot = images.cache_slot("a:1");
         let guard = slot.lock().await;
         let on_progress = |_| {};
@@ -276,7 +276,7 @@ async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
         let records = PullRecords::open(dir.path());
         records.brought("a:1", &id, Access::Everybody, Timestamp::now());
         records.record_origin(&id, origin);
-        // The origin outlasts the agent.
+        // Reopen the records to check that the image's origin survives a restart of the agent.
         let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
         let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
         let fallback = images

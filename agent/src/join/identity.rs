@@ -1,5 +1,5 @@
-//! The node's identity on disk: key, certificate and cluster CA in one file, so that
-//! they always match.
+//! Stores the node's identity on disk. The key, the certificate and the cluster's CA are in one
+//! file, so that they always match each other.
 
 use std::{fs, io::ErrorKind, ops::Range, os::unix::fs::DirBuilderExt, path::Path, sync::Arc};
 
@@ -19,7 +19,7 @@ const FILE: &str = "identity.json";
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Identity {
-    /// The cluster's CA.
+    /// The cluster's CA certificate in PEM format.
     pub(crate) ca_pem: String,
     pub(crate) certificate_pem: String,
     pub(crate) key_pem: String,
@@ -39,8 +39,8 @@ pub(crate) enum IdentityError {
 }
 
 impl Identity {
-    /// Loads the identity from `dir`; `None` if it is missing or belongs to another
-    /// node.
+    /// Loads the identity from `dir`. Returns `None` if the file is missing, or if the certificate
+    /// was issued to another node.
     pub(crate) fn load(dir: &Path, node_name: &str) -> Result<Option<Self>, IdentityError> {
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -55,7 +55,7 @@ impl Identity {
         Ok(is_for_this_node.then_some(identity))
     }
 
-    /// Replaces the identity in `dir`.
+    /// Saves this identity in `dir`, replacing any earlier identity.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         let text = serde_json::to_string(self)?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -67,23 +67,30 @@ impl Identity {
         validity_period(&self.certificate_pem).is_some_and(|validity| validity.contains(&now))
     }
 
-    /// The end of the certificate; 1970 for an unreadable one.
+    /// Returns the time at which the certificate expires. If the certificate cannot be parsed,
+    /// returns the Unix epoch (1970).
     pub(crate) fn expires_at(&self) -> Timestamp {
         validity_period(&self.certificate_pem).unwrap_or_default().end
     }
 
-    /// Whether the certificate has ended at `now`.
+    /// Returns whether the certificate has expired at `now`. A certificate that cannot be parsed
+    /// counts as expired.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         validity_period(&self.certificate_pem).is_none_or(|validity| now >= validity.end)
     }
 
-    /// Whether a start keeps this identity although it has a token. While the clock is not set,
-    /// the master's may not be either, and a new certificate would end with their correction.
+    /// Returns whether a starting node uses this identity, even if it has a token with which it
+    /// could get a new one.
+    ///
+    /// The identity is also used while this machine's clock is obviously not set. The master's
+    /// clock may then be wrong too, and a new certificate would expire as soon as the clocks are
+    /// corrected.
     pub(super) fn is_reusable_at_start(&self, now: Timestamp) -> bool {
         self.is_valid(now) || (now < EARLIEST_PLAUSIBLE && !self.has_expired(EARLIEST_PLAUSIBLE))
     }
 
-    /// Time of the next renewal: `now` for a certificate that is not valid.
+    /// Returns the time at which the certificate should be renewed. If the certificate is not valid
+    /// at `now`, returns `now`.
     pub(crate) fn next_renewal_time(&self, now: Timestamp) -> Timestamp {
         renewal_at(&self.certificate_pem).filter(|_| self.is_valid(now)).unwrap_or(now)
     }
@@ -99,7 +106,8 @@ impl From<super::request::IssuedCertificate> for Identity {
     }
 }
 
-/// The identity that TLS presents; replaced on renewal.
+/// The client certificate and key that the node presents in TLS handshakes. They are replaced when
+/// the certificate is renewed.
 #[derive(Debug)]
 pub(super) struct CurrentIdentity(RwLock<Arc<CertifiedKey>>);
 
@@ -133,13 +141,15 @@ fn parse_certified_key(identity: &Identity) -> Result<Arc<CertifiedKey>, Identit
     Ok(Arc::new(key))
 }
 
-/// Renewal time: after two thirds of the certificate's lifetime.
+/// Returns the time at which two thirds of the certificate's lifetime have passed, which is when it
+/// is renewed.
 fn renewal_at(certificate_pem: &str) -> Option<Timestamp> {
     let Range { start, end } = validity_period(certificate_pem)?;
     Some(earlier(end, end.duration_since(start) / 3))
 }
 
-/// The time in which a certificate is valid; `None` for an unreadable one.
+/// Returns the period in which a certificate is valid, or `None` if the certificate cannot be
+/// parsed.
 fn validity_period(certificate_pem: &str) -> Option<Range<Timestamp>> {
     let der = pem_to_der(certificate_pem).ok()?;
     let (_, certificate) = X509Certificate::from_der(&der).ok()?;
@@ -151,7 +161,7 @@ fn validity_period(certificate_pem: &str) -> Option<Range<Timestamp>> {
     )
 }
 
-/// The first certificate of a PEM text.
+/// Returns the first certificate in a PEM text, as DER bytes.
 pub(super) fn pem_to_der(pem: &str) -> Result<Vec<u8>, IdentityError> {
     CertificateDer::from_pem_slice(pem.as_bytes())
         .map(|der| der.to_vec())

@@ -1,10 +1,12 @@
-//! Registers a machine as a node and keeps its certificate valid.
+//! Joins a machine to the cluster as a node, and keeps the node's client certificate valid.
 //!
-//! The first start needs a join token: the pin in it authenticates the server
-//! ([`pinned`]), and its id and secret authorize a request for a client certificate
-//! ([`request`]), which [`identity`] stores. Later starts need no token. The node
-//! renews its certificate long before it expires; TLS uses the current one in every
-//! handshake.
+//! The first start needs a join token. The token contains a pin, which is the hash of the cluster's
+//! CA certificate. With the pin, the node authenticates the server ([`pinned`]). The token's ID and
+//! secret then authorize a request for a client certificate ([`request`]), and [`identity_error`] stores
+//! that certificate.
+//!
+//! Later starts need no token. The node renews its certificate long before it expires, and each TLS
+//! handshake uses the current certificate.
 
 mod identity;
 mod pinned;
@@ -30,55 +32,57 @@ pub use request::RequestError;
 pub(crate) use request::{obtain_client_certificate, obtain_serving_certificate};
 pub use token::{JoinToken, TokenError};
 
-/// Number of further requests of a node that joins, and the pause before each. After a
-/// cluster was off, the node's name counts as taken until its Node stops being Ready.
+/// Maximum number of times that a joining node repeats its certificate request. Retries are needed
+/// after the whole cluster was off, because the node's name counts as taken until its Node is no
+/// longer Ready.
 const REJOIN_RETRIES: u32 = 15;
+/// Pause before a joining node repeats its certificate request.
 const REJOIN_PAUSE: Duration = Duration::from_secs(5);
 
-/// Directory of the identity, in the data directory.
+/// The subdirectory of the data directory in which the node's key and certificate are stored.
 const PKI_DIR: &str = "agent/pki";
 
 /// A machine that has joined the cluster.
 pub struct Joined {
-    /// Client that authenticates as the node.
+    /// An API client that authenticates as the node.
     pub client: Client,
-    /// The cluster's authority as PEM.
+    /// The cluster's CA certificate in PEM format.
     pub server_ca_pem: String,
-    /// Renews the certificate; see [`Renewal::run`].
+    /// The task that renews the node's client certificate; see [`Renewal::run`].
     pub renewal: Renewal,
 }
 
 /// Reasons why joining failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// Invalid token.
+    /// The join token is malformed.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// Neither a stored identity nor a token.
+    /// The node has no valid stored identity, and no token was given.
     #[error(
         "{0} holds no identity of this node that is still valid; give a token (skiff token create)"
     )]
     NoToken(PathBuf),
-    /// Invalid server URL.
+    /// The server's address is not an HTTPS URL with a host.
     #[error("{0:?} is not an address like https://HOST:6443")]
     Address(String),
-    /// The server is unreachable or does not match the token's pin.
+    /// The server is unreachable, or its CA does not match the hash in the join token.
     #[error("cannot trust {server}: {why}")]
     Server {
         /// The server's URL.
         server: String,
-        /// The reason.
+        /// The reason why the server cannot be reached or trusted.
         why: String,
     },
-    /// No certificate was issued.
+    /// The request for the node's client certificate failed.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The identity cannot be stored or used.
+    /// The node's key and certificate cannot be read, stored or used.
     #[error("identity in {}: {why}", path.display())]
     Identity {
-        /// Its file.
+        /// The directory in which the identity is stored.
         path: PathBuf,
-        /// The reason.
+        /// The reason why the identity cannot be read, stored or used.
         why: String,
     },
     /// The API client cannot be created.
@@ -92,10 +96,12 @@ impl JoinError {
     }
 }
 
-/// Joins the cluster at `server_url` as `node_name`, or uses the identity in
-/// `data_dir`. `lost_quorum` gets the local address of each connection whose server
-/// reports that it has no quorum: other servers may be behind the same URL, so the
-/// request can be retried on a new connection.
+/// Joins the cluster at `server_url` as `node_name`. If `data_dir` already contains a usable
+/// identity, that identity is used instead of the token.
+///
+/// If a server reports that it has no quorum, `lost_quorum` is called with the local address of
+/// that connection. Other servers may be behind the same URL, so the request can be retried on a
+/// new connection.
 pub async fn join(
     server_url: &str,
     token: Option<&str>,
@@ -128,7 +134,8 @@ pub async fn join(
                     new.save(&dir).map_err(|error| JoinError::identity_error(&dir, error))?;
                     new
                 }
-                // The machine has booted in the past. The certificate works once the clock is set.
+                // The machine's clock is earlier than the start of the stored certificate. Keep the
+                // certificate, because it will work once the clock is set.
                 (Err(_), Some(stored)) if !stored.has_expired(now) => stored,
                 (Err(error), Some(_)) => {
                     tracing::warn!("{}", certificate_not_valid_warning());
@@ -153,7 +160,8 @@ pub async fn join(
     Ok(Joined { client, server_ca_pem: ca_pem, renewal })
 }
 
-/// Obtains an identity with a token. `is_known` tells that the node has had one before.
+/// Obtains a new identity for the node with a join token. `is_known` tells whether the node has had
+/// an identity before.
 async fn obtain_identity_with_token(
     server: &http::Uri,
     token: &JoinToken,
@@ -188,7 +196,7 @@ async fn obtain_identity_with_token(
     }
 }
 
-/// The warning for a certificate outside its validity.
+/// Returns the warning that the node's certificate has expired or is not valid yet.
 fn certificate_not_valid_warning() -> String {
     format!(
         "the node's certificate is not valid at {}; if that time is wrong, set the clock \
@@ -197,7 +205,8 @@ fn certificate_not_valid_warning() -> String {
     )
 }
 
-/// Whether the node of `data_dir` is in the cluster of `token`, and so starts without it.
+/// Returns whether the node in `data_dir` has already joined the cluster that `token` is for. If
+/// so, the node starts without using the token.
 pub fn has_joined(data_dir: &Path, token: &str) -> bool {
     let Ok(Some(name)) = crate::name::read(data_dir) else { return false };
     let Ok(token) = token.parse::<JoinToken>() else { return false };
@@ -205,7 +214,8 @@ pub fn has_joined(data_dir: &Path, token: &str) -> bool {
     matches!(stored, Ok(Some(identity)) if identity.is_reusable_at_start(skiff_clock::now()))
 }
 
-/// The stored identity, unless `token` is for another cluster.
+/// Loads the node's stored identity. Returns `None` if there is none, or if `token` is for another
+/// cluster.
 fn load_stored_identity(
     dir: &Path,
     node_name: &str,
@@ -216,8 +226,8 @@ fn load_stored_identity(
         .filter(|identity| token.is_none_or(|token| token.is_for_ca(&identity.ca_pem))))
 }
 
-/// A client that authenticates with `token`, after the server at `server_url` was
-/// verified by the token's pin.
+/// Returns an API client that authenticates with `token`. First verifies that the CA of the server
+/// at `server_url` matches the hash in the token.
 pub async fn token_client(server_url: &str, token: &str) -> Result<Client, JoinError> {
     let token: JoinToken = token.parse()?;
     let server = parse_server_url(server_url)?;
@@ -230,6 +240,8 @@ fn parse_server_url(url: &str) -> Result<http::Uri, JoinError> {
     url.parse().ok().filter(is_valid).ok_or_else(|| JoinError::Address(url.to_owned()))
 }
 
+/// Verifies the server against the CA hash in `token`. Returns a client that authenticates with the
+/// token, and the server's CA certificate as PEM.
 async fn verify_server_and_connect(
     server: &http::Uri,
     token: &JoinToken,
@@ -246,7 +258,8 @@ fn new_api_client(
     credentials: Credentials,
 ) -> Result<Client, JoinError> {
     let ca = identity::pem_to_der(ca_pem).map_err(|error| JoinError::Client(error.to_string()))?;
-    // Managed fields record this name as the writer; tools expect the kubelet.
+    // The API server records this name as the field manager in `managedFields`, and tools expect
+    // the name `kubelet` there.
     skiff_client::connect(server, ca.into(), credentials, "kubelet")
         .map_err(|error| JoinError::Client(error.to_string()))
 }

@@ -1,9 +1,9 @@
-//! Authenticates the server by the pin in the join token.
+//! Authenticates the server with the pin in the join token. The pin is the hash of the cluster's CA
+//! certificate.
 //!
-//! The server's certificate chain includes its CA. During the handshake the verifier
-//! finds the CA that matches the pin, and then checks signature, names and dates as
-//! usual. A server with another CA fails the handshake before the client sends the
-//! secret.
+//! The server's certificate chain includes its CA. During the TLS handshake, the verifier finds the
+//! CA that matches the pin, and then checks the signature, names and dates as usual. A server with
+//! another CA fails the handshake, so it never receives the token's secret.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +20,18 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 const WRONG_NAME: &str = "its certificate is not for";
 
-// `JoinError` is released, and can gain neither a variant nor a field for this.
+// `JoinError` is public API, so a new variant or field would break its users. This case is
+// therefore recognized by the start of the message.
 impl JoinError {
-    /// Whether the server's certificate lacks the name under which it was reached.
+    /// Returns whether the join failed because the server's certificate does not contain the name
+    /// or address that the node connected to.
     pub fn is_wrong_name(&self) -> bool {
         matches!(self, Self::Server { why, .. } if why.starts_with(WRONG_NAME))
     }
 }
 
-/// The CA of `server` that matches the pin, as PEM.
+/// Connects to `server`, and returns the CA certificate from its chain that matches the hash in
+/// `token`, as PEM.
 pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<String, JoinError> {
     let untrusted = |why: &str| JoinError::Server { server: server.to_string(), why: why.into() };
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -50,7 +53,7 @@ fn trust_pinned_ca(token: JoinToken) -> Trust {
     Trust::Pinned(Box::new(move |certificate| token.pin_matches(certificate)))
 }
 
-/// The reason of a failed handshake, with advice.
+/// Describes why a TLS handshake failed, and what the user can do about it.
 fn explain_handshake_error(error: &std::io::Error, host: &str) -> String {
     match HandshakeFailure::of(error) {
         HandshakeFailure::Certificate(CertificateError::UnknownIssuer) => {

@@ -12,7 +12,8 @@ use super::identity::{CurrentIdentity, Identity};
 use super::request::{self, CertificatePurpose};
 use crate::metrics::operations::{CLIENT_RENEW_ERRORS, CLIENT_TTL};
 
-/// Pauses between attempts. The first are short: after a suspend the network is back soon.
+/// The pauses between attempts to renew the certificate. The first pauses are short, because the
+/// network returns quickly after the machine wakes from a suspend.
 const PAUSES: Delays = Delays::new(Duration::from_secs(2), Duration::from_secs(600));
 
 /// Renews a node's client certificate.
@@ -25,7 +26,8 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Runs [`Renewal::keep_valid`] until cancelled, and logs its error.
+    /// Runs [`Renewal::keep_valid`] until `cancel` fires. If the renewal fails permanently, logs
+    /// the error.
     pub async fn run(self, cancel: CancellationToken) {
         if let Some(error) = cancel.run_until_cancelled(self.keep_valid()).await {
             tracing::error!(%error, "cannot renew the node's certificate");
@@ -33,8 +35,8 @@ impl Renewal {
         }
     }
 
-    /// Renews the certificate whenever it is due. Ends only if it has expired and the server
-    /// refuses it, so that the node needs a token.
+    /// Renews the certificate whenever a renewal is due. Returns only if the certificate has
+    /// expired and the server rejects it, which means that the node needs a new token.
     pub async fn keep_valid(mut self) -> JoinError {
         let mut pauses = PAUSES;
         CLIENT_RENEW_ERRORS.add(&[], 0);
@@ -60,7 +62,8 @@ impl Renewal {
                 }
                 Err(error) => tracing::warn!(%error, "{}", super::certificate_not_valid_warning()),
             }
-            // Also after a success: if the clocks differ, the new certificate is due at once.
+            // Pause even after a success. If the clocks of the node and the master differ, the new
+            // certificate may be due for renewal immediately.
             timer.wait_until(later(skiff_clock::now(), pauses.next().unwrap_or_default())).await;
         }
     }

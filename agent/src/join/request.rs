@@ -1,4 +1,5 @@
-//! Requests certificates with a CertificateSigningRequest and waits for them.
+//! Requests a certificate with a CertificateSigningRequest, and waits until the certificate is
+//! issued.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -15,28 +16,31 @@ use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use skiff_clock::after;
 use tokio::time::Instant;
 
-/// Time-out for the certificate. The server signs at once unless it refuses.
+/// Maximum time to wait until the certificate is issued. The API server normally signs or denies a
+/// request immediately.
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time for which refusals are retried: a server that has just started may not have
-/// loaded its policies.
+/// Time for which a rejected request is retried, because an API server that has just started may
+/// not have loaded its policies yet.
 const SERVER_WARM_UP_PERIOD: Duration = Duration::from_secs(10);
-/// Wait between these retries.
+/// Delay before a rejected request for a certificate is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Annotation of a request with the id of the machine's boot.
+/// The annotation on a CertificateSigningRequest that contains the boot ID of the requesting
+/// machine.
 const BOOT_ID: &str = "skiff.dev/boot-id";
 
-/// Purpose of a certificate.
+/// The purpose for which a node requests a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CertificatePurpose {
     /// Client certificate for API requests.
     Client,
-    /// Serving certificate for the agent, with these addresses and the node's name.
+    /// A serving certificate for the agent's server. It is valid for these addresses and for the
+    /// node's name.
     Serving(Vec<IpAddr>),
 }
 
-/// A certificate with its key.
+/// A newly issued certificate and its private key.
 pub(crate) struct IssuedCertificate {
     pub(crate) certificate_pem: String,
     pub(crate) key_pem: String,
@@ -45,25 +49,26 @@ pub(crate) struct IssuedCertificate {
 /// Reasons why no certificate was issued.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// The server rejected the request.
+    /// The API call that creates the CertificateSigningRequest failed.
     #[error("the server refused the request for a certificate: {0}")]
     Refused(#[source] Box<kube::Error>),
-    /// The request was denied or cannot be signed.
+    /// The CertificateSigningRequest was denied, or the server cannot sign it.
     #[error("the certificate was not given: {0}")]
     Denied(String),
-    /// Not signed in time.
+    /// The CertificateSigningRequest with this name was not signed before the timeout.
     #[error("request {0} was not signed in time; see kubectl get csr")]
     TimedOut(String),
-    /// The watch failed.
+    /// The watch that waits for the signed certificate failed.
     #[error("waiting for the certificate failed: {0}")]
     Wait(String),
-    /// Key or request could not be created.
+    /// The private key or the signing request could not be generated.
     #[error("cannot make a key and a request: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
 impl RequestError {
-    /// Whether the connection has broken. The next one may reach another master.
+    /// Returns whether the connection to the server was lost. A new connection may reach another
+    /// master, so a retry can help.
     pub(super) fn is_interrupted(&self) -> bool {
         match self {
             Self::Refused(error) => !matches!(**error, kube::Error::Api(_)),
@@ -71,15 +76,16 @@ impl RequestError {
         }
     }
 
-    /// Whether the server does not accept the token or certificate.
+    /// Returns whether the server rejected the node's token or client certificate with the status
+    /// 401.
     pub(super) fn is_unauthorized(&self) -> bool {
         let Self::Refused(error) = self else { return false };
         matches!(&**error, kube::Error::Api(status) if status.code == 401)
     }
 }
 
-/// Requests a serving certificate for the node's name and these addresses. The API
-/// server verifies only the name; Prometheus needs the addresses.
+/// Requests a serving certificate for the node's name and for `addresses`. The API server verifies
+/// only the name, but Prometheus needs the addresses.
 pub(crate) async fn obtain_serving_certificate(
     client: &Client,
     node: &str,
@@ -127,7 +133,7 @@ pub(super) async fn obtain_certificate(
     Ok(IssuedCertificate { certificate_pem, key_pem: key.serialize_pem() })
 }
 
-/// Whether a retry may succeed.
+/// Returns whether the error may be temporary, so that a retry may succeed.
 fn is_retryable(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if matches!(status.code, 403 | 429 | 500..))
 }
@@ -152,7 +158,8 @@ fn new_signing_request(
     params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
     params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
     let pem = params.serialize_request(key)?.pem()?;
-    // Tells the server whether a node of this name is this machine.
+    // With the boot ID, the server can tell whether an existing Node of this name is this same
+    // machine.
     let annotations = [(BOOT_ID.to_owned(), crate::boot::boot_id())];
     Ok(CertificateSigningRequest {
         metadata: ObjectMeta {
@@ -170,7 +177,8 @@ fn new_signing_request(
     })
 }
 
-/// The certificate or the reason for a refusal; `None` while undecided.
+/// Returns the certificate from a CertificateSigningRequest, or the reason why the request was
+/// denied. Returns `None` while the request is still pending.
 fn signing_result(request: &CertificateSigningRequest) -> Option<Result<String, RequestError>> {
     let status = request.status.as_ref()?;
     if let Some(certificate) = &status.certificate {

@@ -12,13 +12,13 @@ pub struct JoinToken {
     secret: String,
 }
 
-/// Reasons why a token is invalid. They contain no part of it.
+/// The reasons why a join token is invalid. The messages never contain a part of the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Unknown token version.
+    /// The token does not start with a known version prefix.
     #[error("the token is of a version that this agent does not know")]
     Version,
-    /// A part is missing, cut off or too long.
+    /// A part of the token is missing, is cut off or is too long.
     #[error("the token is incomplete; copy all of what skiff token create printed")]
     Shape,
 }
@@ -49,7 +49,7 @@ impl FromStr for JoinToken {
 }
 
 impl JoinToken {
-    /// Whether the pin matches a certificate.
+    /// Returns whether the token's pin is the SHA-256 hash of `certificate`, which is given as DER.
     pub(super) fn pin_matches(&self, certificate: &[u8]) -> bool {
         use sha2::{Digest, Sha256};
         let digest = Sha256::digest(certificate);
@@ -57,12 +57,13 @@ impl JoinToken {
         hex == self.pin
     }
 
-    /// Whether the pin matches the CA.
+    /// Returns whether this token is for the cluster that has the CA certificate `ca_pem`.
     pub(super) fn is_for_ca(&self, ca_pem: &str) -> bool {
         identity::pem_to_der(ca_pem).is_ok_and(|der| self.pin_matches(&der))
     }
 
-    /// The bearer token that the server receives.
+    /// Returns the bearer token that is sent to the server. It consists of the ID and the secret,
+    /// without the pin.
     pub(super) fn bearer_token(&self) -> String {
         format!("{}.{}", self.id, self.secret)
     }

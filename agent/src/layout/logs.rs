@@ -1,7 +1,8 @@
-//! Links to Docker's log files under the kubelet's names, for log collectors.
+//! Creates symbolic links to Docker's log files at the paths that the kubelet uses, so that log
+//! collectors find the logs.
 //!
-//! Docker rotates a log by renaming it and creating the same name again, so a link stays
-//! right until its container is removed.
+//! Docker rotates a log by renaming the file and creating a new file with the old name. So a link
+//! remains correct until its container is removed.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -13,13 +14,15 @@ use skiff_files::data_dir::remove_if_empty;
 
 use super::{Layout, list_dir};
 
-/// The longest file name, without `.log`. The kubelet cuts there too.
+/// Maximum length of a link's file name in bytes, not counting `.log`. The kubelet truncates names
+/// at the same length.
 const MAX_NAME_BYTES: usize = 251;
 
-/// Keeps [`prune`] from removing a directory that is about to get a link.
+/// Held while log links are created or removed, so that a directory is not removed just before a
+/// link is created in it.
 static LINKS_LOCK: Mutex<()> = Mutex::new(());
 
-/// The parts of a log's names.
+/// The values from which the paths of a container's two log links are built.
 pub(crate) struct LogLinkName<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) pod: &'a str,
@@ -29,7 +32,8 @@ pub(crate) struct LogLinkName<'a> {
     pub(crate) id: &'a str,
 }
 
-/// Creates both links to a container's log `file`. Can be repeated.
+/// Creates two links to a container's log `file`, one under `pods` and one under `containers`. The
+/// call is safe to repeat.
 pub(crate) fn ensure_log_links(
     layout: &Layout,
     name: &LogLinkName<'_>,
@@ -40,7 +44,8 @@ pub(crate) fn ensure_log_links(
         return Ok(());
     }
     let LogLinkName { namespace, pod, uid, container, restarts, id } = name;
-    // A long name gives way to the UID, which collectors search for.
+    // If the directory's name would be too long, truncate the pod's name and keep the UID, because
+    // log collectors search for the UID.
     let room = MAX_NAME_BYTES.saturating_sub(uid.len()) + 3;
     let namespace_and_pod = format!("{namespace}_{pod}");
     let inner = format!("{namespace_and_pod:.room$}_{uid}/{container}/{restarts}.log");
@@ -50,7 +55,8 @@ pub(crate) fn ensure_log_links(
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     }
     if pod_link.read_link().is_ok_and(|known| known != file) {
-        // Another container had this number. Its second link must not lead to the new log.
+        // An earlier container had the same restart count. Remove its link under `containers` too,
+        // so that it does not lead to the new log.
         fs::remove_file(&pod_link)?;
         prune_container_links(layout)?;
     }
@@ -58,11 +64,12 @@ pub(crate) fn ensure_log_links(
     let flat = format!("{pod}_{namespace}_{container}-{id}");
     let container_link = layout.container_logs_dir().join(format!("{flat:.MAX_NAME_BYTES$}.log"));
     fs::create_dir_all(layout.container_logs_dir())?;
-    // Relative, so that it works wherever the directories are.
+    // Use a relative link, so that it works wherever the log directories are mounted.
     ensure_link(&Path::new("../pods").join(inner), &container_link)
 }
 
-/// Removes the links of removed containers, and the directories that this empties.
+/// Removes the log links of containers that no longer exist, and the directories that become empty
+/// as a result.
 pub(crate) fn prune_log_links(layout: &Layout) -> io::Result<()> {
     let _guard = LINKS_LOCK.lock();
     let inside = |dir: PathBuf| if dir.is_symlink() { Vec::new() } else { list_dir(&dir) };
@@ -87,7 +94,8 @@ fn prune_container_links(layout: &Layout) -> io::Result<()> {
     links.filter(|link| link.read_link().is_ok_and(is_dead)).try_for_each(fs::remove_file)
 }
 
-/// Asks for the container's directory, since the file is missing during a rotation.
+/// Returns whether the container that writes the log `file` was removed. This checks the
+/// container's directory, because the file itself is briefly missing during a rotation.
 fn is_container_removed(file: &Path) -> bool {
     !file.parent().is_some_and(Path::exists)
 }

@@ -1,8 +1,9 @@
-//! The kubelet's directories, in which add-ons look for sockets, volumes and logs.
+//! Locates the kubelet's directories, in which add-ons look for sockets, volumes and logs.
 //!
-//! One node of a machine has the standard paths (`owner`). Every other one, such as a node
-//! of a lab, has them in its data directory, and its pods' `hostPath`s lead there. So an
-//! unchanged DaemonSet works on both. `logs` links Docker's log files.
+//! Only one node on a machine can use the standard paths, such as `/var/lib/kubelet` (see `owner`).
+//! Every other node, such as a node of a lab, has these directories in its data directory, and the
+//! `hostPath` volumes of its pods are redirected there. So a DaemonSet works unchanged on both
+//! kinds of node. `logs` creates links to Docker's log files.
 
 pub(crate) mod logs;
 mod owner;
@@ -14,7 +15,7 @@ use owner::is_in_host_network_namespace;
 const KUBELET: &str = "/var/lib/kubelet";
 const LOG: &str = "/var/log";
 
-/// The places of one node's directories.
+/// The locations of the kubelet's directories and log directories for one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     kubelet: PathBuf,
@@ -22,7 +23,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The layout of the node with this data directory. Creates nothing.
+    /// Returns the layout of the node that has this data directory. No directory is created.
     pub fn of(data_dir: &Path) -> Self {
         let standard = Self::standard();
         if standard.belongs_to(data_dir) { standard } else { Self::in_data_dir(data_dir) }
@@ -36,12 +37,13 @@ impl Layout {
         Self { kubelet: data_dir.join("agent/kubelet"), log: data_dir.join("agent/log") }
     }
 
-    /// The node's `/var/lib/kubelet`, on a shared mount.
+    /// Returns the node's equivalent of `/var/lib/kubelet`. The directory is on a mount with shared
+    /// propagation.
     pub fn kubelet_dir(&self) -> PathBuf {
         self.kubelet.clone()
     }
 
-    /// The parent of every [`Self::pod_dir`].
+    /// Returns the directory that contains the [`Self::pod_dir`] of every pod.
     pub fn pods(&self) -> PathBuf {
         self.kubelet.join("pods")
     }
@@ -51,27 +53,29 @@ impl Layout {
         self.pods().join(uid)
     }
 
-    /// The directory of drivers' sockets, data and staged volumes.
+    /// Returns the directory that contains the sockets, data and staged volumes of CSI drivers.
     pub fn plugins(&self) -> PathBuf {
         self.kubelet.join("plugins")
     }
 
-    /// The part of [`Self::plugins`] in which the agent has volumes staged.
+    /// Returns the subdirectory of [`Self::plugins`] in which CSI drivers stage volumes for the
+    /// agent.
     pub(crate) fn staging_dir(&self) -> PathBuf {
         self.plugins().join("kubernetes.io")
     }
 
-    /// The directory of registration sockets.
+    /// Returns the directory in which plug-ins create a socket in order to register with the agent.
     pub fn plugins_registry(&self) -> PathBuf {
         self.kubelet.join("plugins_registry")
     }
 
-    /// The directory of device plug-ins' sockets.
+    /// Returns the directory that contains the sockets of device plug-ins.
     pub fn device_plugins(&self) -> PathBuf {
         self.kubelet.join("device-plugins")
     }
 
-    /// The node's `/var/log`, with `pods` and `containers`.
+    /// Returns the node's equivalent of `/var/log`, which contains the directories `pods` and
+    /// `containers`.
     pub fn log_dir(&self) -> PathBuf {
         self.log.clone()
     }
@@ -84,16 +88,19 @@ impl Layout {
         self.log.join("containers")
     }
 
-    /// The real place of a path that a pod or a plug-in names.
+    /// Translates a standard path that a pod or a plug-in specifies, such as `/var/lib/kubelet`, to
+    /// this node's real path on the host.
     pub fn on_host(&self, path: impl AsRef<Path>) -> PathBuf {
-        // The machine's other logs are not those of a lab's node.
+        // A node of a lab must not see the machine's other logs, so all of `/var/log` is
+        // redirected.
         if path.as_ref() == Path::new(LOG) && !is_in_host_network_namespace() {
             return self.log_dir();
         }
         Self::standard().translate_path(path.as_ref(), self)
     }
 
-    /// The name that pods have for a real path: the reverse of [`Self::on_host`].
+    /// Translates a real path on the host to the standard path that pods use for it. This is the
+    /// reverse of [`Self::on_host`].
     pub fn in_pods(&self, path: impl AsRef<Path>) -> PathBuf {
         self.translate_path(path.as_ref(), &Self::standard())
     }
@@ -108,7 +115,7 @@ impl Layout {
     }
 }
 
-/// The entries of a directory; none if it cannot be read.
+/// Returns the paths of the entries in `dir`. The list is empty if the directory cannot be read.
 fn list_dir(dir: &Path) -> Vec<PathBuf> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }

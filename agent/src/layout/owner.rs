@@ -1,7 +1,9 @@
-//! Decides which node has the machine's `/var/lib/kubelet`; creates and removes the directories.
+//! Decides which node may use the machine's `/var/lib/kubelet`, and creates and removes the
+//! kubelet's directories.
 //!
-//! A link in it to the data directory marks the owner. Only the node in the machine's own
-//! network namespace asks for it, and the namespace's lock allows one such node at a time.
+//! A symbolic link in `/var/lib/kubelet` points to the data directory of the owning node. Only a
+//! node in the machine's own network namespace tries to become the owner. The lock on that
+//! namespace allows only one such node at a time.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -13,13 +15,14 @@ use skiff_files::{is_same_place, remove_tree};
 
 use super::{Layout, list_dir};
 
-/// Files that only a real kubelet has.
+/// The names of files that only a real kubelet creates in its directory.
 const REAL_KUBELET_FILES: [&str; 4] =
     ["config.yaml", "kubeadm-flags.env", "pki", "cpu_manager_state"];
 
-/// Whether this process is in the network namespace of process 1, as no node of a lab is.
+/// Returns whether this process is in the same network namespace as process 1. This is false for
+/// the nodes of a lab.
 pub(super) fn is_in_host_network_namespace() -> bool {
-    // Each namespace has its own inode for this file.
+    // The file `net/dev` has a different inode in each network namespace.
     let inode = |process: &str| {
         fs::metadata(format!("/proc/{process}/net/dev")).ok().map(|metadata| metadata.ino())
     };
@@ -27,9 +30,11 @@ pub(super) fn is_in_host_network_namespace() -> bool {
 }
 
 impl Layout {
-    /// Creates the node's directories, at the standard paths if they are free.
+    /// Creates the node's directories. They are at the standard paths if no kubelet or other node
+    /// uses these paths, and otherwise in the data directory.
     pub(crate) fn create(data_dir: &Path) -> io::Result<Self> {
-        // Mounts and drivers' data cannot move, so a node keeps the place that it has.
+        // If the node already has the directories in its data directory, it keeps them there,
+        // because mounts and the data of drivers cannot be moved.
         let private_dir = Self::in_data_dir(data_dir).kubelet;
         if is_in_host_network_namespace()
             && !private_dir.exists()
@@ -42,15 +47,18 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Removes sockets and empty directories. Drivers' data stays, and
-    /// with it the mark of the owner. No container or mount may be left.
+    /// Removes the node's sockets and empty directories. The data of CSI drivers is kept. If there
+    /// is such data, the link that marks the owner is kept too.
+    ///
+    /// All containers and mounts must have been removed before this call.
     pub(crate) fn remove(&self) -> io::Result<()> {
         if self.has_kubelet() {
             return remove_tree(&self.owner_link());
         }
-        // `csi/DRIVER/VOLUME/globalmount`
+        // Descend four levels, because volumes are staged at `csi/DRIVER/VOLUME/globalmount`.
         remove_staging_records(&self.staging_dir(), 4)?;
-        // A driver's socket is in `plugins/NAME`. Anything deeper is its data.
+        // A driver's socket is directly in `plugins/NAME`. Anything deeper is the driver's data,
+        // and is kept.
         let mut dirs = list_dir(&self.plugins());
         dirs.extend(self.directories_with_modes().map(|(dir, _)| dir));
         for dir in dirs.iter().filter(|dir| !dir.is_symlink()) {
@@ -67,7 +75,8 @@ impl Layout {
         remove_if_empty(&self.kubelet)
     }
 
-    /// The UIDs of pods that have a directory only here. An older Skiff leaves these.
+    /// Returns the UIDs of pods that have a directory in the kubelet's directory, but none in
+    /// `data_dir`. An older version of Skiff can leave such directories behind.
     pub(crate) fn stray_pods(&self, data_dir: &Path) -> Vec<String> {
         let dirs = if self.has_kubelet() { Vec::new() } else { list_dir(&self.pods()) };
         let uids = dirs.iter().filter_map(|dir| dir.file_name()?.to_str());
@@ -79,6 +88,8 @@ impl Layout {
         self.owner_link().read_link().is_ok_and(|owner| is_same_place(&owner, data_dir))
     }
 
+    /// Makes the node in `data_dir` the owner of this layout's directories. Fails if a kubelet or
+    /// another node uses them.
     fn take_ownership(&self, data_dir: &Path) -> io::Result<()> {
         let owner = self.owner_link().read_link().ok();
         let owner_with_pods =
@@ -103,8 +114,8 @@ impl Layout {
         skiff_files::sync_parent(&self.owner_link())
     }
 
-    /// Whether a real kubelet uses the directory. Empty files and directories do not count:
-    /// the `hostPath`s of monitoring pods create them.
+    /// Returns whether a real kubelet uses the directory. Empty files and directories are ignored,
+    /// because the `hostPath` volumes of monitoring pods create such entries.
     pub(crate) fn has_kubelet(&self) -> bool {
         let is_filled = |path: &PathBuf| {
             path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
@@ -113,7 +124,8 @@ impl Layout {
         paths.any(|path| is_filled(&path) || list_dir(&path).iter().any(is_filled))
     }
 
-    /// Whether it has at most what the `hostPath`s of pods create.
+    /// Returns whether the directories contain nothing except what the `hostPath` volumes of pods
+    /// may have created.
     fn is_unused(&self) -> bool {
         let is_empty = |dir: &PathBuf| list_dir(dir).is_empty();
         let plugin_dirs = [self.plugins(), self.plugins_registry(), self.device_plugins()];
@@ -147,7 +159,8 @@ impl Layout {
     }
 }
 
-/// Removes the records of staged volumes and empty directories, down to `depth`.
+/// Removes the `vol_data.json` files of staged volumes, and empty directories, in `dir` and at most
+/// `depth` levels below it.
 fn remove_staging_records(dir: &Path, depth: u8) -> io::Result<()> {
     if depth > 0 && dir.is_dir() && !dir.is_symlink() {
         remove_tree(&dir.join("vol_data.json"))?;

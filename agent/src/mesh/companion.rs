@@ -1,4 +1,4 @@
-//! Keeps a pod's membership in the mesh in step with its sandbox and its labels.
+//! Updates a pod's membership in the mesh whenever the pod's sandbox or labels change.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::{Mesh, RESTART_GRACE, is_mesh_proxy};
 use crate::add_on::{Companion, CompanionRequests, Sandbox, WakeWorker};
 use crate::runtime::labels;
 
-/// The mesh's part in the worker of one pod.
+/// The mesh's [`Companion`] in a pod worker. It manages the mesh membership of that one pod.
 pub(super) struct MeshCompanion {
     mesh: Arc<Mesh>,
     wake: WakeWorker,
@@ -39,7 +39,8 @@ impl Companion for MeshCompanion {
         }
         let phase = self.ensure_membership(pod, sandbox);
         self.mesh.deadlines_tx.send_modify(|deadlines| match sandbox.grace.zip(sandbox.pid) {
-            // A forced deletion or a shutdown brings the end forward.
+            // Keep the earliest deadline. A forced deletion or a shutdown of the machine can move
+            // it forward.
             Some((grace, _)) => {
                 let due = skiff_clock::after(Instant::now(), grace);
                 deadlines
@@ -71,7 +72,8 @@ impl MeshCompanion {
         let mesh = &self.mesh;
         let Sandbox { addresses, handler, has_begun, .. } = sandbox;
         let Some(pid) = sandbox.pid.filter(|_| !addresses.is_empty()) else {
-            // First, or its task would bind new listeners.
+            // Drop the membership before the hub forgets the pod. Otherwise the membership's task
+            // would bind new listeners.
             self.membership = None;
             if sandbox.pid.is_none() {
                 mesh.hub.forget(uid(pod));
@@ -93,7 +95,8 @@ impl MeshCompanion {
         }
         match Membership::start(mesh, pod, pid, addresses, self.wake.clone()) {
             Ok(membership) => self.membership = Some(membership),
-            // Tried again with the Event. A running member keeps its rules and its condition.
+            // This is tried again when the next warning Event is due. A running member is excluded
+            // here, so that it keeps its rules and its condition.
             Err(error) if !has_begun || !mesh.hub.has_touched(uid(pod)) => {
                 return Some(Phase::Joining(format!("cannot open its network namespace: {error}")));
             }

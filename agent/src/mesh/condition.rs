@@ -1,4 +1,5 @@
-//! Computes the mesh's condition of a pod, by which clients choose mutual TLS. Pure.
+//! Computes the pod condition that shows whether a pod is a mesh member. Clients use this condition
+//! to decide whether they connect with mutual TLS. This module does no I/O.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
@@ -10,23 +11,28 @@ use skiff_mesh_capture::Phase;
 
 use crate::time::to_api_time;
 
-/// Delays of the Events of a waiting pod. The first member of a node waits for the process.
+/// Time that a pod waits to join the mesh before the first warning Event. It is long, because the
+/// first member on a node has to wait for the mesh proxy to start.
 const FIRST_WARNING_DELAY: SignedDuration = SignedDuration::from_secs(60);
+/// Time between further warning Events while a pod still waits to join the mesh.
 const WARNING_INTERVAL: SignedDuration = SignedDuration::from_secs(120);
 
-/// A worker's knowledge of its pod's membership.
+/// The facts that a pod worker knows about its pod's mesh membership.
 #[derive(Default)]
 pub(crate) struct MembershipView {
-    /// `None` while the pod has no sandbox, or it has not been looked at.
+    /// The phase of the membership. It is `None` while the pod has no sandbox, or the sandbox has
+    /// not been inspected yet.
     pub(crate) phase: Option<Phase>,
-    /// Whether the sandbox's first container waits for the mesh.
+    /// Whether the start of the sandbox's first container is delayed until the pod has joined the
+    /// mesh.
     pub(crate) is_held: bool,
-    /// The time of the next Event, while the pod waits to join.
+    /// The time of the next warning Event, while the pod waits to join the mesh.
     pub(crate) warn_at: Option<Timestamp>,
 }
 
 impl MembershipView {
-    /// Returns the reason of a pod that has long waited to join, when an Event is due.
+    /// If a warning Event is due, returns the reason why the pod has not joined the mesh yet, and
+    /// schedules the next warning.
     pub(crate) fn take_warning(&mut self, now: Timestamp) -> Option<String> {
         let Some(Phase::Joining(obstacle)) = &self.phase else {
             self.warn_at = None;
@@ -40,7 +46,8 @@ impl MembershipView {
     }
 }
 
-/// Completes the next `status` of a pod.
+/// Adds the mesh condition to a pod's next `status`. Also hides the addresses of a pod that still
+/// waits to join the mesh.
 pub(crate) fn set_condition(
     status: &mut PodStatus,
     pod: &Pod,
@@ -64,14 +71,16 @@ pub(crate) fn set_condition(
     };
     status.conditions.get_or_insert_default().extend(match &view.phase {
         None => old.clone(),
-        // A member stays one in a new sandbox, where nothing listens yet.
+        // A member that gets a new sandbox keeps its condition, because nothing listens in that
+        // sandbox yet.
         Some(_) if view.is_held && is_member(pod) => old.clone(),
         Some(Phase::Outside) => None,
         Some(Phase::Joining(obstacle)) => new_condition(Some(JOINING), Some(obstacle)),
         Some(Phase::Member) => new_condition(None, None),
         Some(Phase::Leaving) => new_condition(Some(LEAVING), None),
     });
-    // No client may learn a new member's address before its membership.
+    // Hide a new pod's address until the pod is a member. Otherwise a client could learn the
+    // address before it knows that it must use mutual TLS.
     let is_published = pod.status.as_ref().is_some_and(|old| old.pod_ip == status.pod_ip);
     if view.is_held && !is_member(pod) && !is_published {
         status.pod_ip = None;

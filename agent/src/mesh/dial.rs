@@ -1,7 +1,8 @@
-//! Connects probes, hooks and the API server's calls to a pod.
+//! Opens the connections to a pod for probes, lifecycle hooks and calls from the API server.
 //!
-//! For a member the socket is made inside its namespace, where the rules let it pass. No packet
-//! from outside can imitate that, and it works while the mesh's process is down.
+//! If the pod is a mesh member, the socket is created inside the pod's network namespace, where the
+//! capture rules let it bypass the mesh. No packet from outside the pod can imitate such a
+//! connection. The connection also works while the mesh proxy is down.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -15,7 +16,8 @@ use tokio::sync::watch;
 
 use crate::blocking;
 
-/// The members, oldest first. Global like the routing table, for which it stands in.
+/// The mesh members on this node, oldest first. The list is global, because it is used in place of
+/// the kernel's routing table, which is global too.
 static MEMBERS: Mutex<Vec<Arc<RegisteredMember>>> = Mutex::new(Vec::new());
 
 struct RegisteredMember {
@@ -24,7 +26,8 @@ struct RegisteredMember {
     phase_rx: watch::Receiver<Option<Phase>>,
 }
 
-/// Connects to a pod of this node on its own behalf. It sees the node's address either way.
+/// Connects to a pod on this node, and bypasses the mesh if the pod is a member. In both cases, the
+/// pod sees the node's address as the source.
 pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     let found = MEMBERS.lock().iter().rfind(|member| member.addresses.contains(&to.ip())).cloned();
     let Some(member) = found else { return TcpStream::connect(to).await };
@@ -34,12 +37,15 @@ pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     if !has_rules {
         return TcpStream::connect(to).await;
     }
-    // Not on the main thread, whose namespace Docker takes for the node's.
+    // Enter the pod's namespace on a blocking thread. The main thread must not do it, because
+    // Docker treats the main thread's namespace as the node's.
     let socket = blocking::spawn(move || member.namespace.inbound(source_address_for(to)?));
     socket.await??.connect(to).await
 }
 
-/// Connects for the pod at `pod_ip`. A probe that names another pod must pass that one's guards.
+/// Connects to `host` on behalf of the pod whose address is `pod_ip`. Only a connection to that pod
+/// bypasses the mesh, so that a probe aimed at another pod must still pass the other pod's access
+/// rules.
 pub(crate) async fn connect_to_host(
     host: &str,
     port: u16,
@@ -51,7 +57,8 @@ pub(crate) async fn connect_to_host(
     }
 }
 
-/// Makes a sandbox known to [`connect`] until dropped.
+/// Registers a sandbox, so that [`connect`] can find it. The sandbox is unregistered when this
+/// value is dropped.
 pub(super) struct MemberRegistration(Arc<RegisteredMember>);
 
 impl MemberRegistration {
@@ -73,7 +80,8 @@ impl Drop for MemberRegistration {
     }
 }
 
-/// The node's address on the route to a pod. Sends nothing.
+/// Returns the address from which the node would send packets to `to`. This only looks up the
+/// route, and sends no packet.
 fn source_address_for(to: SocketAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((Family::of(to.ip()).unspecified(), 0))?;
     socket.connect(to)?;

@@ -1,4 +1,7 @@
-//! Caches the mesh's label of namespaces, from a watch and from single reads. The newer wins.
+//! Caches whether the mesh is enabled for each namespace.
+//!
+//! The label comes both from a watch and from single reads. If they disagree, the value with the
+//! higher revision is kept.
 
 use std::collections::HashMap;
 
@@ -32,15 +35,18 @@ impl NamespaceLabelCache {
         }
     }
 
-    /// Returns whether pods should look again.
+    /// Applies one change from the watch of Namespaces. Returns whether the pod workers should
+    /// check their mesh membership again.
     pub(super) fn apply<Id>(&mut self, change: Change<Namespace, Id>) -> bool {
         self.is_watched = true;
         match change {
-            // A restored store has lower revisions.
+            // A new list begins. Forget the cached revisions, because a store that was restored
+            // from a backup has lower revisions.
             Change::Listing => self.known.values_mut().for_each(|known| known.0 = None),
             Change::Listed(_) => self.known.retain(|_, known| known.0.is_some()),
             Change::Delete(gone) => _ = self.known.remove(&gone.metadata.name.unwrap_or_default()),
-            // Also without a change: one pod's read may have been first, and woke no other.
+            // Wake the pods even if the cached label is unchanged. A single read for one pod may
+            // have cached the new label first, without waking the other pods.
             Change::Put(namespace) => {
                 self.record_namespace(&namespace);
                 return true;

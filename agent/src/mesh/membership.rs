@@ -16,7 +16,8 @@ use super::Mesh;
 use super::dial::MemberRegistration;
 use crate::add_on::WakeWorker;
 
-/// Exists from the time when a sandbox is first wanted. Dropping it leaves the rules in place.
+/// The mesh membership of one sandbox. It is created when the pod first should join the mesh.
+/// Dropping it stops its task, but leaves the capture rules in the sandbox.
 pub(crate) struct Membership {
     pid: i32,
     desired_tx: watch::Sender<Desired>,
@@ -26,7 +27,8 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Follows the sandbox with the process `pid`, and calls `wake` when its phase changes.
+    /// Starts to manage the membership of the sandbox whose process is `pid`. Calls `wake` whenever
+    /// the phase of the membership changes.
     pub(crate) fn start(
         mesh: &Mesh,
         pod: &Pod,
@@ -61,7 +63,8 @@ impl Membership {
         });
     }
 
-    /// `None` until the sandbox has been looked at.
+    /// Returns the phase of the membership, or `None` if the task has not inspected the sandbox
+    /// yet.
     pub(crate) fn phase(&self) -> Option<Phase> {
         self.phase_rx.borrow().clone()
     }

@@ -1,11 +1,14 @@
-//! The agent's part of the mesh: decides which pods are members, and links the mesh's pod.
+//! The agent's part of the service mesh. It decides which pods are mesh members, and communicates
+//! with the node's mesh proxy through a Unix socket.
 //!
-//! Reads the label of Namespaces (`labels`). The `companion` in a pod's worker keeps a
-//! `membership`, which runs [`skiff_mesh_capture`] and yields the pod's `condition`. `dial` takes
-//! probes past the mesh.
+//! - `labels` reads the label that enables the mesh for a Namespace.
+//! - `companion` runs in each pod worker, and keeps the pod's `membership` up to date.
+//! - `membership` runs [`skiff_mesh_capture`] for one sandbox.
+//! - `condition` computes the pod's mesh condition.
+//! - `dial` lets probes bypass the mesh.
 //!
-//! Nothing is watched or bound until the node has a member or the mesh's pod, which every node
-//! gets as soon as any pod is wanted.
+//! The agent starts no watch and opens no socket until the node has a mesh member or the mesh
+//! proxy's pod. Every node gets that pod as soon as any pod in the cluster should join the mesh.
 
 mod labels;
 
@@ -41,23 +44,27 @@ use crate::error::StepError;
 use crate::runtime::labels::{BACK_OFF, STEADY, STOP_TIMEOUT};
 use crate::runtime::{ContainerSpec, Mount};
 
-/// Time-out for reading a Namespace, and for the link to be bound.
+/// Timeout for reading a Namespace from the API, and for the agent's mesh socket to start
+/// listening.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for the half-closed connections of an ended member, whose peers may never close.
-/// Bytes that wait for a slow peer also get the rest of the grace period.
+/// Maximum time to wait for the half-closed connections of a mesh member whose containers have
+/// exited. The limit is needed because a peer may never close its side. Data that a slow peer has
+/// not received yet can also use the rest of the pod's grace period.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time for the process to close the rest. It resets them after at most four seconds.
+/// Maximum time to wait for the mesh proxy to close a stopped member's remaining connections. The
+/// proxy resets them after at most four seconds.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The process would spend all of its own grace period waiting for a successor.
+/// The grace period of the mesh proxy's container when it is restarted. It is short, because the
+/// proxy would otherwise spend its whole grace period waiting for a successor.
 const RESTART_GRACE: Duration = Duration::from_secs(2);
 
-/// The mesh on this node.
+/// The agent's state for the service mesh on this node.
 pub(crate) struct Mesh {
     hub: Arc<Hub>,
     client: kube::Client,
     directory: PathBuf,
     labels_tx: watch::Sender<NamespaceLabelCache>,
-    /// The ends of the grace periods of ending pods, by UID.
+    /// The time at which the grace period of each terminating pod expires, by pod UID.
     deadlines_tx: watch::Sender<BTreeMap<String, Instant>>,
     needed: Notify,
     listening_tx: watch::Sender<bool>,
@@ -78,7 +85,8 @@ impl Mesh {
         })
     }
 
-    /// Serves the link once it is needed, and calls `wake` when a namespace's label changes.
+    /// Waits until the node needs the mesh. Then serves the socket for the mesh proxy and watches
+    /// the Namespaces. Calls `wake` whenever a Namespace's mesh label may have changed.
     pub(crate) async fn run(self: Arc<Self>, wake: impl Fn()) {
         self.needed.notified().await;
         let watch_namespaces = async {
@@ -95,13 +103,14 @@ impl Mesh {
         tokio::join!(self.serve_proxy_socket(), watch_namespaces);
     }
 
-    /// Lets [`Self::run`] begin.
+    /// Signals that the node needs the mesh, so that [`Self::run`] stops waiting.
     fn activate(&self) {
         self.needed.notify_one();
     }
 
-    /// Reads the label of a starting pod's namespace. A watch could be behind the pod, whose
-    /// first connections would then be plain.
+    /// Reads the mesh label of a starting pod's namespace directly from the API. The watch could
+    /// deliver the label later than the pod, and the pod's first connections would then be
+    /// unencrypted.
     async fn read_namespace_label(&self, pod: &Pod) -> Result<(), StepError> {
         if is_static(pod) || mesh::is_wanted(pod, None) == mesh::is_wanted(pod, Some(ENABLED)) {
             return Ok(());
@@ -113,12 +122,13 @@ impl Mesh {
                 self.labels_tx.send_modify(|labels| labels.record_namespace(&namespace_object));
                 return Ok(());
             }
-            // A server that hides namespaces from nodes is older than the mesh.
+            // An API server that does not let nodes read Namespaces is too old to support the mesh.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => return Ok(()),
             Ok(Err(error)) => StepError::from(error),
             Err(_) => "no answer from the API".into(),
         };
-        // Pods must come back after a restart of Docker while the masters are down.
+        // Ignore the failure if the pod has run before or the label is cached. Pods must be able to
+        // start again after Docker restarts, even while the masters are down.
         let has_run =
             pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
         if has_run || self.labels_tx.borrow().is_enabled(name).is_some() {
@@ -130,7 +140,8 @@ impl Mesh {
         ))
     }
 
-    /// Whether the pod should be a member. While its namespace is unknown, it stays what it was.
+    /// Returns whether the pod should be a mesh member. While the label of its namespace is
+    /// unknown, the pod's current mesh condition is used instead of the label.
     fn should_be_member(&self, pod: &Pod) -> bool {
         let was_enabled =
             || condition(pod, CONDITION).is_some_and(|c| c.reason.as_deref() != Some(LEAVING));
@@ -139,7 +150,8 @@ impl Mesh {
         !is_static(pod) && mesh::is_wanted(pod, is_enabled.then_some(ENABLED))
     }
 
-    /// The mount of the link's directory.
+    /// Returns the mount that gives the mesh proxy the directory with the agent's socket. Waits
+    /// until the agent listens on that socket.
     async fn socket_dir_mount(&self) -> Result<Mount, StepError> {
         let source = self.directory.display();
         let mut listening_rx = self.listening_tx.subscribe();
@@ -178,7 +190,8 @@ impl AddOn for Mesh {
         Ok(())
     }
 
-    /// Gives the mesh's own container the link, and quick restarts: all members wait for it.
+    /// Mounts the agent's socket into the mesh proxy's container. Also makes that container restart
+    /// quickly, because all mesh members depend on it.
     async fn extend_container_spec(
         &self,
         pod: &Pod,
@@ -198,13 +211,14 @@ impl AddOn for Mesh {
     }
 }
 
-/// Whether the pod runs the mesh's process.
+/// Returns whether the pod is the mesh proxy's pod.
 fn is_mesh_proxy(pod: &Pod) -> bool {
     namespace(pod) == mesh::NAMESPACE
         && spec(pod).service_account_name.as_deref() == Some(mesh::NAME)
 }
 
-/// Removes the link. Everything else ends with the sandboxes.
+/// Removes the directory with the socket for the mesh proxy. All other state of the mesh disappears
+/// together with the sandboxes.
 pub(crate) fn teardown(data_dir: &Path) -> io::Result<()> {
     let directory = socket_directory(data_dir);
     if directory.exists() { skiff_files::remove_tree(&directory) } else { Ok(()) }

@@ -1,7 +1,8 @@
-//! Agent metrics, served at `/metrics`: Skiff's own, and the kubelet's that common
-//! dashboards use.
+//! The metrics that the agent serves at `/metrics`. They include Skiff's own metrics, and those
+//! metrics of the kubelet that common dashboards use.
 //!
-//! The registry is separate, because the API server may run in the same process.
+//! The agent has a separate Prometheus registry, because the API server may run in the same
+//! process.
 
 pub(crate) mod operations;
 pub(crate) mod probes;
@@ -19,20 +20,20 @@ pub struct Metrics {
     kubelet_containers: IntGaugeVec,
     /// Time that Docker took to create and start a container.
     pub start_seconds: Histogram,
-    /// Time from the arrival of a pod until it runs.
+    /// Time from when the agent first sees a pod until the pod is running.
     pub pod_start_seconds: Histogram,
-    /// Time of successful image pulls.
+    /// The durations of successful image pulls.
     pub pull_seconds: Histogram,
-    /// Attempts to start a container.
+    /// The number of attempts to start a container.
     pub starts: IntCounter,
-    /// Attempts that failed.
+    /// The number of failed attempts to start a container.
     pub start_errors: IntCounter,
-    /// Containers that were restarted.
+    /// The number of container restarts.
     pub restarts: IntCounter,
 }
 
 impl Metrics {
-    /// New metrics, all at zero.
+    /// Creates and registers the agent's metrics, with all values at zero.
     pub fn new() -> prometheus::Result<Self> {
         let registry = Registry::new();
         let pods = IntGauge::new("skiff_agent_pods", "Pods that this node looks after.")?;
@@ -87,7 +88,8 @@ impl Metrics {
         })
     }
 
-    /// All metrics in Prometheus text format, for `node` with these pods.
+    /// Returns all metrics in Prometheus' text format. The gauges are computed from the name `node`
+    /// and from `pods`.
     pub fn render(&self, node: &str, pods: &[impl AsRef<Pod>]) -> String {
         let count = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
         self.pods.set(count(pods.len()));
@@ -108,7 +110,8 @@ impl Metrics {
     }
 }
 
-/// The states of a pod's containers, as the kubelet names them.
+/// Returns the state of each of a pod's containers, as a value for the kubelet's label
+/// `container_state`.
 fn container_state_labels(pod: &Pod) -> impl Iterator<Item = &'static str> {
     let status = pod.status.as_ref();
     let main = status.and_then(|status| status.container_statuses.as_ref());

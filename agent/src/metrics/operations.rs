@@ -1,7 +1,7 @@
-//! Counts operations all over the agent under the kubelet's names.
+//! Counts and times operations anywhere in the agent, using the kubelet's metric names.
 //!
-//! A process has one agent, so the counts are global, and no part needs a handle. A series
-//! takes memory from its first use on.
+//! A process has only one agent, so the counts are global, and no part of the agent needs a handle
+//! to them. A time series uses no memory before its first use.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use skiff_metrics::{Family, Labels};
 
-/// Upper bounds of buckets, in seconds.
+/// The upper bounds of the histogram buckets, in seconds.
 const BUCKET_BOUNDS: [f64; 12] =
     [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0];
 
@@ -51,7 +51,8 @@ type SeriesByMetric<T> = BTreeMap<Metric, BTreeMap<Vec<(String, String)>, T>>;
 
 struct MetricValues {
     counters: SeriesByMetric<u64>,
-    /// Observations by bucket, and their sum.
+    /// For each histogram series, the number of observations in each bucket, and the sum of all
+    /// observed times.
     histograms: SeriesByMetric<([u64; BUCKET_BOUNDS.len() + 1], f64)>,
     deadlines: BTreeMap<Metric, Timestamp>,
 }
@@ -63,7 +64,8 @@ static COUNTS: Mutex<MetricValues> = Mutex::new(MetricValues {
 });
 
 impl Metric {
-    /// Adds to a counter. Zero creates it, so that `rate()` sees its first step.
+    /// Adds `amount` to a counter. Adding zero creates the series in advance, so that Prometheus'
+    /// `rate()` sees its first increase.
     pub(crate) fn add(self, labels: Labels<'_>, amount: u64) {
         *self.series_entry(&mut COUNTS.lock().counters, labels) += amount;
     }
@@ -77,7 +79,7 @@ impl Metric {
         *sum += seconds;
     }
 
-    /// Makes a gauge show the seconds until `end`.
+    /// Makes this metric a gauge that shows the remaining seconds until `end`.
     pub(crate) fn count_down(self, end: Timestamp) {
         COUNTS.lock().deadlines.insert(self, end);
     }
@@ -92,7 +94,8 @@ impl Metric {
     }
 }
 
-/// Counts a call to the runtime, and passes its result on.
+/// Records the duration and the outcome of a call to the container runtime, and returns `result`
+/// unchanged.
 pub(crate) fn record_runtime_call<T, E>(
     operation: &str,
     began: Instant,
@@ -105,7 +108,8 @@ pub(crate) fn record_runtime_call<T, E>(
     result
 }
 
-/// Counts a call to the volume driver with the directory name `plugin`.
+/// Runs `call` to a volume driver, and records its duration and outcome. `plugin` is the name of
+/// the driver's directory, in which `~` stands for `/`.
 pub(crate) async fn record_storage_call<T, E>(
     operation: &str,
     plugin: &str,
@@ -129,7 +133,8 @@ pub(super) fn metric_families() -> Vec<Family> {
     let counts = COUNTS.lock();
     let mut families = Vec::new();
     for (Metric(name, help), series) in &counts.counters {
-        // promtool refuses a counter without this suffix, which some of the kubelet's lack.
+        // `promtool` rejects a counter whose name does not end in `_total`. Some of the kubelet's
+        // counters lack this suffix, so they are exported as gauges.
         let start = if name.ends_with("_total") { Family::counter } else { Family::gauge };
         let mut family = start(name, help);
         series.iter().for_each(|(labels, number)| family.add(&borrowed(labels), number));

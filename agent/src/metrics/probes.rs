@@ -1,4 +1,5 @@
-//! `/metrics/probes`: counts results of probes, across the restarts of a container.
+//! Counts the results of probes for `/metrics/probes`. The counts continue across the restarts of a
+//! container.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -8,23 +9,23 @@ use parking_lot::Mutex;
 use skiff_api::pod::uid;
 use skiff_metrics::Family;
 
-/// By pod UID, then by container, type of probe and result.
+/// The number of probe results, by pod UID, and then by container name, probe type and result.
 type ProbeCounts = HashMap<String, BTreeMap<(String, &'static str, &'static str), u64>>;
 
 static COUNTS: LazyLock<Mutex<ProbeCounts>> = LazyLock::new(Mutex::default);
 
-/// Counts one result.
+/// Counts one result of a container's probe.
 pub(crate) fn count_result(uid: &str, container: &str, probe: &'static str, result: &'static str) {
     let series = (container.to_owned(), probe, result);
     *COUNTS.lock().entry(uid.to_owned()).or_default().entry(series).or_default() += 1;
 }
 
-/// Drops the counts of a pod that has left the node.
+/// Removes the probe counts of a pod that is no longer on this node.
 pub(crate) fn forget_pod(uid: &str) {
     COUNTS.lock().remove(uid);
 }
 
-/// Renders the counts of these pods.
+/// Returns the probe counts of `pods` in Prometheus' text format.
 pub(crate) fn render(pods: &[Arc<Pod>]) -> String {
     let mut family = Family::counter("prober_probe_total", "Probes by their result.");
     let counts = COUNTS.lock();

@@ -1,22 +1,24 @@
-//! Extended resources that an administrator advertises in the node's capacity
-//! (Kubernetes documentation, "Advertise Extended Resources for a Node").
+//! Handles the extended resources that an administrator adds to the node's capacity. See "Advertise
+//! Extended Resources for a Node" in the Kubernetes documentation.
 //!
-//! The agent makes them allocatable, as the kubelet does. It never writes them to the
-//! capacity, which belongs to the administrator.
+//! The agent makes these resources allocatable, as the kubelet does. It never writes their
+//! capacity, because the administrator manages that value.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-/// Adds the advertised resources to our allocatable ones. `capacity` and `known` are
-/// the node's capacity and allocatable resources in the API. Returns the names that
-/// are allocatable there but no longer advertised.
+/// Adds the advertised extended resources to `allocatable`, which the agent has computed.
+///
+/// `capacity` and `known` are the Node's capacity and allocatable resources in the API. Returns the
+/// names of the resources that are allocatable in the API, but are no longer advertised.
 pub(super) fn merge_into_allocatable(
     allocatable: &mut BTreeMap<String, Quantity>,
     capacity: &BTreeMap<String, Quantity>,
     known: &BTreeMap<String, Quantity>,
 ) -> Vec<String> {
-    // Resources without a domain are the agent's.
+    // Only names with a domain are extended resources. The agent computes all other resources
+    // itself.
     for (name, amount) in capacity.iter().filter(|(name, _)| name.contains('/')) {
         allocatable.entry(name.clone()).or_insert_with(|| amount.clone());
     }

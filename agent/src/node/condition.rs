@@ -1,4 +1,4 @@
-//! Computes the conditions of the Node. Pure.
+//! Computes the conditions of the Node. This module does no I/O.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{NodeCondition, NodeStatus};
@@ -7,14 +7,15 @@ use skiff_api::conditions;
 use super::pressure::Pressures;
 use crate::time::to_api_time;
 
-/// The node's conditions. Unchanged ones keep their transition times.
+/// Computes the node's conditions. A condition whose status is the same as in `old` keeps its
+/// transition time.
 pub(crate) fn compute(
     pressures: Pressures,
     problems: &[String],
     old: &[NodeCondition],
     now: Timestamp,
 ) -> Vec<NodeCondition> {
-    // `yes` and `no` are the reason and the message for each state.
+    // `if_true` and `if_false` are the reason and the message for each status of the condition.
     let condition = |kind: &str, is_true: bool, if_true: (&str, &str), if_false: (&str, &str)| {
         let (reason, message) = if is_true { if_true } else { if_false };
         let new = NodeCondition {
@@ -55,7 +56,8 @@ pub(crate) fn compute(
     ]
 }
 
-/// Appends warnings to the message of `Ready`, where they outlast their events.
+/// Appends `warnings` to the message of the `Ready` condition, so that they are still visible after
+/// their Events have expired.
 pub(super) fn with_warnings(
     mut conditions: Vec<NodeCondition>,
     warnings: &[String],
@@ -79,7 +81,8 @@ pub(super) fn is_same_except_heartbeats(known: &NodeStatus, computed: &NodeStatu
     without_heartbeats(known) == without_heartbeats(computed)
 }
 
-/// Whether `observed` contains all our conditions with the same status.
+/// Returns whether each condition in `computed` has the same status in `observed`. Other conditions
+/// in `observed` are ignored.
 pub(super) fn conditions_match(computed: &NodeStatus, observed: &[NodeCondition]) -> bool {
     computed
         .conditions
@@ -93,7 +96,8 @@ pub(super) fn is_ready(conditions: &[NodeCondition]) -> bool {
     conditions::is_true(conditions, "Ready")
 }
 
-/// Event reasons of the kubelet for conditions that became true or false.
+/// For each condition type, the kubelet's Event reason when the condition becomes true, and the
+/// reason when it becomes false.
 const TRANSITION_REASONS: [(&str, &str, &str); 4] = [
     ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
     ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
@@ -101,7 +105,7 @@ const TRANSITION_REASONS: [(&str, &str, &str); 4] = [
     ("Ready", "NodeReady", "NodeNotReady"),
 ];
 
-/// Event reasons for the changes between two lists of conditions.
+/// Returns the Event reason for each condition that has changed between `known` and `computed`.
 pub(super) fn transition_reasons(
     known: &[NodeCondition],
     computed: &[NodeCondition],
@@ -115,7 +119,8 @@ pub(super) fn transition_reasons(
     })
 }
 
-/// Event reason for a change of `spec.unschedulable`; `was` is `None` at the start.
+/// Returns the Event reason if `spec.unschedulable` has changed from `was` to `is`. `was` is `None`
+/// when the agent has just started, and then there is no Event.
 pub(super) fn cordon_event_reason(was: Option<bool>, is: bool) -> Option<&'static str> {
     match (was?, is) {
         (false, true) => Some("NodeNotSchedulable"),
@@ -124,7 +129,8 @@ pub(super) fn cordon_event_reason(was: Option<bool>, is: bool) -> Option<&'stati
     }
 }
 
-/// Whether the machine has booted since the API got the boot id `known`.
+/// Returns whether the machine has rebooted, by comparing its current `boot_id` with the ID `known`
+/// from the Node's status.
 pub(super) fn has_rebooted(known: Option<&str>, boot_id: &str) -> bool {
     known.is_some_and(|known| !known.is_empty() && known != boot_id)
 }

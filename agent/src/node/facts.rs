@@ -1,15 +1,16 @@
-//! Labels and taints of the Node object, by which pods are admitted.
+//! The labels and taints of the Node object. The agent checks pods against them before it admits
+//! the pods.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 
-/// Labels and taints of the Node, as the API has them.
+/// The labels and taints that the Node currently has in the API.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeFacts {
-    /// `metadata.labels`.
+    /// The Node's `metadata.labels`.
     pub labels: BTreeMap<String, String>,
-    /// `spec.taints`.
+    /// The Node's `spec.taints`.
     pub taints: Vec<Taint>,
 }
 

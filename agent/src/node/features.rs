@@ -1,13 +1,12 @@
-//! Labels for the node's hardware and kernel, for use in selectors.
+//! Computes node labels that describe the hardware and the kernel, for use in node selectors.
 //!
-//! The names are those of Node Feature Discovery, so that manifests written
-//! for it work: `feature.node.kubernetes.io/cpu-cpuid.AVX2=true`,
-//! `…/pci-0302_10de.present=true`, `…/kernel-version.major=6`.
+//! The labels have the same names as in Node Feature Discovery, so that manifests written for that
+//! add-on work. Examples are `feature.node.kubernetes.io/cpu-cpuid.AVX2=true`,
+//! `…/pci-0302_10de.present=true` and `…/kernel-version.major=6`. For GPU labels, see
+//! [`crate::devices::facts`].
 //!
-//! For GPU labels see [`crate::devices::facts`].
-//!
-//! Read once, at the start. The label for an unreadable value is removed from the node
-//! ([`super::register`]).
+//! The values are read once, when the agent starts. If a value cannot be read, its label is removed
+//! from the Node ([`super::register`]).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,11 +15,11 @@ use std::path::Path;
 use crate::devices::facts::{Facts, label_value};
 
 const PREFIX: &str = "feature.node.kubernetes.io/";
-/// PCI classes with labels: displays, including GPUs, co-processors and accelerators.
-/// The first digits of a class identify a family.
+/// The prefixes of the PCI classes whose devices get a label: display controllers (including GPUs),
+/// co-processors and accelerators. A short prefix matches a whole family of classes.
 const PCI_CLASSES: [&str; 3] = ["03", "0b40", "12"];
-/// Processor features that programs are compiled for: the kernel's name and the
-/// label's.
+/// The CPU features that get a label, because software is often compiled for them. Each entry has
+/// the feature's name in `/proc/cpuinfo` and its name in the label.
 const CPU_FLAGS: [(&str, &str); 22] = [
     ("aes", "AESNI"),
     ("amx_bf16", "AMXBF16"),
@@ -46,7 +45,8 @@ const CPU_FLAGS: [(&str, &str); 22] = [
     ("vmx", "VMX"),
 ];
 
-/// Labels of the machine whose `/proc` and `/sys` are below `root`.
+/// Returns the labels for a machine's hardware and kernel, from the directories `proc` and `sys`
+/// below `root`.
 pub(super) fn detect_feature_labels(root: &Path) -> BTreeMap<String, String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
     let mut labels = cpu_labels(&read("proc/cpuinfo"));
@@ -59,12 +59,14 @@ pub(super) fn detect_feature_labels(root: &Path) -> BTreeMap<String, String> {
     labels.chain(Facts::read(root).labels()).collect()
 }
 
-/// Whether a label has the prefix of these labels.
+/// Returns whether `label` has one of the prefixes that the labels for hardware features and GPUs
+/// use.
 pub(super) fn is_feature_label(label: &str) -> bool {
     [PREFIX, "nvidia.com/", "amd.com/"].iter().any(|prefix| label.starts_with(prefix))
 }
 
-/// Flags and model of the first processor; the others are equal.
+/// Returns the labels for the CPU's features and model from the text of `/proc/cpuinfo`. Only the
+/// first processor is read, because the others are assumed to be equal.
 fn cpu_labels(info: &str) -> BTreeMap<String, String> {
     let field = |name: &str| {
         let fields = info.lines().filter_map(|line| line.split_once(':'));
@@ -113,7 +115,8 @@ fn pci_device_labels(dir: &Path) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The label of a PCI device, from class `0x030200` and vendor `0x10de`.
+/// Returns the label name for a PCI device with a class such as `0x030200` and a vendor such as
+/// `0x10de`. Returns `None` if devices of this class get no label.
 fn pci_label(class: &str, vendor: &str) -> Option<String> {
     let class = class.strip_prefix("0x")?.get(..4)?;
     let vendor = vendor.strip_prefix("0x")?;

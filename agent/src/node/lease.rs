@@ -1,4 +1,4 @@
-//! Renews the node's lease, which is its heartbeat.
+//! Renews the node's Lease, which serves as the node's heartbeat.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use skiff_client::Api;
 
 use super::NodeAgent;
 
-/// The first lease of a node. It is deleted with the node.
+/// Builds a new Lease for a node. The Node is its owner, so the Lease is deleted together with the
+/// Node.
 pub(crate) fn new_lease(node: &str, uid: Option<String>, duration: Duration) -> Lease {
     Lease {
         metadata: ObjectMeta {
@@ -40,8 +41,10 @@ fn whole_seconds(duration: Duration) -> i32 {
 }
 
 impl NodeAgent {
-    /// Renews the lease. Registers again if the Node `is_missing` or turns out to be, as
-    /// after a deletion or a restore, and then returns it.
+    /// Renews the node's Lease.
+    ///
+    /// The Node object can be missing after a deletion or a restore. If `is_missing` is true or the
+    /// renewal finds no Node, the node registers again, and the new Node is returned.
     pub(super) async fn heartbeat(&self, is_missing: bool) -> kube::Result<Option<Node>> {
         if !is_missing {
             match self.renew_lease().await {

@@ -15,22 +15,24 @@ use crate::config::thresholds::{Bounds, Signal};
 /// The machine's properties at the start of the agent.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    /// The CPUs that the agent may use. The kubelet counts all of the machine's.
+    /// The number of CPUs that the agent's process may use. The kubelet differs here, and counts
+    /// all CPUs of the machine.
     cpus: usize,
     /// Total memory in bytes.
     pub memory_bytes: u64,
     disk_bytes: u64,
     huge_pages: BTreeMap<String, u64>,
-    /// Changes with every boot.
+    /// The kernel's boot ID, which changes with every boot.
     pub(super) boot_id: String,
-    /// The same after every boot.
+    /// The machine's ID from `/etc/machine-id`, which remains the same across reboots.
     pub(super) machine_id: String,
     pub(super) system_uuid: String,
     pub(super) kernel: String,
 }
 
 impl Machine {
-    /// Reads the machine. `data_dir` is on the disk that pods use.
+    /// Reads the properties of this machine. The disk that contains `data_dir` is measured as the
+    /// storage for pods.
     pub fn read(data_dir: &Path) -> io::Result<Self> {
         let line = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned());
         let machine_id = line("/etc/machine-id")
@@ -45,7 +47,8 @@ impl Machine {
                 .unwrap_or_default(),
             huge_pages: huge_pages(),
             boot_id: crate::boot::boot_id(),
-            // Often unreadable in virtual machines.
+            // Fall back to the machine ID, because this file often cannot be read in virtual
+            // machines.
             system_uuid: line("/sys/class/dmi/id/product_uuid")
                 .unwrap_or_else(|_| machine_id.clone()),
             machine_id,
@@ -53,7 +56,7 @@ impl Machine {
         })
     }
 
-    /// The node's capacity.
+    /// Returns the node's capacity, including `max_pods` and the `extended` resources.
     pub(super) fn capacity(
         &self,
         max_pods: u32,
@@ -77,8 +80,8 @@ impl Machine {
     }
 }
 
-/// Allocatable resources: `capacity` without reserved resources, hard eviction
-/// thresholds, and the memory of huge pages.
+/// Computes the allocatable resources. They are `capacity` minus the reserved resources, the hard
+/// eviction thresholds and the memory of huge pages.
 pub(super) fn compute_allocatable(
     capacity: &BTreeMap<String, Quantity>,
     reserved: &BTreeMap<String, Amount>,
@@ -121,14 +124,15 @@ pub(super) fn compute_allocatable(
     allocatable
 }
 
-/// A value of `/proc/meminfo` in bytes.
+/// Returns the value of `key` in bytes, from a text in the format of `/proc/meminfo`.
 pub(crate) fn parse_meminfo_bytes(text: &str, key: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
 }
 
-/// Preallocated huge pages in bytes, by resource name.
+/// Returns the bytes of preallocated huge pages for each page size, by resource name such as
+/// `hugepages-2Mi`.
 fn huge_pages() -> BTreeMap<String, u64> {
     let mut bytes_by_resource = BTreeMap::new();
     let Ok(sizes) = fs::read_dir("/sys/kernel/mm/hugepages") else { return bytes_by_resource };

@@ -1,6 +1,7 @@
-//! The node's memory: the machine's, or less if the node is a container with a limit.
+//! Reads how much memory the node has. This is the machine's memory, or less if the node runs in a
+//! container that has a memory limit.
 //!
-//! Only a container sees `memory.max` at the root of its cgroups.
+//! Only a process in a container sees the file `memory.max` at the root of its cgroup hierarchy.
 
 use std::{fs, io};
 
@@ -11,14 +12,19 @@ pub fn memory_bytes() -> Option<u64> {
     parse_meminfo_bytes(&read_meminfo().ok()?, "MemTotal")
 }
 
-/// The lines `MemTotal` and `MemAvailable` as `/proc/meminfo` has them.
+/// Returns the node's memory in the format of `/proc/meminfo`, with at least the lines `MemTotal`
+/// and `MemAvailable`. A container's memory limit is taken into account.
 pub(crate) fn read_meminfo() -> io::Result<String> {
     let machine = fs::read_to_string("/proc/meminfo")?;
     let cgroup = |name| fs::read_to_string(format!("/sys/fs/cgroup/memory.{name}")).ok();
     Ok(meminfo_within_cgroup_limit(&machine, cgroup).unwrap_or(machine))
 }
 
-/// The lines for a cgroup with these files; `None` if it has no limit.
+/// Computes the lines `MemTotal` and `MemAvailable` for a cgroup with a memory limit. Returns
+/// `None` if the cgroup has no limit.
+///
+/// `machine` is the text of `/proc/meminfo`, and `cgroup` reads one of the cgroup's `memory.*`
+/// files.
 fn meminfo_within_cgroup_limit(
     machine: &str,
     cgroup: impl Fn(&'static str) -> Option<String>,

@@ -1,9 +1,11 @@
-//! Maintains the Node object and its lease.
+//! Maintains this node's Node object and its Lease.
 //!
-//! Writes the Node's labels, addresses and status, and its lease. The lease is the
-//! heartbeat, renewed every ten seconds. The status is written when it changes, and
-//! when the API has another one: controllers set the conditions of a silent node to
-//! `Unknown`, and only the node itself can correct that.
+//! This module writes the Node's labels, addresses and status. It also renews the Lease every ten
+//! seconds, which is the node's heartbeat.
+//!
+//! The status is written when it changes, and also when the status in the API differs from it. That
+//! happens because controllers set the conditions of a node that stops responding to `Unknown`, and
+//! only the node itself can correct them.
 
 mod advertised;
 mod condition;
@@ -64,36 +66,39 @@ use runtime_facts::RuntimeFacts;
 /// The Kubernetes version that the node reports.
 pub(crate) const KUBELET_VERSION: &str = concat!("v1.35.0+skiff.", env!("CARGO_PKG_VERSION"));
 
-/// Reasons why the node is not ready, in addition to resource pressure.
+/// The channels through which other parts of the agent report why the node is not ready. Resource
+/// pressure is measured separately.
 #[derive(Debug, Clone, Default)]
 pub struct Health {
-    /// The runtime's error, if it is unavailable.
+    /// The container runtime's error message, or `None` while the runtime is available.
     pub runtime_rx: Option<watch::Receiver<Option<String>>>,
-    /// The reason why the pod network is not ready.
+    /// The reason why the pod network is not ready, or `None` while it is ready.
     pub network_rx: Option<watch::Receiver<Option<String>>>,
     /// Whether the machine is shutting down.
     pub shutdown_rx: Option<watch::Receiver<bool>>,
 }
 
-/// Maintains this node's objects.
+/// Registers this node, and keeps its Node object and its Lease up to date.
 pub struct NodeAgent {
     config: Config,
     client: kube::Client,
     runtime: Arc<dyn Runtime>,
     recorder: Recorder,
     machine: Machine,
-    /// One message for each missing cgroup controller.
+    /// One warning for each cgroup controller that the machine lacks.
     warnings: Vec<String>,
-    /// The message while NetworkPolicies are not enforced.
+    /// The warning that NetworkPolicies are not enforced on this node, or `None` while they are
+    /// enforced.
     policy_warning_tx: watch::Sender<Option<String>>,
-    /// Evaluates the eviction thresholds.
+    /// Compares the measured free resources with the eviction thresholds.
     pressure_tracker: Mutex<PressureTracker>,
     /// Resource pressure at the last measurement.
     pressures_tx: watch::Sender<Pressures>,
-    /// Labels and taints in the API.
+    /// Publishes the labels and taints that the Node currently has in the API.
     facts_tx: watch::Sender<NodeFacts>,
     runtime_hangs_tx: watch::Sender<bool>,
-    /// The devices for pods, once they are detected.
+    /// The devices that the node offers to pods. The value is set when the devices have been
+    /// detected.
     devices: OnceLock<Arc<Devices>>,
     pub(crate) devices_changed: Notify,
     pod_cidr: OnceLock<skiff_ip::Cidrs>,
@@ -103,7 +108,8 @@ pub struct NodeAgent {
 }
 
 impl NodeAgent {
-    /// Reads the machine's properties. Writes nothing yet.
+    /// Creates the node agent and reads the machine's properties. Nothing is written to the API
+    /// yet.
     pub fn new(
         config: Config,
         client: kube::Client,
@@ -136,13 +142,14 @@ impl NodeAgent {
         })
     }
 
-    /// Adds devices to the node's capacity. May be called once.
+    /// Adds devices to the node's capacity. Only the first call has an effect.
     pub fn set_devices(&self, devices: Arc<Devices>) {
-        // The first value stays.
+        // If the devices are already set, keep the first value.
         let _ = self.devices.set(devices);
     }
 
-    /// Resources that pods can use.
+    /// Returns the node's allocatable resources, which are the part of its capacity that pods can
+    /// use.
     pub fn allocatable(&self) -> BTreeMap<String, Quantity> {
         let Config { reserved, thresholds, .. } = &self.config;
         machine::compute_allocatable(&self.capacity(), reserved, &thresholds.hard)
@@ -165,24 +172,25 @@ impl NodeAgent {
         self.machine.memory_bytes
     }
 
-    /// Resource pressure. Changes are sent at once; while a resource runs short, so is
-    /// every measurement, one per heartbeat.
+    /// Subscribes to the node's resource pressure. Each change is sent immediately. While a
+    /// resource is short, the measurement of every heartbeat is sent, even if nothing has changed.
     pub fn pressures(&self) -> watch::Receiver<Pressures> {
         self.pressures_tx.subscribe()
     }
 
-    /// The node's labels and taints in the API.
+    /// Subscribes to the labels and taints that the Node has in the API.
     pub fn facts(&self) -> watch::Receiver<NodeFacts> {
         self.facts_tx.subscribe()
     }
 
-    /// Whether the runtime does not answer. Changes before the node's status does.
+    /// Subscribes to a flag that is true while the container runtime does not respond. The flag
+    /// changes before the Node's status is updated.
     pub(crate) fn runtime_hangs(&self) -> watch::Receiver<bool> {
         self.runtime_hangs_tx.subscribe()
     }
 
-    /// Measures resource pressure. Works without the API, so that evictions continue
-    /// while it is unavailable.
+    /// Measures and publishes the node's resource pressure. This does not need the API server, so
+    /// that evictions continue while the API server is unavailable.
     fn measure_pressures(&self, facts: &RuntimeFacts) -> Pressures {
         let root = facts.version.as_ref().map(|version| Path::new(&version.root_dir));
         let readings = pressure::measure_signals(&self.config.data_dir, root);
@@ -197,8 +205,10 @@ impl NodeAgent {
         pressures
     }
 
-    /// Keeps lease and status current until cancelled. `registered` is the Node from
-    /// the API; `api_back` is notified when the API is available again.
+    /// Keeps the Lease and the Node's status up to date until `cancel` fires.
+    ///
+    /// `registered` is the Node as the API server returned it. `api_back` is notified when the API
+    /// server responds again after an outage.
     pub async fn run(
         self: Arc<Self>,
         registered: Node,
@@ -209,8 +219,8 @@ impl NodeAgent {
         Reconciler::new(&self, registered, health, api_back).run(&cancel).await;
     }
 
-    /// Reports in the status and in an event that NetworkPolicies are not enforced. Ends with the
-    /// sender.
+    /// Reports each failure to enforce NetworkPolicies in the Node's status and in an Event.
+    /// Returns when the sender of `failures_rx` is dropped.
     pub(crate) async fn report_policy_failures(
         self: Arc<Self>,
         mut failures_rx: watch::Receiver<Option<String>>,
@@ -234,7 +244,7 @@ impl NodeAgent {
         }
     }
 
-    /// Records an event if the machine has booted since the last status.
+    /// Records an Event if the machine has rebooted since the Node's status was last written.
     fn report_reboot(&self, registered: &Node) {
         let known = registered.status.as_ref().and_then(|status| status.node_info.as_ref());
         let name = &self.config.node_name;
@@ -245,14 +255,14 @@ impl NodeAgent {
         }
     }
 
-    /// Watches this node's object.
+    /// Starts a watch of this node's Node object.
     fn watch_node_object(&self) -> Reflector<Node> {
         let selector = format!("metadata.name={}", self.config.node_name);
         let config = watcher::Config::default().any_semantic().fields(&selector);
         Reflector::new(Api::all(self.client.clone()), config)
     }
 
-    /// Records events for changed conditions.
+    /// Records an Event for each node condition that differs between `known` and the new `status`.
     fn record_condition_changes(&self, known: &[NodeCondition], status: &NodeStatus) {
         let computed = status.conditions.as_deref().unwrap_or_default();
         condition::transition_reasons(known, computed)
@@ -269,8 +279,10 @@ impl NodeAgent {
         self.recorder.about(node, severity, reason, message);
     }
 
-    /// `gpus` are the GPU resources that the API had at the start. Those that are
-    /// missing now are reported as 0.
+    /// Computes the Node's status.
+    ///
+    /// `gpus` lists the GPU resources that the Node had in the API when the agent started. Any of
+    /// them that the node no longer has is reported with the quantity 0.
     fn compute_status(
         &self,
         facts: &RuntimeFacts,
@@ -334,7 +346,8 @@ impl NodeAgent {
             container_runtime_version: runtime,
             kernel_version: self.machine.kernel.clone(),
             kube_proxy_version: String::new(),
-            // A change replaces the gateway's pods.
+            // The version includes the build, so that the gateway's pods are replaced when the
+            // build changes.
             kubelet_version: format!("{KUBELET_VERSION}.{}", *program_image::BUILD_ID),
             machine_id: self.machine.machine_id.clone(),
             operating_system: "linux".into(),
@@ -344,14 +357,16 @@ impl NodeAgent {
         }
     }
 
-    /// Writes the status, without the `withdrawn` resources.
+    /// Writes the Node's status to the API, and removes the `withdrawn` resources from its
+    /// allocatable resources.
     async fn write_status(&self, status: &NodeStatus, withdrawn: &[String]) -> kube::Result<Node> {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let mut patch = json!({"status": status});
         for name in withdrawn {
             patch.put(&["status", "allocatable", name], json!(null));
         }
-        // Addresses are merged by type, but a dual-stack node has two InternalIPs.
+        // Replace the whole list of addresses. A strategic merge would match addresses by type, but
+        // a dual-stack node has two of type `InternalIP`.
         if let Some(addresses) = patch.place(&["status", "addresses"]).as_array_mut() {
             addresses.push(json!({"$patch": "replace"}));
         }

@@ -1,5 +1,5 @@
-//! Measures free memory, disk space, inodes and process ids, from `/proc` and the file
-//! systems. [`super::pressure_watch`] compares them with the thresholds.
+//! Measures the free memory, disk space, inodes and process IDs, using `/proc` and the file
+//! systems. [`super::pressure_watch`] compares the results with the eviction thresholds.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,25 +11,25 @@ use super::machine::parse_meminfo_bytes;
 use super::pressure_watch::Reading;
 use crate::config::thresholds::Signal;
 
-/// A resource below its threshold.
+/// Describes a resource whose available amount is below an eviction threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shortage {
-    /// The resource's signal.
+    /// The eviction signal whose threshold was crossed.
     pub signal: Signal,
-    /// The threshold.
+    /// The threshold as an absolute amount, which is the least that should be available.
     pub least: u64,
-    /// The available amount.
+    /// The amount of the resource that is still available.
     pub left: u64,
-    /// Whether the threshold is a hard one.
+    /// Whether the crossed threshold is a hard threshold, which has no grace period.
     pub is_hard: bool,
 }
 
-/// Kinds of resources that can run short.
+/// The kinds of resources that a node can run short of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Bytes of memory.
+    /// Memory, measured in bytes.
     Memory,
-    /// Bytes of a disk.
+    /// Disk space, measured in bytes.
     Disk,
     /// Inodes of a disk.
     Inodes,
@@ -38,7 +38,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The resource that a signal measures.
+    /// Returns the kind of resource that `signal` measures.
     pub fn of(signal: Signal) -> Self {
         match signal {
             Signal::Memory => Self::Memory,
@@ -58,7 +58,7 @@ impl Kind {
         }
     }
 
-    /// The node condition for this kind.
+    /// Returns the type of the node condition that reports a shortage of this resource.
     pub fn condition(self) -> &'static str {
         match self {
             Self::Memory => "MemoryPressure",
@@ -73,16 +73,17 @@ impl Kind {
 pub struct Pressures {
     /// Whether `MemoryPressure` is true.
     pub memory: bool,
-    /// Whether `DiskPressure` is true, for the agent's disk or the runtime's.
+    /// Whether `DiskPressure` is true, either for the disk of the data directory or for the
+    /// container runtime's disk.
     pub disk: bool,
     /// Whether `PIDPressure` is true.
     pub pids: bool,
-    /// The shortage that requires an eviction now.
+    /// The most urgent shortage that requires an eviction now, if there is one.
     pub urgent: Option<Shortage>,
 }
 
 impl Pressures {
-    /// The node conditions that are true.
+    /// Returns the types of the pressure conditions that are currently true.
     pub fn conditions(&self) -> Vec<&'static str> {
         let named = [(Kind::Memory, self.memory), (Kind::Disk, self.disk), (Kind::Pids, self.pids)];
         named
@@ -93,7 +94,8 @@ impl Pressures {
     }
 }
 
-/// Current readings. Unreadable values are left out.
+/// Measures the available and the total amount for each eviction signal. A signal that cannot be
+/// measured is left out.
 pub(super) fn measure_signals(
     data_dir: &Path,
     runtime_dir: Option<&Path>,
@@ -132,11 +134,13 @@ fn measure_disk(path: &Path) -> Option<DiskReadings> {
     })
 }
 
-/// Free and total process ids, limited by the number of threads.
+/// Returns the free and the total number of process IDs. Each thread uses an ID, so threads count
+/// too.
 pub(crate) fn measure_pids() -> Option<Reading> {
     let limit = u64::try_from(crate::config::machine_pid_limit()?).ok()?;
     let load = fs::read_to_string("/proc/loadavg").ok()?;
-    // The fourth field is running/all.
+    // The fourth field of `/proc/loadavg` is the number of running threads, a slash, and the number
+    // of all threads.
     let threads: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
     Some(Reading { left: limit.saturating_sub(threads), all: limit })
 }

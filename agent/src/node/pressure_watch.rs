@@ -1,9 +1,12 @@
-//! Compares readings with the eviction thresholds over time. Pure.
+//! Compares the measured free resources with the eviction thresholds over time. This module does no
+//! I/O.
 //!
-//! A hard threshold takes effect at once, a soft one after its grace period. The node
-//! condition becomes true at once for both, and stays true for the transition period
-//! after the last shortage, so that it does not flap. With a minimum reclaim, a
-//! shortage lasts until that much more is available.
+//! A hard threshold takes effect immediately, and a soft threshold takes effect after its grace
+//! period. For both kinds, the node condition becomes true immediately. The condition remains true
+//! for the transition period after the last shortage, so that it does not flap.
+//!
+//! If a minimum reclaim is configured, a shortage lasts until the available amount exceeds the
+//! threshold by that minimum.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,29 +18,31 @@ use crate::config::thresholds::{Signal, Thresholds};
 /// Available and total amount of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reading {
-    /// The available amount.
+    /// The amount of the resource that is still available.
     pub left: u64,
-    /// The total.
+    /// The total capacity of the resource.
     pub all: u64,
 }
 
-/// Threshold state of one node.
+/// Tracks which eviction thresholds the node has crossed, and since when.
 #[derive(Debug)]
 pub(crate) struct PressureTracker {
     thresholds: Thresholds,
-    /// Time at which a threshold was crossed; `true` marks hard ones.
+    /// The time at which each currently crossed threshold was first crossed. The `bool` in the key
+    /// is true for a hard threshold.
     crossed: HashMap<(Signal, bool), Instant>,
-    /// Time of the last shortage, by node condition.
+    /// The time of the most recent shortage, by the type of its node condition.
     last_shortage_at: HashMap<&'static str, Instant>,
 }
 
 impl PressureTracker {
-    /// A watch without readings.
+    /// Creates a tracker that has not seen any measurement yet.
     pub(crate) fn new(thresholds: Thresholds) -> Self {
         Self { thresholds, crossed: HashMap::new(), last_shortage_at: HashMap::new() }
     }
 
-    /// The pressure after these readings. Signals without a reading are ignored.
+    /// Records a new measurement, and returns the resulting pressure. A signal without a reading is
+    /// not treated as short.
     pub(crate) fn update(
         &mut self,
         readings: &BTreeMap<Signal, Reading>,
@@ -53,7 +58,8 @@ impl PressureTracker {
             let grace = soft_grace.get(signal).copied().filter(|_| !is_hard).unwrap_or_default();
             let short = readings.get(signal).and_then(|reading| {
                 let least = bound.of(reading.all);
-                // The minimum reclaim is added once the threshold has taken effect.
+                // Once the threshold has taken effect, the shortage lasts until the minimum reclaim
+                // is available too.
                 let min_reclaim = reclaim.get(signal).filter(|_| {
                     self.crossed.get(&key).is_some_and(|since| now.duration_since(*since) >= grace)
                 });
@@ -76,7 +82,8 @@ impl PressureTracker {
                 urgent = Some(short);
             }
         }
-        // A current shortage counts even with a transition period of zero.
+        // A shortage at this moment makes the condition true, even if the transition period is
+        // zero.
         let is_under_pressure = |kind: Kind| {
             let last_shortage = self.last_shortage_at.get(kind.condition());
             last_shortage
@@ -98,7 +105,7 @@ mod tests {
     use super::*;
     use crate::config::thresholds::{Bounds, read_graces, read_reclaims, read_thresholds};
 
-    /// A watch driven by seconds since its start.
+    /// A pressure tracker for tests, whose time is given in seconds since its start.
     struct TestTracker {
         watch: PressureTracker,
         begun: Instant,
@@ -111,8 +118,8 @@ mod tests {
             Self { watch: PressureTracker::new(thresholds), begun: Instant::now() }
         }
 
-        /// Whether there is memory pressure at `second` with `left` of 100 available,
-        /// and whether an eviction is due for a hard threshold.
+        /// Records that `left` of 100 units of memory are available at `second`. Returns whether
+        /// there is memory pressure and, if an eviction is due, whether its threshold is hard.
         fn memory(&mut self, second: u64, left: u64) -> (bool, Option<bool>) {
             let readings = BTreeMap::from([(Signal::Memory, Reading { left, all: 100 })]);
             let found = self.watch.update(&readings, self.begun + Duration::from_secs(second));

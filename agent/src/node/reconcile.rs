@@ -1,4 +1,4 @@
-//! The loop that renews the node's lease and writes its status.
+//! The loop that renews the node's Lease and writes the Node's status.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -18,18 +18,18 @@ use crate::{
     config::Config, devices, error::StepError, events::Severity, publish::publish_if_changed,
 };
 
-/// Lease renewals per lease duration, so that one or two lost renewals do not expire
-/// the lease.
+/// The number of times that the Lease is renewed within its duration. With several renewals, the
+/// Lease does not expire if one or two of them are lost.
 const RENEWALS_PER_LEASE: u32 = 4;
-/// Time after a restart of the agent during which a ready node stays ready while it
-/// connects to the runtime and finds its pods.
+/// Time after a restart of the agent during which a node that was ready is still reported as ready.
+/// In this time, the agent connects to the runtime and finds its pods.
 const WARM_UP_PERIOD: Duration = Duration::from_secs(8);
-/// Least time-out for heartbeat requests.
+/// The shortest timeout for a request that renews the Lease or writes the status.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Retry delay while the API is unavailable.
+/// Delay before a failed request is repeated while the API server is unavailable.
 const API_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The state of the loop.
+/// The state of the loop that renews the node's Lease and writes the Node's status.
 pub(super) struct Reconciler<'a> {
     agent: &'a NodeAgent,
     health: Health,
@@ -40,7 +40,7 @@ pub(super) struct Reconciler<'a> {
     is_api_down: bool,
     watch: Reflector<Node>,
     observed: ObservedNode,
-    /// The status as last written; `None` if it must be written again.
+    /// The status that the agent last wrote, or `None` if the status must be written again.
     written: Option<NodeStatus>,
     gpus: Vec<String>,
     facts: RuntimeFacts,
@@ -48,7 +48,8 @@ pub(super) struct Reconciler<'a> {
 }
 
 impl<'a> Reconciler<'a> {
-    /// Records the events of a start, and takes `registered` as the first state.
+    /// Creates the loop's state, with `registered` as the first observed Node. Also records the
+    /// Events about a reboot and about missing cgroup controllers.
     pub(super) fn new(
         agent: &'a NodeAgent,
         registered: Node,
@@ -106,7 +107,8 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// Renews the lease, or registers a missing node again. Returns whether the API has answered.
+    /// Renews the Lease, and registers the node again if its Node object is missing. Returns
+    /// whether this succeeded.
     async fn heartbeat(&mut self) -> bool {
         let agent = self.agent;
         let registered =
@@ -134,8 +136,8 @@ impl<'a> Reconciler<'a> {
         self.next_heartbeat = after(Instant::now(), wait);
         if mem::take(&mut self.is_api_down) {
             info!("the API answers again");
-            // Controllers may have changed the status meanwhile, and the watch's connection may
-            // be dead.
+            // Write the status again, because controllers may have changed it during the outage.
+            // Also restart the watch, because its connection may be dead.
             self.written = None;
             self.watch = agent.watch_node_object();
             self.api_back.notify_one();
@@ -143,7 +145,8 @@ impl<'a> Reconciler<'a> {
         true
     }
 
-    /// Applies an event of the watch. Returns whether it has brought a current Node.
+    /// Applies one event from the watch of the Node. Returns true if the event contained an
+    /// up-to-date Node.
     fn apply_watch_event(&mut self, change: Change<Node>) -> bool {
         match change {
             Change::Put(node) => {
@@ -167,7 +170,8 @@ impl<'a> Reconciler<'a> {
                 }
                 return true;
             }
-            // After a restore the list has an older Node, or none.
+            // Forget the revision when a new list begins. After the store was restored from a
+            // backup, the list may contain an older Node, or no Node.
             Change::Listing => self.observed.revision = None,
             Change::Listed(_) if self.observed.revision.is_some() => {}
             Change::Listed(_) | Change::Delete(_) => {
@@ -178,7 +182,8 @@ impl<'a> Reconciler<'a> {
         false
     }
 
-    /// The reasons why the node is not ready; `None` while its status must stay as it is.
+    /// Returns the reasons why the node is not ready. Returns `None` if the status must not be
+    /// changed now, because the agent is still warming up.
     fn not_ready_reasons(&mut self) -> Option<Vec<String>> {
         let mut problems = self.health.not_ready_reasons(self.facts.last_error.as_deref());
         if self.observed.lost_pod_cidr.is_some_and(|since| since.elapsed() > WARM_UP_PERIOD) {
@@ -201,7 +206,8 @@ impl<'a> Reconciler<'a> {
         Some(problems)
     }
 
-    /// Writes the status if it has changed, once the runtime has described itself.
+    /// Writes the Node's status if it has changed. Nothing is written until the first request for
+    /// the runtime's version has finished.
     async fn ensure_status(&mut self, problems: &[String]) {
         let Self { agent, facts, observed, .. } = self;
         facts.start_request_if_due(&agent.runtime, !self.health.is_runtime_down());
@@ -239,8 +245,10 @@ impl<'a> Reconciler<'a> {
 }
 
 impl Health {
-    /// All reasons. `runtime_error` is the error of the last request to the runtime; it is
-    /// left out while the runtime is known to be unavailable.
+    /// Returns all reasons why the node is not ready.
+    ///
+    /// `runtime_error` is the error of the last request to the runtime. It is left out if
+    /// `runtime_rx` already reports that the runtime is down.
     fn not_ready_reasons(&self, runtime_error: Option<&str>) -> Vec<String> {
         let reason_from = |receiver: &Option<watch::Receiver<Option<String>>>, prefix: &str| {
             let reason = receiver.as_ref()?.borrow().clone()?;
@@ -262,28 +270,31 @@ impl Health {
     }
 }
 
-/// The Node as last received from the API.
+/// The relevant parts of the Node object, as the agent last received it from the API.
 #[derive(Default)]
 struct ObservedNode {
     revision: Option<Revision>,
-    /// Whether the API has reported since then that there is no such Node.
+    /// Whether the API has since reported that the Node does not exist.
     is_missing: bool,
     pod_cidr: Option<skiff_ip::Cidrs>,
-    /// Time since which a Node that was created again waits for a podCIDR.
+    /// If the Node was created again and has no podCIDR yet, the time at which the agent noticed
+    /// this.
     lost_pod_cidr: Option<Instant>,
     conditions: Vec<NodeCondition>,
     capacity: BTreeMap<String, Quantity>,
     allocatable: BTreeMap<String, Quantity>,
-    /// Addresses of types that other clients write, such as `ExternalIP`.
+    /// The Node's addresses of those types that other clients write, such as `ExternalIP`.
     other_addresses: Vec<NodeAddress>,
-    /// Whether the node is unschedulable; `None` before the first Node.
+    /// Whether the Node is marked as unschedulable. It is `None` until the first Node has been
+    /// received.
     cordoned: Option<bool>,
-    /// Publishes labels and taints to other modules.
+    /// Publishes the Node's labels and taints to other modules.
     facts_tx: watch::Sender<NodeFacts>,
 }
 
 impl ObservedNode {
-    /// Applies the Node unless it is older than the known one.
+    /// Stores the data of `node` and returns true. Returns false instead if `node` is older than
+    /// the Node that is already stored.
     fn update(&mut self, node: Node) -> bool {
         let revision = revision_of(&node.metadata);
         if revision < self.revision {
@@ -311,14 +322,15 @@ impl ObservedNode {
     }
 }
 
-/// GPU resources that the API has for this node from an earlier agent.
+/// Returns the names of the GPU resources in the Node's capacity, which an earlier agent has
+/// reported.
 fn gpu_resources_in_capacity(registered: &Node) -> Vec<String> {
     let offered = registered.status.as_ref().and_then(|status| status.capacity.as_ref());
     let names = offered.into_iter().flatten().map(|(name, _)| name);
     names.filter(|name| devices::is_gpu(name)).cloned().collect()
 }
 
-/// Runs an API call with a time-out, so that a hanging one does not expire the lease.
+/// Runs an API call with a timeout, so that a call that hangs cannot let the Lease expire.
 async fn call_with_timeout<T>(
     config: &Config,
     call: impl Future<Output = kube::Result<T>>,
@@ -328,7 +340,8 @@ async fn call_with_timeout<T>(
     Ok(response.map_err(|_| "the API does not answer")??)
 }
 
-/// Waits for a change; forever after the sender is dropped.
+/// Waits until the value in `receiver` changes. Waits forever if there is no receiver, or if its
+/// sender has been dropped.
 async fn wait_for_change<T>(receiver: &mut Option<watch::Receiver<T>>) {
     let changed = match receiver {
         Some(receiver) => receiver.changed().await.is_ok(),

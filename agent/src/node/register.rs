@@ -1,4 +1,4 @@
-//! Creates the Node object and updates its labels and taints.
+//! Creates the Node object with its labels and taints, or updates the labels of an existing Node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,22 +25,22 @@ use crate::runtime::sandbox_image;
 use crate::volume::persistent::volumes_dir;
 use skiff_client::{Api, chain};
 
-/// Labels or annotations.
+/// A map of labels or annotations, from key to value.
 type Labels = BTreeMap<String, String>;
 
-/// Annotation of a Node that lists the labels that its agent has derived from the hardware.
+/// The annotation on a Node that lists the labels that the agent has derived from the hardware.
 const HARDWARE_LABELS: &str = "skiff.dev/hardware-labels";
 
-/// File in the data directory with the podCIDR that the pods use.
+/// The file in the data directory that records the podCIDR that the node's pods use.
 const POD_CIDR_FILE: &str = "agent/pod-cidr";
 
-/// Shortest and longest delay between attempts to register.
+/// The first delay between two attempts to register the node. The delay doubles up to `RETRY_MAX`.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
 impl NodeAgent {
-    /// Creates the Node object or updates its labels; retries until the API answers.
-    /// `Ok(None)` when cancelled.
+    /// Creates the Node object, or updates its labels if it exists. Retries until the API server
+    /// accepts the request. Returns `Ok(None)` if `cancel` fires first.
     pub async fn register(&self, cancel: &CancellationToken) -> anyhow::Result<Option<Node>> {
         let mut wait = RETRY_MIN;
         loop {
@@ -58,7 +58,8 @@ impl NodeAgent {
                         format!("the API refuses to register node {}", self.config.node_name)
                     });
                 }
-                // A node that has run before may be the master on which an administrator can help.
+                // Exit only at the node's first start. A node that has run before may be the master
+                // that an administrator needs in order to fix the problem.
                 Err(kube::Error::Api(status))
                     if status.message.contains("is not allowed to modify labels")
                         && !self.config.data_dir.join(POD_CIDR_FILE).exists() =>
@@ -70,7 +71,8 @@ impl NodeAgent {
                         self.config.node_name
                     );
                 }
-                // This process may also be the master through which a policy can be removed.
+                // Keep trying instead of exiting, because this process may also be the master that
+                // is needed to remove the policy.
                 Err(kube::Error::Api(status))
                     if is_admission_error(&status) && wait == RETRY_MAX =>
                 {
@@ -97,14 +99,16 @@ impl NodeAgent {
         let mut annotations = self.desired_annotations(&hardware);
         if let Some(known) = known {
             for outdated_label in outdated_hardware_labels(&known, &hardware) {
-                // Labels from the configuration take precedence.
+                // Remove the label with `null`, unless the configuration sets a label with the same
+                // name.
                 labels
                     .as_object_mut()
                     .map(|labels| labels.entry(outdated_label).or_insert(Value::Null));
             }
             let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
             return match nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                // The pod of a webhook that is down may be waiting for this agent.
+                // Continue with the old labels. The update may fail because a webhook is down whose
+                // pod is waiting for this agent.
                 Err(kube::Error::Api(status)) if is_admission_error(&status) => {
                     warn!(error = status.message, "the node keeps its labels until the next start");
                     Ok(known)
@@ -112,7 +116,8 @@ impl NodeAgent {
                 patched => patched,
             };
         }
-        // Only the controller assigns a podCIDR: another node may have ours by now.
+        // Only state a preference for the previous podCIDR. The controller must assign it, because
+        // another node may have got this range in the meantime.
         let used = std::fs::read_to_string(self.config.data_dir.join(POD_CIDR_FILE)).ok();
         annotations.extend(used.map(|used| (PREFERRED_POD_CIDRS.to_owned(), used)));
         let node = Node {
@@ -130,7 +135,8 @@ impl NodeAgent {
         Ok(created)
     }
 
-    /// Reads the Node with its managed fields, which [`Api`] leaves out.
+    /// Reads the Node including its `managedFields`, which [`Api`] would leave out. Returns `None`
+    /// if the Node does not exist.
     async fn read_node_with_managed_fields(&self) -> kube::Result<Option<Node>> {
         let nodes = kube::core::Request::new("/api/v1/nodes");
         let request = nodes.get(&self.config.node_name, &GetParams::default());
@@ -142,12 +148,13 @@ impl NodeAgent {
         skiff_codec::decode(&node).map(Some).map_err(|error| kube::Error::Service(error.into()))
     }
 
-    /// Waits until the Node has another podCIDR than the one that the agent uses.
+    /// Waits until the Node's podCIDR differs from the podCIDR that the agent uses.
     pub(crate) async fn pod_cidr_changed(&self) {
         self.pod_cidr_changed.notified().await;
     }
 
-    /// Compares the podCIDR in the API with the one in use. An added family is no change.
+    /// Compares the podCIDR in the API with the podCIDR in use, and signals a change if they
+    /// differ. A range that is added for a second IP family does not count as a change.
     pub(super) fn check_pod_cidr(&self, given: Option<Cidrs>) {
         let Some(in_use) = self.pod_cidr.get() else { return };
         let Some(given) = given else { return };
@@ -159,9 +166,10 @@ impl NodeAgent {
         }
     }
 
-    /// Notes the podCIDR, to prefer it if the Node has to be created again.
+    /// Saves the podCIDR in the data directory, so that the node can request it again if its Node
+    /// has to be re-created.
     fn save_pod_cidr(&self, cidr: Cidrs) {
-        // The agent keeps the first one.
+        // The agent uses the first podCIDR that it gets for as long as it runs.
         let text = self.pod_cidr.get_or_init(|| cidr).to_string();
         let file = self.config.data_dir.join(POD_CIDR_FILE);
         let written = std::fs::create_dir_all(self.config.data_dir.join("agent"))
@@ -184,13 +192,15 @@ impl NodeAgent {
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .collect();
         labels.extend(hardware.clone());
-        // Configured labels take precedence.
+        // Add the configured labels last, so that they override the detected labels.
         labels.extend(self.config.node_labels.clone());
         labels
     }
 
-    /// Annotations with the directory for local volumes, for the controller that
-    /// creates them, and with the names of hardware labels, for the next agent.
+    /// Returns the annotations that the agent sets on its Node.
+    ///
+    /// They tell the controller that creates local volumes which directory to use. They also list
+    /// the hardware labels, so that the next agent can remove outdated ones.
     fn desired_annotations(&self, hardware: &Labels) -> Labels {
         let dir = &self.config.data_dir;
         let dir = volumes_dir(&std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
@@ -216,7 +226,8 @@ impl NodeAgent {
         (!taints.is_empty()).then_some(taints)
     }
 
-    /// Waits for the node's podCIDR in every family of the cluster. `None` when cancelled.
+    /// Waits until the Node has a podCIDR for every IP family of the cluster, and returns these
+    /// ranges. Returns `None` if `cancel` fires first.
     pub async fn pod_cidr(&self, cancel: &CancellationToken) -> Option<Cidrs> {
         let mut node_watch = self.watch_node_object();
         loop {
@@ -234,8 +245,8 @@ impl NodeAgent {
     }
 }
 
-/// Hardware labels of an earlier agent that no longer apply. The annotation lists them,
-/// so users' labels stay.
+/// Returns the hardware labels that an earlier agent has set and that no longer apply. Only labels
+/// that the Node's annotation lists are returned, so that the labels of users are kept.
 fn outdated_hardware_labels(known: &Node, hardware: &Labels) -> Vec<String> {
     let annotations = known.metadata.annotations.as_ref();
     let written = annotations.and_then(|all| all.get(HARDWARE_LABELS)).map(String::as_str);
@@ -246,7 +257,8 @@ fn outdated_hardware_labels(known: &Node, hardware: &Labels) -> Vec<String> {
     gone.map(str::to_owned).collect()
 }
 
-/// Whether a user or a program, such as Node Feature Discovery, manages this label.
+/// Returns whether a field manager other than the agent manages this label, such as a user or Node
+/// Feature Discovery.
 fn is_set_by_others(node: &Node, label: &str) -> bool {
     node.metadata.managed_fields.iter().flatten().any(|entry| {
         let manages = |map: &str, key: &str| {
@@ -254,26 +266,28 @@ fn is_set_by_others(node: &Node, label: &str) -> bool {
             fields
                 .is_some_and(|fields| fields.0["f:metadata"][map].get(format!("f:{key}")).is_some())
         };
-        // Agents of earlier releases have other names, but only an agent writes this annotation.
+        // Agents of earlier releases used other names as their field manager. They are recognized
+        // by this annotation, which only an agent writes.
         let is_agent = entry.manager.as_deref() == Some("kubelet")
             || manages("f:annotations", LOCAL_VOLUMES_DIR);
         manages("f:labels", label) && !is_agent
     })
 }
 
-/// Whether the configuration makes an invalid Node, so that no attempt can succeed. Only
-/// validation names fields.
+/// Returns whether the API server rejected the Node as invalid, which means that the configuration
+/// is wrong and no retry can succeed. Only validation errors refer to specific fields.
 fn is_validation_error(status: &Status) -> bool {
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
     status.code == 422 && causes.any(|cause| !cause.field.is_empty())
 }
 
-/// Whether admission stopped a valid Node: a policy, or a webhook that denies or fails.
+/// Returns whether admission rejected a valid Node. The cause is a policy, or a webhook that denies
+/// the request or fails.
 fn is_admission_error(status: &Status) -> bool {
     matches!(status.code, 400 | 403 | 422 | 500) && !is_validation_error(status)
 }
 
-/// Parses `key=value:Effect` or `key:Effect`.
+/// Parses a taint of the form `key=value:Effect` or `key:Effect`.
 pub(crate) fn parse_taint(text: &str) -> Option<Taint> {
     let (pair, effect) = text.rsplit_once(':')?;
     let (key, value) = match pair.split_once('=') {
@@ -381,7 +395,7 @@ mod tests {
         let labels = register("avx avx2 aes", &[]).await;
         assert_eq!(labels[name("AVX2")], "true");
 
-        // Another program adds labels with the same prefix.
+        // Simulate another client that adds labels with the same prefix.
         let mut node = api.get("/api/v1/nodes/n1").unwrap();
         node["metadata"]["labels"][name("SGX")] = json!("true");
         node["metadata"]["labels"]["example.com/own"] = json!("true");

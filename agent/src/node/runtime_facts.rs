@@ -1,8 +1,9 @@
-//! Runtime version and images for the Node status.
+//! Fetches the container runtime's version and its list of images for the Node's status.
 //!
-//! Requested rarely and in the background: a hanging runtime must not delay the lease.
-//! A runtime that does not answer in time counts as down, even if its event stream is
-//! open. The list of images has no say in that: one damaged image can fail it.
+//! These requests are rare, and run in the background, because a runtime that hangs must not delay
+//! the renewal of the Lease. If the runtime does not report its version in time, it counts as down,
+//! even if its event stream is still open. A failure to list the images does not count as an
+//! outage, because a single damaged image can cause it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,27 +15,28 @@ use tokio::time::{Instant, timeout};
 
 use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
 
-/// Interval between requests to the runtime.
+/// Interval between two requests for the runtime's version and images.
 const REFRESH_PERIOD: Duration = Duration::from_secs(300);
-/// Retry delay after a failure.
+/// Delay before the runtime is queried again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Longest wait for the images while the node's readiness waits for the answer.
+/// Timeout for listing the images while the node's readiness depends on the result of the request.
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of images in the status.
+/// Maximum number of images that the Node's status lists.
 const MAX_IMAGES: usize = 50;
 
-/// A pending request.
+/// A running request for the runtime's version and images. The images are `None` if they could not
+/// be listed.
 type PendingRequest = BoxFuture<'static, Result<(Version, Option<Vec<Image>>)>>;
 
-/// The runtime's last answers.
+/// The latest information that the agent has received from the container runtime.
 #[derive(Default)]
 pub(super) struct RuntimeFacts {
-    /// The runtime's version, once known.
+    /// The runtime's version, or `None` until the runtime has reported it.
     pub(super) version: Option<Version>,
     pub(super) images: Vec<ContainerImage>,
-    /// The error of the last request.
+    /// The error of the last request to the runtime, or `None` if the request succeeded.
     pub(super) last_error: Option<String>,
-    /// Whether that request got no answer at all.
+    /// Whether the runtime did not respond to the last request at all.
     pub(super) hangs: bool,
     requested_at: Option<Instant>,
     has_finished_request: bool,
@@ -42,8 +44,8 @@ pub(super) struct RuntimeFacts {
 }
 
 impl RuntimeFacts {
-    /// Starts a request if one is due. `is_up` is false while the runtime is known to
-    /// be down.
+    /// Starts a request for the runtime's version and images, if one is due. `is_up` is false while
+    /// the runtime is known to be down.
     pub(super) fn start_request_if_due(&mut self, runtime: &Arc<dyn Runtime>, is_up: bool) {
         let is_missing = self.version.is_none() || self.last_error.is_some();
         let period = if is_missing && is_up { RETRY_DELAY } else { REFRESH_PERIOD };
@@ -66,7 +68,8 @@ impl RuntimeFacts {
         }
     }
 
-    /// Waits for the answer; forever without a pending request. Cancel-safe.
+    /// Waits for the pending request and stores its result. If no request is pending, waits
+    /// forever. This function is cancel-safe.
     pub(super) async fn wait_for_response(&mut self) {
         let Some(request) = &mut self.pending_request else { return std::future::pending().await };
         let response = request.await;
@@ -81,17 +84,18 @@ impl RuntimeFacts {
                 }
                 self.last_error = None;
             }
-            // Earlier answers stay valid.
+            // Keep the version and the images from earlier responses.
             Err(error) => self.last_error = Some(error.reason().to_owned()),
         }
     }
 
-    /// Whether a request has completed or timed out.
+    /// Returns whether at least one request to the runtime has finished, successfully or not.
     pub(super) fn has_finished_request(&self) -> bool {
         self.has_finished_request
     }
 
-    /// Schedules a request, after the runtime went down or came back.
+    /// Discards the last error and any pending request, so that a new request is due. Call this
+    /// when the runtime has gone down or come back.
     pub(super) fn invalidate(&mut self) {
         self.last_error = None;
         self.requested_at = None;
@@ -100,7 +104,7 @@ impl RuntimeFacts {
     }
 }
 
-/// The largest images with a name.
+/// Converts the largest images that have a tag or a digest to entries for the Node's status.
 fn largest_named_images(mut images: Vec<Image>) -> Vec<ContainerImage> {
     images.retain(|image| !image.tags.is_empty() || !image.digests.is_empty());
     images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
@@ -130,8 +134,7 @@ mod tests {
         assert!(
             facts.has_finished_request() && facts.version.is_some() && facts.last_error.is_none()
         );
-        // Seconds since the last request, whether the runtime is known to be down, and
-        // whether a request starts.
+        // Check at several points in time whether a new request starts.
         let asked = |facts: &RuntimeFacts| facts.pending_request.is_some();
         tokio::time::advance(REFRESH_PERIOD - RETRY_DELAY).await;
         facts.start_request_if_due(&runtime, true);
@@ -158,7 +161,7 @@ mod tests {
     async fn a_hanging_runtime_is_reported_as_down() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("docker.sock");
-        // Accepts connections and never answers.
+        // This socket accepts connections, but never responds.
         let _hanging = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         let runtime: Arc<dyn Runtime> = Arc::new(Docker::new(&socket));
         let mut facts = RuntimeFacts::default();

@@ -1,7 +1,8 @@
-//! Keeps a node ready during a short outage of the runtime that its containers survive.
+//! Keeps a node ready during a short outage of the container runtime, if the containers keep
+//! running.
 //!
-//! With Docker's `live-restore` the pods go on serving, and an unready node would take them out
-//! of their Services.
+//! With Docker's option `live-restore`, pods keep serving while Docker is down. If the node became
+//! not ready, these pods would be removed from their Services for no reason.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +13,8 @@ use tokio::time::Instant;
 
 use crate::runtime::{Container, Runtime, State};
 
-/// The next heartbeat ends it, so an outage shows within the kubelet's 30 seconds.
+/// Time for which an outage of the runtime is ignored. The outage is reported at the next heartbeat
+/// after that, so it becomes visible within 30 seconds, as with the kubelet.
 const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
@@ -21,14 +23,16 @@ pub(super) struct RuntimeOutage {
 }
 
 impl RuntimeOutage {
-    /// Notes whether the runtime is down, and tests whether it went down a short time ago.
+    /// Records whether the runtime is down. Returns true if the runtime is down and the outage is
+    /// still within its grace period.
     pub(super) fn is_recent(&mut self, is_down: bool) -> bool {
         self.since = is_down.then(|| self.since.unwrap_or_else(Instant::now));
         self.since.is_some_and(|since| since.elapsed() < OUTAGE_GRACE_PERIOD)
     }
 }
 
-/// Whether the node had running containers, and their processes still exist.
+/// Returns whether the node had running containers, and all of their processes still exist. `node`
+/// contains the labels of the node's containers.
 pub(super) fn containers_still_running(
     runtime: &dyn Runtime,
     node: &BTreeMap<String, String>,
@@ -37,7 +41,8 @@ pub(super) fn containers_still_running(
         State::Running { pid, .. } => Path::new(&format!("/proc/{pid}")).exists(),
         _ => false,
     };
-    // Only remembered containers are there at once.
+    // Poll only once and do not wait. This returns the containers only if the runtime's client has
+    // them in its cache.
     let known = runtime.running(node).now_or_never().and_then(Result::ok).unwrap_or_default();
     !known.is_empty() && known.iter().all(process_exists)
 }

@@ -1,8 +1,8 @@
-//! gRPC with plug-ins, over Unix sockets.
+//! Calls and serves gRPC over Unix sockets, for the communication with plug-ins.
 //!
-//! Each call has a connection of its own: a plug-in that restarts is reached at once, and an
-//! idle one costs nothing. A method is named `/package.Service/Method`, and `()` is the
-//! empty message.
+//! Each call opens a new connection. So a plug-in that restarts is reachable again immediately, and
+//! an idle plug-in uses no resources in the agent. A method's name has the form
+//! `/package.Service/Method`, and `()` stands for the empty message.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -31,14 +31,15 @@ use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 use tracing::{debug, warn};
 
-/// Pause after a failed `accept`, which means that file descriptors have run out.
+/// Pause after a failed `accept`. Such a failure means that the process has run out of file
+/// descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
-/// gRPC's default limit for a message.
+/// Maximum size of a response message. This is gRPC's default limit.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// Calls a method with one answer. A plug-in that cannot be reached gives `Unavailable`, and one
-/// that is silent `DeadlineExceeded`.
+/// Calls a gRPC method that returns a single response. The error is `Unavailable` if the plug-in
+/// cannot be reached, and `DeadlineExceeded` if it does not respond within `timeout`.
 pub(crate) async fn call<Q: Message, A: Message + Default>(
     socket: &Path,
     method: &'static str,
@@ -57,7 +58,7 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(timed_out)
 }
 
-/// Calls a method with a stream of answers. Dropping the stream ends the call.
+/// Calls a gRPC method that returns a stream of responses. Dropping the stream cancels the call.
 pub(crate) async fn call_streaming<Q: Message, A: Message + Default + 'static>(
     socket: &Path,
     method: &'static str,
@@ -73,12 +74,13 @@ pub(crate) async fn call_streaming<Q: Message, A: Message + Default + 'static>(
     Ok(answers.boxed())
 }
 
-/// An error in the words of Go's gRPC, which users search for.
+/// Formats a gRPC error in the same words as Go's gRPC library, because users search for these
+/// words.
 pub(crate) fn format_status(status: &Status) -> String {
     format!("{RPC_ERROR}: code = {:?} desc = {}", status.code(), status.message())
 }
 
-/// Listens at `socket`, in place of an earlier socket there.
+/// Listens on the Unix socket `socket`. An existing socket at that path is removed first.
 pub(crate) fn listen(socket: &Path) -> io::Result<UnixListener> {
     let (_dir, short) = short_path(socket)?;
     match std::fs::remove_file(&short) {
@@ -87,7 +89,7 @@ pub(crate) fn listen(socket: &Path) -> io::Result<UnixListener> {
     }
 }
 
-/// Serves a service that has a single method, until dropped.
+/// Serves a gRPC service that has a single method, until the returned future is dropped.
 pub(crate) async fn serve_single_method<Q, A, F>(
     listener: UnixListener,
     method: impl Fn(Q) -> F + Clone + Send + Sync + 'static,
@@ -110,7 +112,8 @@ pub(crate) async fn serve_single_method<Q, A, F>(
     accept_connections(listener, connection).await;
 }
 
-/// Serves a fake plug-in until dropped. `route` picks a method by the request's path.
+/// Serves a fake plug-in until the returned future is dropped. `route` selects the method by the
+/// request's path.
 #[cfg(test)]
 pub(crate) async fn serve<F>(
     listener: UnixListener,
@@ -121,7 +124,7 @@ pub(crate) async fn serve<F>(
     accept_connections(listener, move |stream| serve_connection(stream, route.clone())).await;
 }
 
-/// Answers a request with a method that has one answer.
+/// Handles one gRPC request by calling `method`, which returns a single response.
 pub(crate) async fn handle_unary_request<Q, A, F>(
     request: http::Request<Incoming>,
     method: impl Fn(Q) -> F + Send + 'static,
@@ -137,7 +140,8 @@ where
     tonic::server::Grpc::new(ProstCodec::<A, Q>::default()).unary(service, request).await
 }
 
-/// Opens a connection, which ends when the handle is dropped.
+/// Opens an HTTP/2 connection to `socket`. The connection is closed when the returned task handle
+/// is dropped.
 async fn connect(socket: &Path) -> Result<(Client, AbortOnDropHandle<hyper::Result<()>>), Status> {
     let connect = async {
         let (_dir, short) = short_path(socket)?;
@@ -154,7 +158,8 @@ async fn connect(socket: &Path) -> Result<(Client, AbortOnDropHandle<hyper::Resu
     ))
 }
 
-/// Reports a broken connection as `Unavailable`, as Go's gRPC does.
+/// Converts a client error to a gRPC status. A broken connection becomes `Unavailable`, as in Go's
+/// gRPC library.
 fn to_status(error: Error) -> Status {
     match error {
         Error::Status(status) | Error::Malformed(_, status) => status,
@@ -164,7 +169,8 @@ fn to_status(error: Error) -> Status {
     }
 }
 
-/// A path to `socket` that fits the 108 bytes of an address, valid while the directory is open.
+/// Returns a short path to `socket`, because the address of a Unix socket is limited to 108 bytes.
+/// The path is only valid while the returned directory is open.
 fn short_path(socket: &Path) -> io::Result<(File, PathBuf)> {
     let (dir, name) = socket.parent().zip(socket.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     let dir = File::open(dir)?;
@@ -208,8 +214,9 @@ async fn serve_connection<F>(
 
 /// Copies a client's HTTP/2 frames, and replaces the headers of each request with `POST /`.
 ///
-/// Go's gRPC sends the socket's path as `:authority`, for which hyper resets the stream. A
-/// service with one method needs no header, so they are dropped undecoded.
+/// Go's gRPC library sends the socket's path as `:authority`. hyper considers that invalid, and
+/// resets the stream. A service with a single method needs no headers, so the original headers are
+/// dropped without being decoded.
 async fn replace_headers(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -219,7 +226,8 @@ async fn replace_headers(
     const CONTINUATION: u8 = 9;
     const END_STREAM: u8 = 1;
     const END_HEADERS: u8 = 4;
-    /// Indexes of HPACK's static table: `:method POST`, `:scheme http`, `:path /`.
+    /// The headers `:method POST`, `:scheme http` and `:path /`, encoded as indexes into HPACK's
+    /// static table.
     const POST: [u8; 3] = [0x83, 0x86, 0x84];
 
     tokio::io::copy(&mut (&mut from).take(PREFACE_BYTES), &mut to).await?;

@@ -1,9 +1,12 @@
-//! Plug-in registration: CSI drivers and device plug-ins announce themselves with a socket
-//! below `plugins_registry`.
+//! Registers CSI drivers and device plug-ins, which announce themselves by creating a socket below
+//! `plugins_registry`.
 //!
-//! inotify wakes a scan of the directory. For a new socket the agent calls `GetInfo`, gives the
-//! answer to the handler of its type, and tells the plug-in the outcome. A registration lasts as
-//! long as the socket's file. Nothing is stored: the next agent asks all sockets again.
+//! inotify triggers a scan of that directory. For each new socket, the agent calls `GetInfo` and
+//! passes the response to the handler for the plug-in's type. Then it tells the plug-in whether the
+//! registration succeeded.
+//!
+//! A registration lasts as long as the socket's file exists. Nothing is saved to disk, so the next
+//! agent calls all sockets again.
 
 pub(crate) mod grpc;
 
@@ -28,34 +31,39 @@ use crate::error::StepError;
 const GET_INFO: &str = "/pluginregistration.Registration/GetInfo";
 const NOTIFY: &str = "/pluginregistration.Registration/NotifyRegistrationStatus";
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The first retry is early, since a socket's file appears before its owner listens.
+/// The first delay before a failed registration is retried. It is short, because a socket's file
+/// appears just before the plug-in listens on it.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(120);
 
-/// A plug-in's description of itself.
+/// The information that a plug-in reports about itself when it registers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Plugin {
     pub(crate) name: String,
-    /// The socket of its service as it reports it; `Layout::on_host` finds it.
+    /// The path of the socket on which the plug-in serves its API, as the plug-in sees it.
+    /// `Layout::on_host` translates it to the real path.
     pub(crate) endpoint: PathBuf,
     pub(crate) versions: Vec<String>,
-    /// The socket in the registry, which tells two instances of a plug-in apart.
+    /// The plug-in's socket in the registry directory. It tells two instances of the same plug-in
+    /// apart.
     pub(crate) socket: PathBuf,
 }
 
-/// Takes the plug-ins of one type into service.
+/// Handles the registration of all plug-ins of one type, such as CSI drivers.
 #[async_trait]
 pub(crate) trait PluginHandler: Send + Sync {
-    /// Accepts a plug-in, or returns the reason for its log. A refusal is retried.
+    /// Accepts a plug-in, or returns an error that is sent to the plug-in for its log. After an
+    /// error, the registration is retried.
     async fn register(&self, plugin: &Plugin) -> Result<(), StepError>;
-    /// Follows each `register`, also one that failed or was cut short, and the agent's stop.
+    /// Removes a plug-in. This is called once after each `register`: when the registration fails or
+    /// is interrupted, when the socket disappears, or when the agent stops.
     fn deregister(&self, plugin: &Plugin);
 }
 
-/// Handlers by type: `CSIPlugin` or `DevicePlugin`.
+/// The handlers by plug-in type, which is `CSIPlugin` or `DevicePlugin`.
 pub(crate) type Handlers = HashMap<&'static str, Arc<dyn PluginHandler>>;
 
-/// Registers the plug-ins below `registry` until cancelled.
+/// Registers each plug-in that creates a socket below `registry`, until `cancel` fires.
 pub(crate) async fn watch_registry(
     registry: PathBuf,
     handlers: Handlers,
@@ -74,7 +82,8 @@ pub(crate) async fn watch_registry(
     let _: Option<()> = cancel.run_until_cancelled(watch_forever).await;
 }
 
-/// A socket's path, inode and age: a plug-in that restarts reuses the first, and often the second.
+/// Identifies a socket by its path, inode and modification time. A plug-in that restarts reuses the
+/// path and often the inode, so the time is needed too.
 type SocketIdentity = (PathBuf, u64, Option<SystemTime>);
 
 async fn register_sockets_as_they_appear(
@@ -104,7 +113,8 @@ async fn register_sockets_as_they_appear(
     }
 }
 
-/// Finds the sockets below `dir` that are not hidden, and watches all directories on the way.
+/// Finds all sockets below `dir`, skipping hidden files. Also adds an inotify watch to each
+/// directory that it visits.
 fn scan_for_sockets(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<SocketIdentity>> {
     inotify::add_watch(inotify, dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
     let mut sockets = BTreeSet::new();
@@ -113,7 +123,7 @@ fn scan_for_sockets(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<Socke
         if entry.file_name().as_encoded_bytes().starts_with(b".") {
             continue;
         }
-        // Entries may vanish meanwhile.
+        // Ignore errors, because an entry may be deleted during the scan.
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             sockets.extend(scan_for_sockets(&path, inotify).unwrap_or_default());
         } else if let Ok(file) = path.metadata()
@@ -125,7 +135,8 @@ fn scan_for_sockets(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<Socke
     Ok(sockets)
 }
 
-/// Registers the plug-in at `socket`, and deregisters it when dropped.
+/// Registers the plug-in at `socket`, and retries until that succeeds. The plug-in is deregistered
+/// when the returned future is dropped.
 async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
     let mut pause = RETRY_MIN;
     let mut logged = String::new();
@@ -169,6 +180,7 @@ async fn register(socket: &Path, handlers: &Handlers) -> Result<RegistrationGuar
     Ok(registration)
 }
 
+/// Deregisters a plug-in when it is dropped.
 struct RegistrationGuard {
     handler: Arc<dyn PluginHandler>,
     plugin: Plugin,

@@ -1,5 +1,5 @@
-//! API requests of pod workers: final deletion, status updates, and objects for
-//! volumes.
+//! Makes the API requests of pod workers. A worker writes its pod's status, deletes the Pod object
+//! after the clean-up, and reads the objects that the pod's volumes need.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,14 +35,17 @@ use skiff_api::pod::{is_terminal, spec, uid};
 use skiff_client::{Api, chain};
 use skiff_clock::later;
 
-/// Tokens of one pod, by audience and path. The lock is std's because the type is released.
+/// The cached service account tokens of one pod, by audience, path and requested lifetime.
+///
+/// This type uses the standard library's mutex, because it is part of the crate's released public
+/// API.
 pub type Tokens = Arc<Mutex<BTreeMap<String, Token>>>;
 
-/// Default lifetime of tokens.
+/// The lifetime of a service account token whose volume does not specify `expirationSeconds`.
 const DEFAULT_TOKEN_LIFETIME_SECONDS: i64 = 3600;
 
-/// Deletes the pod's object without grace period. Succeeds if it is missing or a new
-/// pod has its name.
+/// Deletes the Pod object from the API without a grace period. The call also succeeds if the object
+/// is already deleted, or if a new pod now has the same name.
 pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
     let params = DeleteParams {
         preconditions: Some(Preconditions {
@@ -58,7 +61,8 @@ pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
     }
 }
 
-/// Creates the mirror of a static pod. `None` if a mirror exists.
+/// Creates the mirror pod of a static pod in the API. Returns `None` if a pod with this name
+/// already exists.
 pub(super) async fn create_mirror_pod(
     ctx: &Context,
     mirror: &Pod,
@@ -70,11 +74,13 @@ pub(super) async fn create_mirror_pod(
     }
 }
 
+/// Returns an API client for the pods in the namespace of `pod`.
 fn pods_api(client: &Client, pod: &Pod) -> Api<Pod> {
     Api::namespaced(client.clone(), fields::namespace(pod))
 }
 
-/// Writes the pod's status and returns its new revision; `None` if the pod is gone.
+/// Writes the pod's status to the API, and returns the pod's new revision. Returns `None` if the
+/// pod no longer exists.
 pub(crate) async fn write_status(
     client: &Client,
     pod: &Pod,
@@ -91,8 +97,8 @@ pub(crate) async fn write_status(
     }
 }
 
-/// The patch from the API's status to `status`. It contains the UID, so that the API
-/// rejects it for a new pod with the same name.
+/// Builds the strategic merge patch that replaces the pod's current status by `status`. The patch
+/// contains the pod's UID, so that the API server rejects it if a new pod has the same name.
 fn status_patch(pod: &Pod, status: &PodStatus) -> serde_json::Result<Value> {
     let mut body = serde_json::to_value(status)?;
     let old_status = pod.status.as_ref();
@@ -136,7 +142,7 @@ fn status_patch(pod: &Pod, status: &PodStatus) -> serde_json::Result<Value> {
     Ok(json!({"metadata": {"uid": uid(pod)}, "status": body}))
 }
 
-/// Reads objects for the volumes of one pod.
+/// Reads the API objects, tokens and images that the volumes of one pod need.
 pub(super) struct VolumeSourceLookup<'a> {
     pub(super) ctx: &'a Context,
     pub(super) pod: &'a Pod,

@@ -1,4 +1,5 @@
-//! Shared state of all pod workers on a node.
+//! Defines [`Context`], the state that all pod workers on a node share. The context also runs the
+//! admission checks for new pods.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -37,16 +38,16 @@ use crate::runtime::Runtime;
 use skiff_api::pod::uid;
 use skiff_client::{Api, chain};
 
-/// Time-out for reading the Node.
+/// The time for which admission waits when it reads the Node object from the API server.
 const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects pods to the network.
 #[async_trait]
 pub trait Network: Send + Sync {
-    /// Connects the pod's sandbox, forwards the node's `ports` to it, and returns the
-    /// pod's addresses. Safe to repeat with the same sandbox.
+    /// Connects the pod's sandbox to the pod network, forwards the host ports `ports` to the pod,
+    /// and returns the pod's IP addresses. It is safe to repeat the call for the same sandbox.
     async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> Result<Ips, String>;
-    /// Disconnects the pod.
+    /// Disconnects the pod with this UID from the pod network.
     async fn detach(&self, uid: &str) -> Result<(), String>;
 }
 
@@ -62,7 +63,7 @@ impl Network for PodNetwork {
     }
 }
 
-/// Shared state of all pod workers on a node.
+/// The configuration, clients and caches that all pod workers on a node share.
 pub struct Context {
     /// The agent's configuration.
     pub config: Config,
@@ -72,30 +73,30 @@ pub struct Context {
     pub runtime: Arc<dyn Runtime>,
     /// The pod network.
     pub network: Arc<dyn Network>,
-    /// Enforces NetworkPolicies; absent beside a fake network.
+    /// Enforces NetworkPolicies. It is `None` if the node uses a fake pod network.
     pub policies: Option<skiff_policy::Gate>,
-    /// Cgroups of pods with pod-level limits.
+    /// Manages the cgroups of pods that have pod-level limits.
     pub cgroups: Arc<dyn PodCgroups>,
     /// Finds and pulls images.
     pub images: Images,
-    /// Cached users and groups of images.
+    /// A cache of the users and groups that are defined inside each image.
     pub image_users: ImageUsersCache,
-    /// Claims with access mode `ReadWriteOncePod`.
+    /// Records which pod uses each claim that has the access mode `ReadWriteOncePod`.
     pub single_pod_claims: ReadWriteOncePodClaims,
-    /// All pods of this node.
+    /// The workers of all pods on this node.
     pub pods: Arc<PodWorkers>,
-    /// Config maps, secrets, services.
+    /// Caches of the ConfigMaps, Secrets and Services that the pods refer to.
     pub objects: Objects,
-    /// Events.
+    /// Records Events about pods.
     pub recorder: Recorder,
-    /// Probes.
+    /// Runs the startup, liveness and readiness probes of containers.
     pub probes: Probes,
-    /// Limits concurrent container starts: enough to keep Docker busy, few enough that
-    /// each finishes soon.
+    /// Limits the number of containers that start at the same time. The limit is high enough to
+    /// keep Docker busy, and low enough that each start finishes soon.
     pub starts: Semaphore,
-    /// The node's addresses.
+    /// The node's IP addresses.
     pub node_ips: Vec<IpAddr>,
-    /// The node's devices and their assignments.
+    /// The node's devices, such as GPUs, and the pods to which they are assigned.
     pub devices: Arc<Devices>,
     /// The node's allocatable resources.
     pub allocatable: BTreeMap<String, Quantity>,
@@ -103,35 +104,38 @@ pub struct Context {
     pub memory_bytes: u64,
     /// The name of the sandbox image.
     pub sandbox_image: String,
-    /// The node's network namespace, if Docker runs in another one.
+    /// The path of the node's network namespace. It is `None` if Docker runs in the same network
+    /// namespace.
     pub netns: Option<PathBuf>,
-    /// The lowest out-of-memory score that Docker can set.
+    /// The lowest out-of-memory score adjustment (`oom_score_adj`) that Docker can set.
     pub least_oom_score: i64,
     /// Whether the kernel enforces AppArmor profiles.
     pub app_armor: bool,
-    /// Resource pressure of the node.
+    /// Tells which resources, such as memory or disk space, the node is currently short of.
     pub pressures: watch::Receiver<Pressures>,
     /// Whether the machine is shutting down.
     pub shutting_down: watch::Receiver<bool>,
-    /// Labels and taints of the Node.
+    /// The latest known labels and taints of this node's Node object.
     pub node: watch::Receiver<NodeFacts>,
     /// The agent's metrics.
     pub metrics: Metrics,
 }
 
 impl Context {
-    /// The owner of the pod's containers.
+    /// Returns the installation, the node and the pod to which the pod's containers belong.
     pub fn owner<'a>(&'a self, pod: &'a Pod) -> Owner<'a> {
         Owner { instance: &self.config.instance, node: &self.config.node_name, pod }
     }
 
-    /// Disconnects the pod, and then releases the rules of its NetworkPolicies.
+    /// Disconnects the pod from the pod network, and then notifies the add-ons. The notification
+    /// releases the NetworkPolicy rules for the pod.
     pub async fn detach(&self, pod: &Pod) -> Result<(), String> {
         self.network.detach(uid(pod)).await?;
         Ok(self.notify_add_ons(pod, SandboxStep::Detached).await?)
     }
 
-    /// Lets each add-on do its part in a step of the pod's sandbox.
+    /// Calls each add-on for one step in the life cycle of the pod's sandbox. Stops at the first
+    /// error.
     pub(super) async fn notify_add_ons(
         &self,
         pod: &Pod,
@@ -143,12 +147,14 @@ impl Context {
         Ok(())
     }
 
+    /// Returns all add-ons of this node. The add-on for NetworkPolicies comes first.
     pub(super) fn add_ons(&self) -> Vec<&dyn AddOn> {
         let other_add_ons = self.pods.add_ons.get().into_iter().flatten().map(Arc::as_ref);
         self.policies.iter().map(|gate| gate as &dyn AddOn).chain(other_add_ons).collect()
     }
 
-    /// Admits a new pod and allocates its devices, or returns the reason for a refusal.
+    /// Decides whether this node runs a new pod, and allocates the pod's devices. Returns `None` if
+    /// the pod is admitted, and otherwise the reason for the rejection.
     pub async fn admit(&self, pod: &Pod) -> Option<Refusal> {
         let host = Host {
             app_armor: self.app_armor,
@@ -183,13 +189,14 @@ impl Context {
         refusal
     }
 
-    /// Evicts other pods if a critical pod needs their resources. Returns the reason if
-    /// the pod still does not fit.
+    /// Checks whether the pod fits on this node. If a critical pod lacks resources, other pods are
+    /// preempted to make room. Returns the reason for the rejection if the pod still does not fit.
     fn check_fit_or_preempt(&self, pod: &Pod, node: &NodeFacts) -> Option<Refusal> {
         let others = self.pods.pods_reserving_resources(uid(pod));
         if let Some(shortage) = self.devices.plugins.find_shortage(pod, &others) {
             return Some(Refusal::new("UnexpectedAdmissionError", shortage.to_string()));
         }
+        // The resources of device plug-ins were checked above, so the general check ignores them.
         let mut allocatable = self.allocatable.clone();
         allocatable.retain(|resource, _| !self.devices.plugins.manages_resource(resource));
         let place = Place {
@@ -206,8 +213,10 @@ impl Context {
         None
     }
 
-    /// Reads the Node from the API: a pod may be scheduled by a new label before the
-    /// watch reports it.
+    /// Reads the node's current labels and taints from the API server. The scheduler may place a
+    /// pod because of a new label before the agent's watch has delivered that label.
+    ///
+    /// Returns `None` if the request fails or times out.
     async fn fetch_node_facts(&self) -> Option<NodeFacts> {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let request = nodes.get(&self.config.node_name);
@@ -224,7 +233,7 @@ impl Context {
         }
     }
 
-    /// Services for the environment of the pod's containers.
+    /// Returns the Services for which the pod's containers get environment variables.
     pub async fn services(&self, pod: &Pod) -> Vec<Arc<Service>> {
         self.objects.services(pod.metadata.namespace.as_deref().unwrap_or_default()).await
     }

@@ -1,5 +1,5 @@
-//! Limits on what a pod leaves on the node's disk: `sizeLimit` of an emptyDir and
-//! limits of `ephemeral-storage`. Pure.
+//! Reads the limits on a pod's use of the node's disk: the `sizeLimit` of `emptyDir` volumes, and
+//! the containers' limits for `ephemeral-storage`. The functions here have no side effects.
 
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -7,14 +7,14 @@ use skiff_api::pod::{is_evictable, is_sidecar, parse_quantity, spec};
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 
-/// Whether a volume is an emptyDir on the node's disk.
+/// Whether the volume is an `emptyDir` that is stored on the node's disk, not in memory.
 pub fn is_on_disk(volume: &Volume) -> bool {
     let Some(empty_dir) = &volume.empty_dir else { return false };
     // A missing or empty `medium` means the node's disk.
     empty_dir.medium.as_deref().is_none_or(str::is_empty)
 }
 
-/// Whether the pod may be evicted for its use of the disk.
+/// Whether the pod has a disk limit, and may be evicted if it exceeds that limit.
 pub fn has_disk_limits(pod: &Pod) -> bool {
     if !is_evictable(pod) {
         return false;
@@ -23,14 +23,16 @@ pub fn has_disk_limits(pod: &Pod) -> bool {
     has_limited_volume || containers(pod).any(|container| container_limit(container).is_some())
 }
 
-/// A limit in bytes; `None` for zero, which is no limit.
+/// Converts a limit to bytes. Returns `None` if the limit is invalid or zero, because zero means
+/// that there is no limit.
 pub fn limit_bytes(limit: &Quantity) -> Option<u64> {
     let quantity = parse_quantity(limit)?;
     let bytes = u64::try_from(quantity.bytes()).ok()?;
     (bytes > 0).then_some(bytes)
 }
 
-/// Volumes on the disk that have a limit.
+/// Returns each `emptyDir` volume on the node's disk that has a `sizeLimit`, together with that
+/// limit.
 pub fn limited_volumes(pod: &Pod) -> impl Iterator<Item = (&Volume, &Quantity)> {
     let volumes = spec(pod).volumes.iter().flatten().filter(|volume| is_on_disk(volume));
     volumes.filter_map(|volume| {
@@ -39,20 +41,23 @@ pub fn limited_volumes(pod: &Pod) -> impl Iterator<Item = (&Volume, &Quantity)> 
     })
 }
 
-/// Init and main containers.
+/// Returns the pod's init containers, followed by its main containers.
 pub fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers)
 }
 
-/// The container's own limit of `ephemeral-storage`.
+/// Returns the container's limit for `ephemeral-storage`, or `None` if it has no such limit.
 pub fn container_limit(container: &Container) -> Option<&Quantity> {
     let limits = container.resources.as_ref()?.limits.as_ref()?;
     limits.get(EPHEMERAL_STORAGE).filter(|limit| limit_bytes(limit).is_some())
 }
 
-/// Limit of the pod as a whole in bytes: the sum of the limits of containers that run
-/// together, at its largest. As in the kubelet, containers
-/// without a limit add nothing to the sum, but their use counts.
+/// Returns the `ephemeral-storage` limit of the whole pod in bytes, or `None` if no container has
+/// such a limit.
+///
+/// The pod's limit is the largest sum of the limits of containers that run at the same time. As in
+/// the kubelet, a container without a limit adds nothing to the sum, but its disk usage still
+/// counts.
 pub fn pod_limit(pod: &Pod) -> Option<u64> {
     let limit_of =
         |container: &Container| container_limit(container).and_then(limit_bytes).unwrap_or(0);

@@ -1,5 +1,7 @@
-//! Fake API server for pod workers, behind a real client: objects by path, lists,
-//! watches, merge patches and graceful deletion.
+//! A fake API server for tests of pod workers, which use it through a real `kube` client.
+//!
+//! The fake stores each object under its URL path. It supports lists, watches, merge patches and
+//! graceful deletion.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,7 +17,8 @@ use serde_json::{Value, json};
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 
-/// The fake; cheap to clone.
+/// A fake API server that keeps its objects in memory. Clones are cheap, and share the same
+/// objects.
 #[derive(Clone)]
 pub(crate) struct FakeApi {
     state: Arc<Mutex<FakeApiState>>,
@@ -55,7 +58,7 @@ impl FakeApi {
         kube::Client::new(service, "default")
     }
 
-    /// Creates or replaces an object at its path.
+    /// Creates or replaces the object at this URL path, and gives the object a new revision.
     pub(crate) fn put(&self, path: &str, mut object: Value) {
         let mut state = self.lock();
         let event_type = if state.objects.contains_key(path) { "MODIFIED" } else { "ADDED" };
@@ -64,14 +67,15 @@ impl FakeApi {
         self.apply_and_broadcast(&mut state, event_type, path, object);
     }
 
-    /// Puts an earlier state of an object back, with its revision.
+    /// Stores an earlier state of an object again. Unlike `put`, it keeps the object's old
+    /// `resourceVersion`.
     pub(crate) fn restore(&self, path: &str, object: Value) {
         let mut state = self.lock();
         state.revision += 1;
         self.apply_and_broadcast(&mut state, "MODIFIED", path, object);
     }
 
-    /// Skips revisions, as the restore of a backup does.
+    /// Increases the revision by a large gap, as the restore of a backup does.
     pub(crate) fn skip_revisions(&self) {
         self.lock().revision += skiff_store::REVISION_GAP;
     }
@@ -80,7 +84,7 @@ impl FakeApi {
         self.lock().objects.get(path).cloned()
     }
 
-    /// All objects whose path contains `part`.
+    /// Returns all objects whose URL path contains the text `part`.
     pub(crate) fn objects_under(&self, part: &str) -> Vec<Value> {
         let state = self.lock();
         state
@@ -91,7 +95,7 @@ impl FakeApi {
             .collect()
     }
 
-    /// Deletes without grace.
+    /// Deletes the object at this URL path at once, without a grace period.
     pub(crate) fn remove(&self, path: &str) {
         let mut state = self.lock();
         state.revision += 1;
@@ -100,12 +104,13 @@ impl FakeApi {
         }
     }
 
-    /// Number of status updates so far.
+    /// Returns the number of status updates that the fake has received so far.
     pub(crate) fn status_writes(&self) -> usize {
         self.lock().status_writes
     }
 
-    /// Rejects all requests, or accepts them again. Watches stay open.
+    /// Simulates an outage. While `down` is true, the fake rejects all new requests, but existing
+    /// watches stay open.
     pub(crate) fn set_down(&self, down: bool) {
         self.lock().is_down = down;
     }
@@ -251,7 +256,8 @@ impl FakeApi {
     }
 }
 
-/// `/api/v1/pods` and `/api/v1/namespaces/ns/pods` are collections.
+/// Whether the path refers to a list of objects, as `/api/v1/pods` and `/api/v1/namespaces/ns/pods`
+/// do.
 fn is_collection(path: &str) -> bool {
     let segment_count = path.trim_matches('/').split('/').count();
     let prefix_segments = if path.starts_with("/apis/") { 3 } else { 2 };
@@ -259,8 +265,8 @@ fn is_collection(path: &str) -> bool {
     resource_segments == 1 || (resource_segments == 3 && path.contains("/namespaces/"))
 }
 
-/// Whether the object at `path` belongs to the collection, which may span all
-/// namespaces.
+/// Whether the object at `path` belongs to the list at the path `collection`. That list may include
+/// the objects of all namespaces.
 fn belongs_to_collection(path: &str, collection: &str) -> bool {
     let Some((parent, _)) = path.rsplit_once('/') else { return false };
     let plural = collection.rsplit('/').next().unwrap_or_default();
@@ -280,7 +286,8 @@ fn matches_field_selector(object: &Value, query: &BTreeMap<String, String>) -> b
 fn apply_merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
-        // Removes the directives of strategic merge patches.
+        // Drop the `$patch` directives of a strategic merge patch, because they are not real
+        // elements of the list.
         if let Some(list) = target.as_array_mut() {
             list.retain(|element| element.get("$patch").is_none());
         }

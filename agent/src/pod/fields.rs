@@ -1,8 +1,9 @@
-//! Reads the fields of a pod that many steps need.
+//! Helper functions that read frequently used fields of a pod.
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
-/// The pod's name; empty for remains that have none.
+/// Returns the pod's name. The name is empty if the agent found only leftovers of the pod, which do
+/// not reveal the name.
 pub(crate) fn name(pod: &Pod) -> &str {
     pod.metadata.name.as_deref().unwrap_or_default()
 }
@@ -11,12 +12,12 @@ pub(crate) fn namespace(pod: &Pod) -> &str {
     pod.metadata.namespace.as_deref().unwrap_or_default()
 }
 
-/// The pod as the kubelet's messages name it: `NAME_NAMESPACE(UID)`.
+/// Formats the pod as `NAME_NAMESPACE(UID)`, which is how the kubelet's messages refer to a pod.
 pub(crate) fn kubelet_pod_reference(pod: &Pod) -> String {
     format!("{}_{}({})", name(pod), namespace(pod), skiff_api::pod::uid(pod))
 }
 
-/// The statuses of regular, init and ephemeral containers.
+/// Returns the statuses of the pod's main, init and ephemeral containers, in this order.
 pub(crate) fn container_statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
     let main_and_init = status.container_statuses.iter().chain(&status.init_container_statuses);
     main_and_init.chain(&status.ephemeral_container_statuses).flatten()

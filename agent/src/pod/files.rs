@@ -1,6 +1,8 @@
-//! Generates a pod's `/etc/hosts` and `/etc/resolv.conf`. Pure.
+//! Generates a pod's host name, and the text of its files `/etc/hosts` and `/etc/resolv.conf`. The
+//! functions here have no side effects.
 //!
-//! Surplus name servers and search domains are dropped without the kubelet's `DNSConfigForming`.
+//! If a pod has too many name servers or search domains, the extra entries are dropped. Unlike the
+//! kubelet, the agent records no `DNSConfigForming` Event about this.
 
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -8,12 +10,13 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::spec;
 
-/// Maximum number of nameservers that glibc uses.
+/// The maximum number of name servers that glibc uses from `resolv.conf`.
 const MAX_NAMESERVERS: usize = 3;
-/// Maximum number of search domains in Kubernetes.
+/// The maximum number of DNS search domains that Kubernetes allows for a pod.
 const MAX_SEARCH_DOMAINS: usize = 32;
 
-/// The pod's host name: `spec.hostname` or the pod's name, truncated to a valid length.
+/// Returns the pod's host name. If `spec.hostnameOverride` is set, it is used unchanged. Otherwise
+/// the host name is `spec.hostname` or the pod's name, truncated to a valid length.
 pub fn hostname(pod: &Pod) -> String {
     if let Some(name) = &spec(pod).hostname_override {
         return name.clone();
@@ -25,11 +28,13 @@ pub fn hostname(pod: &Pod) -> String {
     truncated.trim_end_matches(['-', '.']).to_owned()
 }
 
-/// The kernel's maximum length of a host name.
+/// The maximum length of a host name in the Linux kernel.
 const MAX_HOSTNAME_LENGTH: usize = 64;
 
-/// The host name in the pod: the short one, or with `setHostnameAsFQDN` the full one,
-/// which may be too long for the kernel.
+/// Returns the host name that the pod's processes see. Normally this is the short host name. With
+/// `setHostnameAsFQDN` it is the fully qualified domain name (FQDN), if the pod has one.
+///
+/// Returns an error if the FQDN is longer than the kernel allows.
 pub fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, String> {
     let wants_fqdn = spec(pod).set_hostname_as_fqdn == Some(true);
     let Some(full_name) = fqdn(pod, cluster_domain).filter(|_| wants_fqdn) else {
@@ -45,7 +50,8 @@ pub fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, Strin
     Ok(full_name)
 }
 
-/// The pod's domain name under its headless service, if it has one.
+/// Returns the pod's fully qualified domain name (FQDN) under its headless Service. Returns `None`
+/// if the pod has no `spec.subdomain`, or if it has a `spec.hostnameOverride`.
 pub fn fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
     if spec(pod).hostname_override.is_some() {
         return None;
@@ -55,7 +61,7 @@ pub fn fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
     Some(format!("{}.{subdomain}.{namespace}.svc.{cluster_domain}", hostname(pod)))
 }
 
-/// The pod's `/etc/hosts`.
+/// Returns the text of `/etc/hosts` for a pod that has its own network namespace.
 pub fn hosts(pod: &Pod, ips: &[IpAddr], cluster_domain: &str) -> String {
     let mut text = String::from(
         "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
@@ -73,8 +79,8 @@ pub fn hosts(pod: &Pod, ips: &[IpAddr], cluster_domain: &str) -> String {
     text
 }
 
-/// The `/etc/hosts` of a pod with the host's network: the node's file and
-/// `hostAliases`.
+/// Returns the text of `/etc/hosts` for a pod with `hostNetwork`. It consists of the node's hosts
+/// file, followed by the pod's `hostAliases`.
 pub fn node_hosts(pod: &Pod, node_hosts_file: &str) -> String {
     format!(
         "# Kubernetes-managed hosts file (host network).\n{node_hosts_file}{}",
@@ -82,7 +88,8 @@ pub fn node_hosts(pod: &Pod, node_hosts_file: &str) -> String {
     )
 }
 
-/// The lines for `hostAliases`.
+/// Returns the lines of `/etc/hosts` for the pod's `hostAliases`. The text is empty if the pod has
+/// no aliases.
 pub fn host_aliases(pod: &Pod) -> String {
     let aliases = spec(pod).host_aliases.iter().flatten();
     let lines: String = aliases
@@ -97,8 +104,10 @@ pub fn host_aliases(pod: &Pod) -> String {
     format!("\n# Entries added by HostAliases.\n{lines}")
 }
 
-/// The pod's `/etc/resolv.conf` for its `dnsPolicy` and `dnsConfig`. `host` is the
-/// node's file; `uplink` is the one with the upstream servers of a local resolver.
+/// Returns the text of the pod's `/etc/resolv.conf`, according to its `dnsPolicy` and `dnsConfig`.
+///
+/// `host` is the text of the node's `/etc/resolv.conf`. If the node runs a local resolver, `uplink`
+/// is the text of the file that lists the upstream servers of that resolver.
 pub fn resolv_conf(
     pod: &Pod,
     cluster_dns: IpAddr,
@@ -133,7 +142,7 @@ pub fn resolv_conf(
         resolver.searches.extend(config.searches.iter().flatten().cloned());
         for option in config.options.iter().flatten() {
             let Some(name) = &option.name else { continue };
-            // The pod's option replaces one of the same name.
+            // An option in `dnsConfig` replaces any earlier option that has the same name.
             resolver.options.retain(|existing| existing.split(':').next() != Some(name));
             let option_text = match option.value.as_ref().filter(|value| !value.is_empty()) {
                 Some(value) => format!("{name}:{value}"),
@@ -145,6 +154,7 @@ pub fn resolv_conf(
     resolver.into_file_text()
 }
 
+/// The settings in a `resolv.conf` file.
 #[derive(Default)]
 struct ResolvConf {
     nameservers: Vec<String>,
@@ -159,7 +169,7 @@ impl ResolvConf {
             let mut words = line.split_whitespace().map(str::to_owned);
             match words.next().as_deref() {
                 Some("nameserver") => resolver.nameservers.extend(words.take(1)),
-                // The last line of either kind wins.
+                // Each `search` or `domain` line replaces the search domains of all earlier lines.
                 Some("search" | "domain") => {
                     let domains = words.map(|domain| domain.trim_end_matches('.').to_owned());
                     resolver.searches = domains.filter(|domain| !domain.is_empty()).collect();
@@ -171,9 +181,12 @@ impl ResolvConf {
         resolver
     }
 
-    /// Adapts the node's resolver for pods with their own network, where loopback
-    /// addresses are the pod's. Without any other server the cluster DNS is used, which
-    /// forwards to the node's.
+    /// Adapts the node's DNS settings for a pod that has its own network namespace. In such a pod,
+    /// a loopback address refers to the pod itself, so name servers with such an address are
+    /// removed.
+    ///
+    /// If no name server remains, the servers of `uplink` are used. If there is still none, the
+    /// cluster DNS is used, which forwards queries to the node's resolver.
     fn without_loopback_servers(mut self, uplink: &Self, cluster_dns: IpAddr) -> Self {
         let is_reachable = |server: &String| {
             let is_loopback = server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
@@ -208,7 +221,7 @@ impl ResolvConf {
     }
 }
 
-/// Removes duplicates, keeping the first.
+/// Removes repeated entries from the list, and keeps the first occurrence of each entry.
 fn remove_duplicates(list: &mut Vec<String>) {
     let mut seen = std::collections::BTreeSet::new();
     list.retain(|item| seen.insert(item.clone()));
@@ -300,7 +313,7 @@ mod tests {
         let full = hosts(&pod_with_spec(spec), &ip, "cluster.local");
         assert!(full.contains("10.244.0.5\th.db.shop.svc.cluster.local\th\n"), "{full}");
         assert!(full.contains("192.0.2.7\ta\tb\n"), "{full}");
-        // Some programs look for this first line.
+        // Some applications look for this first line to detect that Kubernetes manages the file.
         assert!(full.starts_with("# Kubernetes-managed hosts file.\n"), "{full}");
         let host_network_file =
             node_hosts(&pod_with_spec(json!({"containers": []})), "127.0.0.1\tlocalhost\n");

@@ -1,7 +1,7 @@
-//! Runs the lifecycle hooks postStart and preStop.
+//! Runs the `postStart` and `preStop` lifecycle hooks of containers.
 //!
-//! Unlike with the kubelet, a container shows as `running` during its `postStart` hook, and the
-//! event of a failed hook contains the error.
+//! Two details differ from the kubelet. A container's state is already `running` while its
+//! `postStart` hook runs. And the Event about a failed hook contains the error.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,9 +12,12 @@ use crate::probe::exec::{begin, ended};
 use crate::probe::http;
 use crate::runtime::{Runtime, RuntimeError};
 
-/// Runs one hook. The caller limits its time. Any HTTP response counts as success. If
-/// an HTTPS hook gets a plain HTTP response, it is repeated without TLS, and the
-/// message for the event is returned.
+/// Runs one lifecycle hook for the container with this `id`. The function has no timeout, so the
+/// caller must set one. For an HTTP hook, any response counts as success.
+///
+/// If an HTTPS hook gets a plain HTTP response, the request is repeated without TLS. In that case
+/// the result is `Ok(Some(message))`, and the message is meant for an Event. Any other success is
+/// `Ok(None)`.
 pub async fn run(
     runtime: &dyn Runtime,
     id: &str,
@@ -29,7 +32,8 @@ pub async fn run(
         return match code {
             0 => Ok(None),
             _ => {
-                // The output may hold secrets, so it stays out of events.
+                // The command's output may contain secrets, so it is only logged and never put into
+                // an Event.
                 tracing::warn!(container = container.name, code, output, "hook failed");
                 Err(format!("command '{}' exited with {code}", command.join(" ")))
             }
@@ -66,8 +70,8 @@ mod tests {
     use super::*;
     use crate::runtime::fake::FakeRuntime;
 
-    /// Answers every connection with `500` in plain HTTP. Returns the port and the last
-    /// request.
+    /// Starts a server that responds to every connection with status 500 in plain HTTP. Returns the
+    /// server's port, and a channel that contains the last request.
     async fn start_plain_http_server() -> (u16, tokio::sync::watch::Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();

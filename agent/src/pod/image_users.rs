@@ -1,11 +1,13 @@
 //! Reads users and groups from an image's `/etc/passwd` and `/etc/group`.
 //!
-//! Docker reads these files for a container whose user has no explicit group, and adds
-//! the user's primary group from `/etc/passwd` and supplementary groups from
-//! `/etc/group`. With an explicit group it reads neither. Kubernetes needs other
-//! combinations: supplementary groups from the image in addition to a `runAsGroup`, or
-//! none of them without one (`supplementalGroupsPolicy`). Then the agent reads the
-//! files itself, once per image, from a container that is never started.
+//! If a container's user has no explicit group, Docker reads these files itself. It then adds the
+//! user's primary group from `/etc/passwd`, and the supplementary groups from `/etc/group`. If the
+//! user has an explicit group, Docker reads neither file.
+//!
+//! Kubernetes needs two more combinations (see `supplementalGroupsPolicy`): the image's
+//! supplementary groups together with a `runAsGroup`, and no supplementary groups from the image
+//! although `runAsGroup` is not set. For these cases, the agent reads the files. It does so once
+//! per image, from a container that is never started.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,10 +19,11 @@ use tracing::warn;
 use crate::config::Config;
 use crate::runtime::{ContainerSpec, Image, Runtime, RuntimeError, labels};
 
-/// Capacity of the cache. When it is full, it is cleared.
+/// The maximum number of images in the cache. If the cache is full, it is cleared before another
+/// image is added.
 const MAX_CACHED_IMAGES: usize = 256;
 
-/// Users and groups of one image.
+/// The users and groups that one image defines in `/etc/passwd` and `/etc/group`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageUsers {
     /// The users in `/etc/passwd`, in the order of the file.
@@ -67,7 +70,7 @@ impl GroupEntry {
 }
 
 impl ImageUsers {
-    /// Parses the two files. Skips invalid lines.
+    /// Parses the texts of `/etc/passwd` and `/etc/group`. Invalid lines are skipped.
     pub fn parse(passwd: &str, group: &str) -> Self {
         Self {
             users: passwd.lines().filter_map(PasswdEntry::parse).collect(),
@@ -75,8 +78,9 @@ impl ImageUsers {
         }
     }
 
-    /// The primary group of a user, given by name or id: 0 for an unknown id, `None`
-    /// for an unknown name.
+    /// Returns the primary group ID of `user`, which is a user name or a numeric user ID. If the
+    /// image does not define the user, the result is group 0 for a numeric ID, and `None` for a
+    /// name.
     pub fn own_group(&self, user: &str) -> Option<i64> {
         if let Some(entry) = self.find_user(user) {
             return Some(entry.primary_gid);
@@ -85,7 +89,8 @@ impl ImageUsers {
         is_numeric_id.then_some(0)
     }
 
-    /// The groups that list the user as a member.
+    /// Returns the IDs of the user's supplementary groups, which are the groups that list the user
+    /// as a member.
     pub fn further_groups(&self, user: &str) -> Vec<i64> {
         let Some(entry) = self.find_user(user) else { return Vec::new() };
         let user_groups = self.groups.iter().filter(|group| group.members.contains(&entry.name));
@@ -99,18 +104,20 @@ impl ImageUsers {
     }
 }
 
-/// Cache of users and groups by image.
+/// Caches the users and groups of each image, so that an image's files are read only once.
 #[derive(Default)]
 pub struct ImageUsersCache {
     users_by_image_id: Mutex<HashMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `ImageUsersCache` is public and was released as unwind safe. The locks of `parking_lot` do not
+// make it so automatically, so the traits are implemented by hand.
 impl std::panic::UnwindSafe for ImageUsersCache {}
 impl std::panic::RefUnwindSafe for ImageUsersCache {}
 
 impl ImageUsersCache {
-    /// Users and groups of an image; reads them on first use.
+    /// Returns the users and groups of an image. The first call for an image reads them from its
+    /// files, and later calls use the cache.
     pub async fn of(
         &self,
         image: &Image,
@@ -129,13 +136,16 @@ impl ImageUsersCache {
     }
 }
 
+/// Reads the image's `/etc/passwd` and `/etc/group` from a temporary container that is never
+/// started.
 async fn read_image_users(
     image: &Image,
     runtime: &dyn Runtime,
     config: &Config,
 ) -> Result<ImageUsers, RuntimeError> {
     let mut labels = config.container_labels();
-    // Labelled as a sandbox without a pod, so that it is not measured.
+    // Label the temporary container as a sandbox without a pod, so that the agent does not measure
+    // its resource usage.
     labels.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
     let digest = image.id.trim_start_matches("sha256:");
     let spec = ContainerSpec {
@@ -146,7 +156,7 @@ async fn read_image_users(
         network: "none".into(),
         ..ContainerSpec::default()
     };
-    // Left over from an agent that was killed.
+    // If an earlier agent was killed here, a container with this name may still exist.
     runtime.remove(&spec.name).await?;
     let id = runtime.create(&spec).await?;
     let files =

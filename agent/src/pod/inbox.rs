@@ -1,5 +1,11 @@
-//! Messages from the rest of the agent to a pod's worker. Only the newest of each kind
-//! is kept, so the inbox cannot overflow and senders never wait.
+//! The inbox through which the rest of the agent sends messages to a pod's worker.
+//!
+//! A worker can be busy for some time, and the senders must not wait for it. A queue of messages
+//! could overflow meanwhile. So the inbox keeps only the newest message of each kind. That is
+//! enough, because the worker acts on the current state and not on the history.
+//!
+//! The inbox also contains the few facts about the pod that other tasks need to read, such as
+//! whether the pod still needs its resources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +21,7 @@ use crate::probe::Health;
 use crate::publish::publish_if_changed;
 use crate::runtime::Container;
 
-/// The inbox of one worker.
+/// The unread messages for one pod worker, and the facts that the worker shares with other tasks.
 #[derive(Default)]
 pub struct Inbox {
     /// The messages that the worker has not read yet.
@@ -46,55 +52,62 @@ struct ResourceFlags {
     allowed_resize_generation: AtomicI64,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `Inbox` is public and was released as unwind safe. The locks of `parking_lot` do not implement
+// this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for Inbox {}
 
-/// New messages since the worker's last read.
+/// The messages that have arrived since the worker last read its inbox.
 #[derive(Default)]
 pub(super) struct Messages {
+    /// The newest version of the pod, if the pod has changed.
     pub(super) pod: Option<Arc<Pod>>,
+    /// Whether the pod was deleted from the API.
     pub(super) gone: bool,
-    /// The reason why the node ends the pod.
+    /// The reason why the node wants to stop the pod, such as an eviction.
     pub(super) disruption: Option<Disruption>,
-    /// The mirror of a static pod in the API.
+    /// The new mirror pod of a static pod. `Some(None)` means that the API has no mirror pod.
     pub(super) mirror: Option<Option<Arc<Pod>>>,
-    /// All containers of the pod, after the runtime was listed.
+    /// All containers of the pod, if the agent has listed the runtime's containers again.
     pub(super) containers: Option<Vec<Container>>,
-    /// The runtime went down; its containers are unknown until the next list.
+    /// Whether the container runtime went down. The states of the containers are then unknown until
+    /// the agent has listed the containers again.
     pub(super) runtime_lost: bool,
-    /// Containers that ended or were removed.
+    /// The ids of the containers that have exited or were removed.
     pub(super) exited_or_removed: BTreeSet<String>,
-    /// Containers that were started.
+    /// The ids of the containers that were started.
     pub(super) started: BTreeSet<String>,
+    /// The newest probe results, by container id.
     pub(super) health: BTreeMap<String, Health>,
-    /// An object that a volume or variable refers to has changed.
+    /// Whether an object that a volume or an environment variable refers to has changed.
     pub(super) objects_changed: bool,
 }
 
 impl Inbox {
-    /// The last known object of the pod.
+    /// Returns the newest known version of the pod.
     pub(super) fn latest_pod(&self) -> Option<Arc<Pod>> {
         self.latest_pod.lock().clone()
     }
 
+    /// Stores the newest version of the pod for other tasks, without waking the worker.
     pub(super) fn set_latest_pod(&self, pod: Arc<Pod>) {
         *self.latest_pod.lock() = Some(pod);
     }
 
-    /// The pod's object has changed.
+    /// Tells the worker that the pod has changed in the API.
     pub fn pod(&self, pod: Arc<Pod>) {
         self.set_latest_pod(pod.clone());
         self.send(|messages| messages.pod = Some(pod));
     }
 
-    /// The pod was deleted from the API.
+    /// Tells the worker that the pod was deleted from the API.
     pub fn gone(&self) {
         self.release_resources();
         self.is_gone.store(true, Ordering::Relaxed);
         self.send(|messages| messages.gone = true);
     }
 
-    /// A restore has removed the pod. Precedes [`Self::gone`].
+    /// Tells the worker that a restore of the cluster has removed the pod from the API. The worker
+    /// then stops the pod as after an ordinary deletion. Call this before [`Self::gone`].
     pub(super) fn mark_vanished(&self, ctx: &Context) {
         let Some(pod) = self.latest_pod() else { return };
         if self.is_gone() {
@@ -113,32 +126,35 @@ impl Inbox {
         self.set_latest_pod(deleted_pod);
     }
 
-    /// Whether the pod was ever deleted. Then its worker ends it, even if it reappears.
+    /// Whether the pod was ever deleted from the API. The worker then removes the pod from the
+    /// node, even if the pod reappears in the API.
     pub(super) fn is_gone(&self) -> bool {
         self.is_gone.load(Ordering::Relaxed)
     }
 
-    /// New pods may use the resources of this one.
+    /// Allows new pods to use the resources of this pod.
     pub(super) fn release_resources(&self) {
         self.resources.are_released.store(true, Ordering::Relaxed);
     }
 
-    /// Whether new pods may use the resources of this one.
+    /// Whether new pods may use the resources of this pod.
     pub(super) fn has_released_resources(&self) -> bool {
         self.resources.are_released.load(Ordering::Relaxed)
     }
 
-    /// Ends the pod for this reason.
+    /// Tells the worker to stop the pod because of `disruption`, such as an eviction.
     pub(super) fn disrupt(&self, disruption: Disruption) {
         self.send(|messages| messages.disruption = Some(disruption));
     }
 
-    /// The mirror of a static pod has changed.
+    /// Tells the worker of a static pod about its mirror pod. `None` means that the API has no
+    /// mirror pod.
     pub(super) fn mirror_changed(&self, mirror: Option<Arc<Pod>>) {
         self.send(|messages| messages.mirror = Some(mirror));
     }
 
-    /// All containers of the pod.
+    /// Gives the worker a complete list of the pod's containers. The list replaces all unread
+    /// events about single containers.
     pub fn containers(&self, containers: Vec<Container>) {
         self.send(|messages| {
             messages.containers = Some(containers);
@@ -148,76 +164,82 @@ impl Inbox {
         });
     }
 
-    /// Drops an unread list of containers, because the worker gets a newer one.
+    /// Drops an unread list of containers. The worker calls this before it lists the containers
+    /// itself.
     pub(super) fn discard_container_list(&self) {
         self.send(|messages| messages.containers = None);
     }
 
-    /// The runtime went down. The next list shows the containers' states.
+    /// Tells the worker that the container runtime went down. The states of the containers are
+    /// unknown until the worker gets a new list of containers.
     pub(super) fn runtime_lost(&self) {
         self.send(|messages| messages.runtime_lost = true);
     }
 
-    /// A container ended or was removed.
+    /// Tells the worker that the container `id` has exited or was removed.
     pub fn touched(&self, id: &str) {
         self.send(|messages| messages.exited_or_removed.insert(id.to_owned()));
     }
 
-    /// A container was started.
+    /// Tells the worker that the container `id` was started.
     pub fn started(&self, id: &str) {
         self.send(|messages| messages.started.insert(id.to_owned()));
     }
 
-    /// The results of a container's probes have changed.
+    /// Tells the worker that the probe results of the container `id` have changed.
     pub fn health(&self, id: &str, health: Health) {
         self.send(|messages| messages.health.insert(id.to_owned(), health));
     }
 
-    /// An object that the pod refers to has changed.
+    /// Tells the worker that an object that the pod refers to, such as a ConfigMap, has changed.
     pub fn objects(&self) {
         self.send(|messages| messages.objects_changed = true);
     }
 
-    /// Whether the pod has ended because its machine shuts down.
+    /// Announces whether the pod has stopped because its machine is shutting down.
     pub(super) fn set_shut_down(&self, has_shut_down: bool) {
         publish_if_changed(&self.shut_down_tx, has_shut_down);
     }
 
-    /// Notified when the pod has ended because its machine shuts down.
+    /// Returns a receiver whose value becomes `true` when the pod has stopped because its machine
+    /// is shutting down.
     pub(super) fn watch_shut_down(&self) -> watch::Receiver<bool> {
         self.shut_down_tx.subscribe()
     }
 
-    /// Whether the pod waits for resources of other pods.
+    /// Records whether a resize of the pod is waiting until other pods free some resources.
     pub(super) fn set_resize_deferred(&self, is_deferred: bool) {
         self.resources.is_resize_deferred.store(is_deferred, Ordering::Relaxed);
     }
 
-    /// Allows the resize that the pod's spec requests.
+    /// Records that the node allows the resize that this generation of the pod requests.
     pub(super) fn allow_resize(&self, pod: &Pod) {
         let generation = pod.metadata.generation.unwrap_or_default();
         self.resources.allowed_resize_generation.store(generation, Ordering::Relaxed);
     }
 
-    /// Whether this resize is allowed.
+    /// Whether the node has already allowed the resize that this generation of the pod requests.
     pub(super) fn is_resize_allowed(&self, pod: &Pod) -> bool {
         let allowed = self.resources.allowed_resize_generation.load(Ordering::Relaxed);
         // The value is 0 until the first resize is allowed.
         allowed > 0 && pod.metadata.generation == Some(allowed)
     }
 
-    /// Another pod has ended or uses less.
+    /// Wakes the worker if a resize of its pod is waiting for resources. Call this when another pod
+    /// may have freed some resources.
     pub(super) fn retry_deferred_resize(&self) {
         if self.resources.is_resize_deferred.load(Ordering::Relaxed) {
             self.wake.notify_one();
         }
     }
 
+    /// Applies `change` to the unread messages, and wakes the worker.
     fn send<T>(&self, change: impl FnOnce(&mut Messages) -> T) {
         change(&mut self.messages.lock());
         self.wake.notify_one();
     }
 
+    /// Returns the unread messages, and leaves the inbox empty.
     pub(super) fn take_messages(&self) -> Messages {
         std::mem::take(&mut self.messages.lock())
     }

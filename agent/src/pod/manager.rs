@@ -1,8 +1,10 @@
-//! Watches the API and the runtime, and starts and informs the pods' workers.
+//! The pod manager watches the API server and the container runtime. It starts a worker for each
+//! pod, and passes all changes on to that worker.
 //!
-//! Every pod that is bound to this node has a worker, and so has every pod with remains
-//! on this node. Pods that are missing in the API are removed, but only after the API
-//! has sent a full list: while it is unavailable or starting, nothing is removed.
+//! Every pod that is bound to this node has a worker. So does every pod that has left containers, a
+//! cgroup or files on this node. If such a pod is missing from the API, its leftovers are removed,
+//! but only after the API server has sent a complete list of pods. So nothing is removed while the
+//! API server is unavailable or still starting.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,46 +39,58 @@ use super::workers::PodWorkers;
 use crate::blocking;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
 
-/// Time without changes after which the allocator returns memory to the system.
+/// If no container changes and no worker finishes for this long, the allocator returns its unused
+/// memory to the operating system.
 const IDLE_TIME_BEFORE_MEMORY_TRIM: Duration = Duration::from_secs(5);
 
-/// Retry delay for an unavailable runtime.
+/// The first delay before the agent tries again to connect to an unavailable container runtime. The
+/// delay doubles after each failure, up to `RUNTIME_RETRY_MAX`.
 const RUNTIME_RETRY_MIN: Duration = Duration::from_millis(250);
 const RUNTIME_RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// Manages all pods of this node.
+/// Starts a worker for each pod of this node, and passes changes from the API and the container
+/// runtime to the workers.
 pub struct Manager {
     ctx: Arc<Context>,
     workers: Arc<PodWorkers>,
-    /// Error of the runtime, if it is unavailable; the node's condition depends on it.
+    /// Publishes the error of the container runtime while the runtime is unavailable, and `None`
+    /// otherwise. The Node's condition depends on this value.
     runtime_tx: watch::Sender<Option<String>>,
-    /// Notified when the API is available again. Then the connections of watches may be
-    /// dead.
+    /// Notified when the API server is available again after an outage. The connection of the old
+    /// watch may be dead by then, so the manager starts a new watch.
     api_recovered: Arc<Notify>,
+    /// Tells whether the container runtime has stopped responding.
     runtime_hangs_rx: watch::Receiver<bool>,
+    /// The running workers, each of which returns its pod's UID. A task that deletes a mirror pod
+    /// returns an empty string.
     tasks: JoinSet<String>,
-    /// The runtime's containers at the last list, for pods without a worker.
+    /// The containers from the runtime's last list, by pod UID. A pod's entry is handed to its
+    /// worker when that worker starts.
     containers_by_pod: BTreeMap<String, Vec<Container>>,
-    /// Ids of those that have changed since.
+    /// The IDs of containers that changed after the runtime's last list, while their pod had no
+    /// worker yet.
     changed_container_ids: BTreeSet<String>,
-    /// Whether the API has sent a full list.
+    /// Whether the API server has sent a complete list of this node's pods at least once.
     has_full_pod_list: bool,
-    /// Pods without a worker in the list that is being received. They start when it is complete
-    /// and all other pods are known.
+    /// The pods that have no worker yet, from the list that the API server is currently sending.
+    /// Their workers start when the list is complete, because only then are all other pods known.
     listed_pods_without_worker: Vec<Pod>,
-    /// The directory of static pods.
+    /// The directory with the manifests of static pods, if the node has such a directory.
     manifests: Option<ManifestDir>,
-    /// Static pods by UID, with their mirrors in the API.
+    /// The UID of each static pod, with its mirror pod if the API has one.
     static_pod_mirrors: BTreeMap<String, Option<Arc<Pod>>>,
-    /// Pods by UID that start after another worker has ended; see [`Self::waits`].
+    /// The pods that cannot start until another worker has finished, by UID. See
+    /// [`Self::must_wait_for_old_worker`].
     waiting_pods: BTreeMap<String, Pod>,
-    /// Time at which the allocator returns memory to the system.
+    /// The time at which the allocator will return its unused memory to the operating system.
     trim_memory_at: Option<Instant>,
     cancel: CancellationToken,
 }
 
 impl Manager {
-    /// Creates a manager. `runtime_tx` reports the runtime's state.
+    /// Creates a manager. Through `runtime_tx`, the manager reports whether the container runtime
+    /// is unavailable. The caller notifies `api_recovered` when the API server is available again
+    /// after an outage.
     pub fn new(
         ctx: Arc<Context>,
         workers: Arc<PodWorkers>,
@@ -103,13 +117,14 @@ impl Manager {
         }
     }
 
-    /// Adds static pods from a directory.
+    /// Makes the manager also run the static pods whose manifests are in this directory.
     pub fn with_static_pods(self, manifests: Option<ManifestDir>) -> Self {
         Self { manifests, ..self }
     }
 
-    /// Takes no changes from the API while the runtime hangs. The node controller marks the
-    /// pods as not ready then, and workers would undo that from outdated observations.
+    /// Makes the manager postpone changes from the API while the container runtime hangs. In that
+    /// situation, the node controller marks the pods as not ready. The workers have only outdated
+    /// observations of their containers, so they would wrongly mark the pods as ready again.
     pub(crate) fn paused_while_runtime_hangs(
         self,
         runtime_hangs_rx: watch::Receiver<bool>,
@@ -117,11 +132,11 @@ impl Manager {
         Self { runtime_hangs_rx, ..self }
     }
 
-    /// Runs until cancelled. Pods keep running.
+    /// Runs the manager until it is cancelled. The pods' containers keep running after that.
     pub async fn run(mut self) {
         let cancel = self.cancel.clone();
-        // Running containers are listed before the first pod is handled, so that they
-        // are adopted.
+        // List the existing containers before the first pod is handled, so that the workers adopt
+        // these containers.
         let Some(mut runtime_events) = self.connect_to_runtime().await else { return };
         self.ctx.cgroups.find().await;
         let api_recovered = self.api_recovered.clone();
@@ -181,20 +196,21 @@ impl Manager {
                 }
             }
         }
+        // Wait until all workers have finished.
         while self.tasks.join_next().await.is_some() {}
     }
 
     fn watch_pods(&self) -> Reflector<Pod, String> {
-        // Read from the leader: a lagging server could omit pods, and pods that are
-        // missing in a full list are removed.
+        // The default configuration makes the leader serve the list. A lagging API server could
+        // omit pods, and the agent removes every pod that is missing from a complete list.
         let config = watcher::Config::default()
             .fields(&format!("spec.nodeName={}", self.ctx.config.node_name));
         let pods = Reflector::new(Api::all(self.ctx.client.clone()), config);
         pods.keyed(|pod| uid(pod).to_owned()).logging(warnings!())
     }
 
-    /// Subscribes to events and then lists containers, so that no change is missed.
-    /// `None` when cancelled.
+    /// Connects to the container runtime, retrying until it succeeds, and returns the stream of
+    /// container events. Returns `None` if the manager is cancelled first.
     async fn connect_to_runtime(
         &mut self,
     ) -> Option<BoxStream<'static, Result<Event, RuntimeError>>> {
@@ -215,6 +231,8 @@ impl Manager {
         }
     }
 
+    /// Subscribes to the runtime's events, and then lists all containers. In this order, no change
+    /// is missed. Each existing worker gets the list of its pod's containers.
     async fn subscribe_and_list_containers(
         &mut self,
     ) -> Result<BoxStream<'static, Result<Event, RuntimeError>>, RuntimeError> {
@@ -236,11 +254,14 @@ impl Manager {
         Ok(events)
     }
 
+    /// Prepares for a new list of pods from the API server, by forgetting what the previous list
+    /// contained.
     fn begin_pod_list(&mut self) {
         self.listed_pods_without_worker.clear();
         self.static_pod_mirrors.values_mut().for_each(|mirror| *mirror = None);
     }
 
+    /// Handles one pod of the list that the API server is currently sending.
     async fn on_pod_listed(&mut self, pod: Pod) {
         if self.is_mirror_pod(&pod) {
             self.record_or_delete_mirror(pod);
@@ -251,7 +272,8 @@ impl Manager {
         }
     }
 
-    /// Ends the pods that the list did not have, and admits its new ones.
+    /// Handles the end of a complete list of pods. Stops the pods that are missing from the list,
+    /// and admits the new pods.
     async fn finish_pod_list(&mut self, listed_uids: &BTreeSet<String>) {
         // After a restore of the cluster, a missing pod gets its grace period. Without a restore,
         // the pod was deleted by force, and its replacement may already be running.
@@ -317,11 +339,13 @@ impl Manager {
         {
             mirror.take_if(|known_mirror| uid(known_mirror) == uid(pod));
         }
-        // Mirrors of other pods as well: a new one may wait for the name.
+        // Update the mirror pods of all static pods, because a new static pod may be waiting for
+        // the name that has just become free.
         self.send_mirrors_to_workers();
     }
 
-    /// Starts new static pods and ends removed ones.
+    /// Starts the static pods whose manifests are new, and stops the static pods whose manifests
+    /// were removed.
     async fn on_manifests_read(&mut self, pods: BTreeMap<String, Pod>) {
         let removed_uids: Vec<String> = self
             .static_pod_mirrors
@@ -345,9 +369,10 @@ impl Manager {
         }
     }
 
-    /// Ends static pods whose file was removed or changed while no agent was running.
-    /// This does not wait for the API, which does not know them; a new pod of the same
-    /// name waits for their end.
+    /// Stops the static pods whose manifests were removed or changed while no agent was running.
+    ///
+    /// This does not wait for the list from the API server, because the API does not know these
+    /// pods. A new pod with the same name waits until the old pod has stopped.
     fn remove_outdated_static_pods(&mut self, pods: &BTreeMap<String, Pod>) {
         let is_outdated = |uid: &&String| is_static_uid(uid) && !pods.contains_key(*uid);
         let outdated_uids: Vec<String> =
@@ -357,7 +382,8 @@ impl Manager {
         }
     }
 
-    /// The pod was deleted.
+    /// Tells the pod's worker that the pod was deleted. If the pod is still waiting to start, it is
+    /// forgotten.
     fn mark_pod_deleted(&mut self, uid: &str) {
         self.waiting_pods.remove(uid);
         if let Some(inbox) = self.workers.get(uid) {
@@ -365,9 +391,11 @@ impl Manager {
         }
     }
 
-    /// Whether a pod must wait for the end of a worker: its own, if the pod was deleted
-    /// and reappeared, or for a static pod that of a pod with the same name, whose
-    /// ports and files it may need.
+    /// Whether the pod cannot start until an old worker has finished. There are two such cases:
+    ///
+    /// - The pod was deleted and has reappeared, and its previous worker is still cleaning up.
+    /// - The pod is a static pod, and another pod with the same name still has a worker. The new
+    ///   pod may need the ports and files of that pod.
     fn must_wait_for_old_worker(&self, pod: &Pod) -> bool {
         if let Some(inbox) = self.workers.get(uid(pod)) {
             return inbox.is_gone();
@@ -375,14 +403,16 @@ impl Manager {
         is_static(pod) && self.workers.pods().iter().any(|other| has_same_name(other, pod))
     }
 
-    /// Whether a pod of the API is only a mirror. One that runs here does not become one
-    /// by an annotation: its containers would outlive its object.
+    /// Whether a pod from the API is a mirror pod. A pod that already has a worker never becomes a
+    /// mirror pod by getting the annotation. Otherwise its containers would keep running after its
+    /// object is deleted.
     fn is_mirror_pod(&self, pod: &Pod) -> bool {
         mirrored_uid(pod).is_some() && self.workers.get(uid(pod)).is_none()
     }
 
-    /// Assigns a mirror to its static pod. Deletes a mirror without a static pod of its
-    /// namespace and name, or one that is being deleted.
+    /// Records a mirror pod for the static pod that it represents. The mirror pod is deleted
+    /// instead if no static pod with its namespace and name exists, or if the mirror pod is
+    /// terminating.
     fn record_or_delete_mirror(&mut self, pod: Pod) {
         let static_uid = mirrored_uid(&pod).unwrap_or_default();
         let running_pod = self.workers.get(static_uid).and_then(|inbox| inbox.latest_pod());
@@ -399,6 +429,7 @@ impl Manager {
                     if let Err(error) = api::delete_object(&ctx.client, &pod).await {
                         warn!(error, name = pod.metadata.name, "mirror not deleted");
                     }
+                    // This task is not a pod's worker, so it has no pod UID to return.
                     String::new()
                 };
                 self.tasks.spawn(delete.boxed());
@@ -406,7 +437,7 @@ impl Manager {
         }
     }
 
-    /// Passes mirrors to the workers of static pods.
+    /// Sends the worker of each static pod its current mirror pod.
     fn send_mirrors_to_workers(&self) {
         for (uid, mirror) in &self.static_pod_mirrors {
             if let Some(inbox) = self.workers.get(uid) {
@@ -415,15 +446,15 @@ impl Manager {
         }
     }
 
-    /// Whether the pod has no worker and no containers here.
+    /// Whether the pod needs admission: it has no worker, and it has not started on this node.
     fn is_new_on_node(&self, pod: &Pod) -> bool {
         let containers =
             self.containers_by_pod.get(uid(pod)).map(Vec::as_slice).unwrap_or_default();
         self.workers.get(uid(pod)).is_none() && is_new(pod, containers)
     }
 
-    /// Passes the pod to its worker, and starts one if necessary. A new pod is admitted
-    /// or refused before the next one is handled.
+    /// Passes the pod to its worker, and starts a worker if the pod has none. A new pod is admitted
+    /// or rejected here, before the manager handles the next pod.
     async fn ensure_worker(&mut self, pod: Pod) {
         if self.must_wait_for_old_worker(&pod) {
             self.waiting_pods.insert(uid(&pod).to_owned(), pod);
@@ -433,7 +464,8 @@ impl Manager {
             if self.is_new_on_node(&pod) { self.admit_catching_panics(&pod).await } else { None };
         let uid = uid(&pod).to_owned();
         if is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some() {
-            // The next pod may arrive before this one's worker reacts.
+            // Mark the pod's devices as being released now, because the next pod may arrive before
+            // this pod's worker reacts.
             self.ctx.devices.ends(&uid);
         }
         let has_disk_limits = disk_limits::has_disk_limits(&pod);
@@ -447,7 +479,8 @@ impl Manager {
         }
     }
 
-    /// A panic refuses the pod, as an unexpected error does in the kubelet.
+    /// Runs the admission checks, and returns the reason if the pod is rejected. A panic in the
+    /// checks also rejects the pod, as an unexpected error does in the kubelet.
     async fn admit_catching_panics(&self, pod: &Pod) -> Option<Refusal> {
         let work_name = || format!("admission of Pod {}", uid(pod));
         let result = guard(Work::Pod, work_name, self.ctx.admit(pod)).await;
@@ -456,6 +489,8 @@ impl Manager {
         })
     }
 
+    /// Starts the worker of a pod. `gone` tells that the pod no longer exists in the API, so that
+    /// the worker only cleans up. `refusal` is set if admission has rejected the pod.
     fn spawn_worker(&mut self, pod: Arc<Pod>, gone: bool, refusal: Option<Refusal>) {
         let uid = uid(&pod).to_owned();
         let inbox = Arc::new(Inbox::default());
@@ -468,7 +503,7 @@ impl Manager {
         if refusal.is_some() {
             inbox.release_resources();
         }
-        // From now on lists of pods include this one.
+        // Register the inbox, so that all lists of this node's pods include this pod from now on.
         inbox.set_latest_pod(pod.clone());
         self.workers.inboxes.lock().insert(uid.clone(), inbox.clone());
         let containers = self.containers_by_pod.remove(&uid).unwrap_or_default();
@@ -494,7 +529,8 @@ impl Manager {
         self.tasks.spawn(work.instrument(span).boxed());
     }
 
-    /// A worker has finished.
+    /// Forgets the pod of a worker that has finished, and starts the pods that were waiting for
+    /// that worker.
     async fn on_worker_ended(&mut self, result: Result<String, JoinError>) {
         match result {
             Ok(uid) => {
@@ -530,8 +566,8 @@ impl Manager {
         }
     }
 
-    /// Finds remains of pods that are missing in the API, and removes them: containers
-    /// by labels, cgroups by name, files by directory.
+    /// Finds and removes the leftovers of pods that are missing from the API. Containers are found
+    /// by their labels, cgroups by their names, and files by the pods' directories.
     async fn remove_all_orphans(&mut self) {
         let mut pod_uids: BTreeSet<String> = self.containers_by_pod.keys().cloned().collect();
         pod_uids.extend(self.ctx.cgroups.pods());
@@ -543,7 +579,9 @@ impl Manager {
         }
     }
 
-    /// Removes the remains of a pod, unless it has a worker.
+    /// Starts a worker that removes the leftovers of a pod, unless the pod already has a worker. If
+    /// `was_restored_since_last_list` is true, a restore has removed the pod, and its running containers get their
+    /// grace period.
     fn remove_orphan(&mut self, uid: String, is_restored: bool) {
         if uid.is_empty() || self.workers.get(&uid).is_some() {
             return;

@@ -1,12 +1,16 @@
-//! Runs pods. Each pod has a worker task that reconciles its containers with its spec.
+//! Runs the pods that are bound to this node.
 //!
-//! [`plan`] decides on the next steps and [`status`] computes the status, both from the
-//! same inputs: the pod (`desired`) and its containers (`observed`, in [`model`]). The
-//! worker wakes for changes of the pod, events of the runtime, probe results, and the
-//! deadline of the plan; it never polls. [`apply`] carries out the steps.
+//! The API only describes a pod. The node must start the pod's containers, restart them when they
+//! exit, and stop them when the pod is deleted. For this purpose each pod has a [`worker`] task,
+//! which reconciles the pod's containers with the pod's spec.
 //!
-//! Left out: finding pods, which [`manager`] does, and the parameters of containers,
-//! which [`container`] computes.
+//! The worker compares the pod (`desired`) with its containers (`observed`, see [`model`]). From
+//! these two inputs, [`plan`] decides on the next steps, and [`status`] computes the pod's status.
+//! [`apply`] carries out the steps. The worker never polls. It wakes up when the pod changes, when
+//! the container runtime or a probe reports something, and at the deadline of the plan.
+//!
+//! [`manager`] finds the pods of this node and starts their workers. [`container`] computes the
+//! parameters of each container.
 
 pub mod admit;
 mod fields;

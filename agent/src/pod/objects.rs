@@ -1,8 +1,8 @@
-//! Caches the config maps, secrets and services that pods refer to.
+//! Caches the ConfigMaps, Secrets and Services that pods refer to.
 //!
-//! Each config map or secret that a pod on this node uses has its own watch, because a
-//! node may not read others. The watch starts with the first pod that needs the object
-//! and ends with the last. Changes wake the pods that use it.
+//! A node may read only the ConfigMaps and Secrets that its pods use, so each of these objects has
+//! its own watch. The watch starts when the first pod needs the object, and stops when the last
+//! such pod is removed. When an object changes, the workers of the pods that use it are woken.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,23 +20,24 @@ use skiff_client::{Api, Cache, Change, Key, Reflector};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// Time-out for the first read of an object.
+/// The time for which a caller waits until a new watch delivers its first list.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Wakes the worker of the pod with this UID.
+/// A callback that wakes the worker of the pod with the given UID.
 pub type Wake = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Objects that this node's pods use.
+/// Caches of the ConfigMaps, Secrets and Services that this node's pods use.
 pub struct Objects {
-    /// Config maps.
+    /// The ConfigMaps that the pods use.
     pub config_maps: Watched<ConfigMap>,
-    /// Secrets.
+    /// The Secrets that the pods use.
     pub secrets: Watched<Secret>,
     services_rx: watch::Receiver<Cache<Arc<Service>>>,
 }
 
 impl Objects {
-    /// Creates the caches, and the task that watches services.
+    /// Creates the caches. Also returns the task that watches all Services, which the caller must
+    /// run.
     pub fn new(
         client: Client,
         wake: Wake,
@@ -56,7 +57,10 @@ impl Objects {
         (Self { config_maps, secrets: Watched::new(client, wake), services_rx }, task)
     }
 
-    /// Services for the environment of containers in this namespace.
+    /// Returns the Services for which containers in this namespace get environment variables. These
+    /// are the Services of the namespace, and the Service `kubernetes` of the namespace `default`.
+    ///
+    /// The list is empty if the first list of Services does not arrive in time.
     pub async fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
         if !self.wait_for_services_synced().await {
             return Vec::new();
@@ -77,14 +81,16 @@ impl Objects {
         services
     }
 
-    /// Waits a while for the first list of services. Returns whether it has come.
+    /// Waits for the first list of Services, but at most for `INITIAL_SYNC_TIMEOUT`. Returns
+    /// whether the list has arrived.
     pub(super) async fn wait_for_services_synced(&self) -> bool {
         let mut services_rx = self.services_rx.clone();
         let synced = services_rx.wait_for(|cache| cache.objects().is_some());
         matches!(tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synced).await, Ok(Ok(_)))
     }
 
-    /// Whether a Service selects the pod; true until services are known.
+    /// Whether any Service selects the pod. Until the first list of Services has arrived, the
+    /// result is always true.
     pub fn is_served(&self, pod: &Pod) -> bool {
         let namespace = &pod.metadata.namespace;
         let labels = pod.metadata.labels.as_ref();
@@ -95,14 +101,15 @@ impl Objects {
         })
     }
 
-    /// Stops the watches that only this pod used.
+    /// Records that the pod with this UID no longer needs its ConfigMaps and Secrets. Watches that
+    /// no other pod needs are stopped.
     pub fn release(&self, uid: &str) {
         self.config_maps.release(uid);
         self.secrets.release(uid);
     }
 }
 
-/// Whether the service has a selector that matches the pod's labels.
+/// Whether the Service has a selector, and that selector matches a pod with these labels.
 fn service_selects_labels(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool {
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     selector.is_some_and(|selector| {
@@ -110,16 +117,20 @@ fn service_selects_labels(service: &Service, labels: Option<&BTreeMap<String, St
     })
 }
 
-/// Watched objects of one kind.
+/// A cache for objects of one kind, in which each object has its own watch.
 pub struct Watched<K> {
     client: Client,
     wake: Wake,
+    /// The running watches, by the namespace and name of their object.
     watches: Mutex<HashMap<(String, String), ObjectWatch<K>>>,
 }
 
+/// The watch of a single object, with the pods that use the object.
 struct ObjectWatch<K> {
-    /// `None` before the first response.
+    /// The newest state of the object. It is `None` before the API server's first response, and
+    /// `Some(None)` if the object does not exist.
     newest_rx: watch::Receiver<Option<Option<Arc<K>>>>,
+    /// The UIDs of the pods that use the object.
     pod_uids: Arc<Mutex<BTreeSet<String>>>,
     _watch: AbortOnDropHandle<()>,
 }
@@ -136,8 +147,8 @@ where
         Self { client, wake, watches: Mutex::default() }
     }
 
-    /// The current object; `Ok(None)` if it does not exist. The pod `uid` is woken when
-    /// it changes.
+    /// Returns the current object, or `Ok(None)` if it does not exist. From now on, the worker of
+    /// the pod with this `uid` is woken whenever the object changes.
     pub async fn get(
         &self,
         namespace: &str,
@@ -156,6 +167,8 @@ where
         }
     }
 
+    /// Registers the pod with this `uid` as a user of the object, and starts a watch if the object
+    /// has none.
     fn subscribe(
         &self,
         namespace: &str,
@@ -194,6 +207,8 @@ where
     }
 }
 
+/// Watches one object until the task is aborted. Sends each new version of the object to
+/// `newest_tx`, and wakes the pods that use it.
 async fn watch_single_object<K>(
     api: Api<K>,
     config: watcher::Config,
@@ -206,7 +221,7 @@ async fn watch_single_object<K>(
     let mut reflector = Reflector::new(api, config).keyed(Key::of_object);
     let mut newest = None;
     loop {
-        // The list has at most one object, so it is complete as soon as that arrives.
+        // The list contains at most one object, so it is complete as soon as that object arrives.
         match reflector.next().await {
             Change::Listing => continue,
             Change::Put(object) => newest = Some(Arc::new(object)),

@@ -1,8 +1,8 @@
-//! Locks for claims with access mode `ReadWriteOncePod`.
+//! Ensures that only one pod on this node uses a claim with the access mode `ReadWriteOncePod`.
 //!
-//! The scheduler keeps pods with the same claim apart. This applies to pods that bypass
-//! it: as in the kubelet, the first one on the node keeps the claim until it has ended,
-//! and the others wait.
+//! Normally the scheduler already prevents two pods from using the same such claim. This module
+//! handles pods that bypass the scheduler. As in the kubelet, the first pod on the node keeps the
+//! claim until it has terminated, and the other pods wait.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,20 +12,21 @@ use parking_lot::Mutex;
 use skiff_api::pod::{is_terminal, spec, uid};
 use skiff_api::volume::claim_name;
 
-/// Owners of claims on this node. Empty after a restart of the agent; then running pods
-/// own their claims.
+/// Records which pod on this node owns each `ReadWriteOncePod` claim. The records are lost when the
+/// agent restarts. A claim without a record belongs to the running pod that uses it.
 #[derive(Debug, Default)]
 pub struct ReadWriteOncePodClaims {
-    /// Pod UIDs by namespace and name of the claim.
+    /// The UID of the pod that owns each claim, by the claim's namespace and name.
     owners: Mutex<HashMap<(String, String), String>>,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `ReadWriteOncePodClaims` is public and was released as unwind safe. The locks of `parking_lot` do
+// not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for ReadWriteOncePodClaims {}
 
 impl ReadWriteOncePodClaims {
-    /// Takes the claim for `pod`. Returns an error if one of `others`, the pods of this
-    /// node, has it.
+    /// Makes `pod` the owner of the claim. `others` are the pods of this node. Returns an error if
+    /// another of these pods already owns the claim.
     pub fn take(&self, pod: &Pod, claim: &str, others: &[Arc<Pod>]) -> Result<(), String> {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let key = (namespace, claim.to_owned());
@@ -62,6 +63,7 @@ pub fn is_read_write_once_pod(volume: &PersistentVolume) -> bool {
     modes.unwrap_or_default().iter().any(|mode| mode == "ReadWriteOncePod")
 }
 
+/// Whether a volume of the pod refers to the claim with this namespace and name.
 fn uses_claim(pod: &Pod, (namespace, claim): &(String, String)) -> bool {
     let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
     let mut volumes = spec(pod).volumes.iter().flatten();
@@ -69,7 +71,7 @@ fn uses_claim(pod: &Pod, (namespace, claim): &(String, String)) -> bool {
         && volumes.any(|volume| claim_name(pod_name, volume).as_ref() == Some(claim))
 }
 
-/// Whether a container of the pod is running, by its status.
+/// Whether the pod's status shows an init container or a main container as running.
 fn has_running_container(pod: &Pod) -> bool {
     let Some(status) = &pod.status else { return false };
     let is_running = |container: &ContainerStatus| {

@@ -1,4 +1,5 @@
-//! Reports a pod's status when it changes, together with its events.
+//! Writes a pod's status to the API when the status changes, and records the Events that belong to
+//! the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +17,21 @@ use crate::pod::fields;
 use crate::revision::{Revision, revision_of};
 use crate::runtime::labels;
 
-/// Longest delay of a status update that only acknowledges a deletion. Usually the
-/// containers' end is reported within that time, which saves a request.
+/// The longest delay for a status update whose only change is to acknowledge the pod's deletion.
+/// The containers usually exit within this time. Then one update reports both changes, which saves
+/// a request.
 const DELETION_ACK_DELAY: SignedDuration = SignedDuration::from_secs(5);
 
-/// A status that the API accepted.
+/// A pod status that the agent has successfully written to the API.
 pub(super) struct ReportedStatus {
     pub(super) status: PodStatus,
-    /// The pod's revision after the update, if known.
+    /// The pod's revision right after this status was written, if the revision is known.
     pub(super) revision: Option<Revision>,
 }
 
 impl ReportedStatus {
-    /// Whether another client has changed the status since, as controllers do for the
-    /// pods of a silent node.
+    /// Whether another client has changed the phase or the agent's conditions after this status was
+    /// written. Controllers do this to the pods of a node that has stopped sending heartbeats.
     fn is_overwritten_by(&self, pod: &Pod) -> bool {
         let Some(current_revision) = revision_of(&pod.metadata) else { return false };
         let Some(written_revision) = self.revision else { return false };
@@ -43,7 +45,8 @@ impl ReportedStatus {
     }
 }
 
-/// Fields that others may change: the phase and our conditions.
+/// Returns the phase and the status of each of the agent's conditions, as pairs of name and value.
+/// These are the agent's fields that other clients may overwrite.
 fn phase_and_agent_conditions(status: &PodStatus) -> BTreeSet<(&str, &str)> {
     let conditions =
         status.conditions.iter().flatten().filter(|condition| is_agent_condition(condition));
@@ -54,7 +57,7 @@ fn phase_and_agent_conditions(status: &PodStatus) -> BTreeSet<(&str, &str)> {
 }
 
 impl Worker {
-    /// Writes the status if it changed.
+    /// Computes the pod's status, and starts a job that writes it to the API if it has changed.
     pub(super) fn report_status(&mut self, now: Timestamp) {
         self.report_deferred_until = None;
         if self.gone
@@ -64,7 +67,8 @@ impl Worker {
         {
             return;
         }
-        // While the pod is being removed, its containers say nothing about its status.
+        // While the worker removes the pod's containers, the status cannot be computed from those
+        // containers.
         if self.observed.cleaned || self.observed.busy.get(labels::SANDBOX) == Some(&Work::Clearing)
         {
             return;
@@ -106,7 +110,7 @@ impl Worker {
             return;
         }
 
-        // Record the events and metrics of the change.
+        // Record the Events and the metrics that belong to this change of the status.
         if let Some((severity, reason, message)) = resize_event(old_status, &computed) {
             self.ctx.recorder.pod(&self.pod, None, severity, reason, message);
         }
@@ -122,7 +126,7 @@ impl Worker {
             self.ctx.metrics.pod_start_seconds.observe(arrived.elapsed().as_secs_f64());
         }
 
-        // Write it.
+        // Write the status to the API in a background job.
         self.is_writing_status = true;
         let ctx = self.ctx.clone();
         self.spawn_job(async move {
@@ -131,7 +135,8 @@ impl Worker {
         });
     }
 
-    /// Records an event for each back-off that the status of `current_pod` does not show yet.
+    /// Records a `BackOff` Event for each container whose back-off appears in `computed`, but not
+    /// yet in the status of `current_pod`.
     fn record_back_off_events(&self, current_pod: &Pod, computed: &PodStatus) {
         let reported_back_offs =
             current_pod.status.as_ref().map(back_offs_by_container).unwrap_or_default();
@@ -140,7 +145,8 @@ impl Worker {
                 continue;
             }
             let (severity, message) = if back_off.reason == status::CRASH_BACK_OFF {
-                // Leaves out the growing delay, so that repeated events are counted together.
+                // The message omits the growing delay, so that repeated Events are identical and
+                // are counted together.
                 let subject = format!(
                     "container {name} in pod {}",
                     fields::kubelet_pod_reference(current_pod)
@@ -160,8 +166,9 @@ impl Worker {
         }
     }
 
-    /// The pod with the newest known status: our fields as last written, and those of
-    /// others from the API. The watch may lag behind.
+    /// Returns the pod with its newest known status. The watch may lag behind the agent's own
+    /// writes. So the agent's fields come from its last status update, and the fields of other
+    /// clients come from `api_pod`.
     fn pod_with_latest_status(&self, api_pod: &Pod) -> Pod {
         let mut pod = api_pod.clone();
         let last_write = match &self.reported {
@@ -191,7 +198,7 @@ impl Worker {
     }
 }
 
-/// Whether the agent owns the condition.
+/// Whether the agent, and not another client, maintains pod conditions of this type.
 pub(super) fn is_agent_condition(condition: &PodCondition) -> bool {
     matches!(
         condition.type_.as_str(),
@@ -205,15 +212,16 @@ pub(super) fn is_agent_condition(condition: &PodCondition) -> bool {
     ) || crate::add_on::CONDITIONS.contains(&condition.type_.as_str())
 }
 
-/// The reason and message of a resize condition. A resize in progress has a reason only if it
-/// has failed.
+/// The reason and message of the condition `PodResizePending` or `PodResizeInProgress`. The second
+/// condition has a reason only if the resize has failed.
 #[derive(PartialEq)]
 struct ResizeConditionDetails {
     reason: Option<String>,
     message: Option<String>,
 }
 
-/// Event for a change in the state of a resize.
+/// Returns the severity, reason and message of the Event that reports a change of the resize
+/// conditions. Returns `None` if there is nothing to report.
 fn resize_event(
     old_status: Option<&PodStatus>,
     computed: &PodStatus,
@@ -257,7 +265,8 @@ fn resize_event(
     }
 }
 
-/// Event for a pod that has just exceeded its active deadline.
+/// Returns the message for an Event if the pod has just exceeded its `activeDeadlineSeconds`, and
+/// `None` otherwise.
 fn deadline_exceeded_message<'a>(
     old_status: Option<&PodStatus>,
     computed: &'a PodStatus,
@@ -267,7 +276,8 @@ fn deadline_exceeded_message<'a>(
     is_newly_exceeded.then(|| computed.message.as_deref().unwrap_or_default())
 }
 
-/// Whether our fields are equal in two statuses.
+/// Whether `old_status` already contains everything that the agent wants to report in `computed`.
+/// The conditions of other clients are ignored.
 fn is_status_up_to_date(old_status: &PodStatus, computed: &PodStatus) -> bool {
     let without_foreign_conditions = |status: &PodStatus| {
         let all_conditions = status.conditions.iter().flatten();
@@ -289,7 +299,8 @@ fn is_status_up_to_date(old_status: &PodStatus, computed: &PodStatus) -> bool {
     computed.conditions.iter().flatten().all(is_reported)
 }
 
-/// Time until which a status is held back if it only acknowledges the deletion.
+/// If a status update only acknowledges the pod's deletion, returns the time until which the update
+/// is delayed. Returns `None` if the update must be written now.
 fn update_delayed_until(
     old_status: Option<&PodStatus>,
     computed: &PodStatus,
@@ -300,7 +311,7 @@ fn update_delayed_until(
     differs_only_in_observed_generation(old_status?, computed).then_some(until)
 }
 
-/// Whether the only change is the observed generation.
+/// Whether the two statuses differ only in `observedGeneration`.
 fn differs_only_in_observed_generation(old_status: &PodStatus, computed: &PodStatus) -> bool {
     let mut with_old_generation = computed.clone();
     with_old_generation.observed_generation = old_status.observed_generation;
@@ -312,14 +323,16 @@ fn differs_only_in_observed_generation(old_status: &PodStatus, computed: &PodSta
     is_status_up_to_date(old_status, &with_old_generation)
 }
 
-/// A container's wait for a restart or a pull. The count distinguishes successive waits.
+/// A container's back-off before its next restart or image pull. The restart count tells one
+/// back-off from the next.
 #[derive(PartialEq)]
 struct ContainerBackOff<'a> {
     reason: &'a str,
     restart_count: i32,
 }
 
-/// The back-offs in a status, by container name.
+/// Returns the back-off of each container that is waiting for a restart or an image pull, by
+/// container name.
 fn back_offs_by_container(status: &PodStatus) -> BTreeMap<&str, ContainerBackOff<'_>> {
     let containers =
         status.init_container_statuses.iter().chain(&status.container_statuses).flatten();

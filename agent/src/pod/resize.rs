@@ -1,15 +1,19 @@
-//! In-place resize: changes CPU and memory of running containers. Pure.
+//! Decides about in-place resizes, which change the CPU and memory of running containers. The
+//! functions here have no side effects.
 //!
-//! A container's status shows its current resources (`allocatedResources` for requests,
-//! `resources` for all); the runtime reports the enforced limits. When the spec
-//! requests other amounts, the node checks whether they fit ([`judge`]). If not, the
-//! pod keeps its resources ([`as_given`]), and its condition `PodResizePending` has the
-//! reason. If they fit, the plan changes the limits of the running container, or
-//! restarts it if its `resizePolicy` requires that.
+//! A container's status shows the resources that it currently has: `allocatedResources` contains
+//! the requests, and `resources` contains the requests and limits. The container runtime reports
+//! the limits that are really enforced.
+//!
+//! When the spec asks for other amounts, [`judge`] checks whether they fit on the node. If they do
+//! not fit, the pod keeps its current resources ([`as_given`]), and its condition
+//! `PodResizePending` shows the reason. If they fit, the worker changes the limits of the running
+//! container, or restarts the container if its `resizePolicy` requires a restart.
 //!
 //! Left out: resizing pod-level resources (`spec.resources`).
 //!
-//! Unlike with the kubelet, a resize before the container exists is not checked for fit.
+//! Unlike the kubelet, the agent does not check whether a resize fits if the container does not
+//! exist yet.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -23,29 +27,31 @@ use super::status::RESIZE_PENDING;
 use crate::cgroup::controllers::{self, enforceable_limits};
 use crate::runtime::Limits;
 
-/// Resources that can be resized.
+/// The resources that an in-place resize can change.
 const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
-/// A resize that cannot happen now.
+/// The reason why a requested resize cannot be applied now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
-    /// `Infeasible` or `Deferred`.
+    /// `Infeasible` if the node is too small for the resize, or `Deferred` if other pods currently
+    /// use the needed resources.
     pub reason: &'static str,
-    /// The message.
+    /// The message for the pod's condition `PodResizePending`.
     pub message: String,
 }
 
 impl Pending {
-    /// Whether it will happen when other pods have ended.
+    /// Whether the resize can be applied later, when other pods have freed enough resources.
     pub fn is_deferred(&self) -> bool {
         self.reason == "Deferred"
     }
 }
 
-/// Amounts by resource, in thousandths.
+/// The amount of each resource by its name, in thousandths of the resource's unit (such as
+/// millicores).
 pub type Amounts = BTreeMap<String, i64>;
 
-/// The status of a main or init container.
+/// Finds the status of the main container or init container with this name.
 pub(super) fn find_container_status<'a>(
     status: &'a PodStatus,
     name: &str,
@@ -55,12 +61,14 @@ pub(super) fn find_container_status<'a>(
     containers.find(|container| container.name == name)
 }
 
-/// Whether the status shows the container's resources, which may be none.
+/// Whether this status tells which resources the container currently has. If the container exists,
+/// a missing field `resources` means that it has no requests and no limits.
 fn shows_current_resources(container_status: &ContainerStatus) -> bool {
     container_status.resources.is_some() || container_status.container_id.is_some()
 }
 
-/// Whether the spec requests other amounts than the pod has.
+/// Whether a resize is requested: the pod's spec asks for other resources than the status `given`
+/// shows.
 pub fn is_asked(pod: &Pod, given: &PodStatus) -> bool {
     let spec = spec(pod);
     let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
@@ -90,8 +98,9 @@ fn needs_resize(spec: &PodSpec, desired: &Container, observed: &ContainerStatus)
     observed_limits != desired_limits || requests_differ
 }
 
-/// Checks whether the node has room for the pod's new requests: `None` if so. `used`
-/// are the resources of other pods.
+/// Checks whether the node has room for the pod's new requests. `used` contains the resources that
+/// the other pods use. Returns `None` if the resize fits, and otherwise the reason why it must
+/// wait.
 pub fn judge(
     pod: &Pod,
     allocatable: &BTreeMap<String, Quantity>,
@@ -152,11 +161,14 @@ fn find_resource_shortage(
     })
 }
 
-/// Resources of `others`, including resizes that are already allowed and those that
-/// take precedence over this pod's.
+/// Returns the total resources that the other pods on the node use, and that a resize of `pod`
+/// therefore cannot have. Each of `others` comes with a flag that tells whether its resize is
+/// already allowed.
 ///
-/// Resizes are ordered by priority, then by quality of service, then by waiting time.
-/// If the first one does not fit, the next may use the room.
+/// The total includes the resizes that are already allowed, and the waiting resizes that take
+/// precedence over the resize of `pod`. Waiting resizes are ordered by the pod's priority, then by
+/// its QoS class, and then by waiting time. If an earlier resize does not fit, the next one may use
+/// the free resources.
 pub fn used_by_others<'a>(
     pod: &'a Pod,
     others: impl IntoIterator<Item = (&'a Pod, bool)>,
@@ -196,7 +208,8 @@ pub fn used_by_others<'a>(
     sum_except_index(&usage, pod_position)
 }
 
-/// Order of pods that wait for a resize.
+/// Returns the sort key for pods that wait for a resize. The pod with the smallest key is served
+/// first.
 fn resize_order_key(pod: &Pod) -> impl Ord + use<> {
     let qos_order = match resources::qos_class(spec(pod)) {
         "Guaranteed" => 0,
@@ -211,6 +224,7 @@ fn resize_order_key(pod: &Pod) -> impl Ord + use<> {
     (Reverse(priority), qos_order, is_not_pending, pending_since, pod.metadata.uid.clone())
 }
 
+/// Adds up the resources of all entries in `amounts`, except for the entry at the index `left_out`.
 fn sum_except_index(amounts: &[Amounts], left_out: usize) -> Amounts {
     let mut sum = Amounts::new();
     let included = amounts.iter().enumerate().filter(|(index, _)| *index != left_out);
@@ -220,7 +234,8 @@ fn sum_except_index(amounts: &[Amounts], left_out: usize) -> Amounts {
     sum
 }
 
-/// The pod with its current resources instead of the requested ones.
+/// Returns a copy of the pod in which each container has its current resources from the status
+/// `given`, instead of the resources that the spec asks for.
 pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
@@ -235,20 +250,21 @@ pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     pod
 }
 
-/// The limits of a running container, if they differ from the desired ones. Limits that
-/// the kernel cannot enforce do not count.
+/// Returns the desired limits of a running container if its current limits differ from them, and
+/// `None` if nothing needs to change. Limits that the kernel cannot enforce are ignored.
 pub fn other_limits(spec: &PodSpec, container: &Container, attempt: &Attempt) -> Option<Limits> {
     let missing_controllers = controllers::missing_from_labels(&attempt.container);
     let desired = enforceable_limits(
         resources::limits(spec, container.resources.as_ref()),
         &missing_controllers,
     );
+    // The process limit does not come from the container's resources, so it is not compared.
     let observed = Limits { pids: desired.pids, ..attempt.container.limits.clone() };
     (enforceable_limits(observed, &missing_controllers) != desired).then_some(desired)
 }
 
-/// Resources whose change restarts a container: those with the `resizePolicy`
-/// `RestartContainer`.
+/// Returns a text with the container's amounts of all resources whose `resizePolicy` is
+/// `RestartContainer`. If this text changes, the container must restart.
 pub fn restart_key(container: &Container) -> String {
     let policies = container.resize_policy.iter().flatten();
     let restart_policies = policies.filter(|policy| policy.restart_policy == "RestartContainer");

@@ -1,4 +1,5 @@
-//! Converts requests and limits to cgroup settings and out-of-memory scores. Pure.
+//! Converts the resource requests and limits of pods to cgroup settings and out-of-memory scores.
+//! The functions here have no side effects.
 
 use std::collections::BTreeMap;
 
@@ -10,29 +11,30 @@ use skiff_api::quantity::Quantity as Amount;
 
 use crate::runtime::Limits;
 
-/// Minimum memory limit that Docker accepts.
+/// The smallest memory limit that Docker accepts.
 const MIN_MEMORY_BYTES: i64 = 6 << 20;
-/// The kernel's minimum CPU quota.
+/// The smallest CPU quota that the kernel accepts, in microseconds.
 const MIN_CPU_QUOTA_US: i64 = 1_000;
-/// Minimum CPU weight, for a container without a request.
+/// The smallest CPU weight. A container without a CPU request gets this weight.
 const MIN_CPU_SHARES: i64 = 2;
-/// Maximum CPU weight, from cgroup v1.
+/// The largest CPU weight that cgroup v1 allows.
 const MAX_CPU_SHARES: i64 = 262_144;
 
-/// CPU in thousandths from `limits` or `requests`.
+/// Reads the amount of CPU from a map of `limits` or `requests`, in thousandths of a CPU.
 fn cpu_milli_in(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
     amounts?.get("cpu").and_then(parse_quantity).map(Amount::millis)
 }
 
+/// Reads the amount of memory from a map of `limits` or `requests`, in bytes.
 fn memory_bytes_in(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> {
     amounts?.get("memory").and_then(parse_quantity).map(Amount::bytes)
 }
 
-/// Limits of a container with these resources.
+/// Computes the cgroup limits of a container from its requests and limits.
 ///
-/// A container without its own limit gets the pod's. A container without a CPU request
-/// gets an equal share of the pod's request that is left by the others. For limits of
-/// the pod as a whole see [`pod_limits`].
+/// A container without its own limit gets the pod-level limit. The containers without a CPU request
+/// get equal shares of the part of the pod-level request that the other containers leave over. See
+/// [`pod_limits`] for the limits of the pod as a whole.
 pub fn limits(spec: &PodSpec, container_resources: Option<&ResourceRequirements>) -> Limits {
     let container_limits = limits_in(container_resources);
     let pod_level_limits = limits_in(spec.resources.as_ref());
@@ -50,7 +52,8 @@ pub fn limits(spec: &PodSpec, container_resources: Option<&ResourceRequirements>
     to_cgroup_limits(weight_milli, cpu_limit, memory_limit)
 }
 
-/// The memory limit of a container with these resources, in bytes.
+/// Returns a container's memory limit in bytes. If the container has no memory limit of its own,
+/// the pod-level limit applies.
 pub fn memory_limit_of(
     spec: &PodSpec,
     container_resources: Option<&ResourceRequirements>,
@@ -61,12 +64,14 @@ pub fn memory_limit_of(
     positive_limit(container_resources).or_else(|| positive_limit(spec.resources.as_ref()))
 }
 
-/// Limits for all containers of a pod together; `None` if the pod needs none. `pids` is
-/// the node's limit of processes per pod. `node` are the node's resources: if it has
-/// huge pages, a pod may use only those that it requests.
+/// Computes the limits of the pod's cgroup, which apply to all of its containers together. Returns
+/// `None` if the pod needs no such limits.
 ///
-/// The limits include a CPU weight, because the weights of containers in a pod cgroup
-/// apply only within it.
+/// `pids` is the node's limit on the number of processes per pod. `node` contains the node's
+/// resources. If the node has huge pages, a pod may use only as many as it requests.
+///
+/// The result includes a CPU weight for the whole pod, because the weights of its containers count
+/// only inside the pod's cgroup.
 pub fn pod_limits(
     pod: &Pod,
     pids: Option<i64>,
@@ -105,6 +110,8 @@ pub fn pod_limits(
     Some(Limits { cpu_quota_us, memory_bytes, pids, huge_pages, ..weight_only })
 }
 
+/// Converts a CPU request, a CPU limit and a memory limit to cgroup settings. Values that the
+/// kernel or Docker would reject are moved into the allowed range.
 fn to_cgroup_limits(
     weight_milli: i64,
     cpu_milli: Option<i64>,
@@ -125,7 +132,8 @@ fn to_cgroup_limits(
     Limits { cpu_shares, cpu_quota_us, memory_bytes, ..Limits::default() }
 }
 
-/// Share of the pod's CPU request, in thousandths, of a container without its own.
+/// Returns the share of the pod-level CPU request that each container without its own CPU request
+/// gets, in thousandths of a CPU. Returns `None` if the pod has no pod-level CPU request.
 fn share_of_pod_cpu_request(spec: &PodSpec) -> Option<i64> {
     let pod_request = cpu_milli_in(requests_in(spec.resources.as_ref()))?;
     let request_of =
@@ -147,7 +155,9 @@ fn requests_in(resources: Option<&ResourceRequirements>) -> Option<&BTreeMap<Str
     resources?.requests.as_ref()
 }
 
-/// Out-of-memory score: Guaranteed pods are killed last, BestEffort pods first.
+/// Returns the container's out-of-memory score adjustment. When memory runs out, the kernel kills
+/// processes with a higher score first. So `BestEffort` pods are killed first, and `Guaranteed`
+/// pods last.
 pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u64) -> i64 {
     if spec.priority_class_name.as_deref() == Some("system-node-critical") {
         return -997;
@@ -165,8 +175,9 @@ pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u
     }
 }
 
-/// The request behind a container's out-of-memory score: its own, and an equal share of
-/// what the containers leave of the pod's. A sidecar outlasts the smallest main container.
+/// Returns the memory request in bytes from which a container's out-of-memory score is computed. It
+/// is the container's own request, plus an equal share of the part of the pod-level request that no
+/// container has claimed.
 fn memory_request_for_oom_score(spec: &PodSpec, container: &Container) -> i64 {
     let request_of = |container: &Container| {
         memory_bytes_in(requests_in(container.resources.as_ref())).unwrap_or(0)

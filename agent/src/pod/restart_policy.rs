@@ -1,15 +1,16 @@
-//! Restart policy: decides which ended containers restart. Pure.
+//! Applies the restart policy, which decides whether a container restarts after it has exited. The
+//! functions here have no side effects.
 //!
-//! A container's own rules come first, then its own policy, then the pod's (KEP-5307).
-//! An init container that succeeded does not restart, whatever the pod's policy; an
-//! ephemeral container runs once.
+//! The container's `restartPolicyRules` are checked first, then the container's `restartPolicy`,
+//! and then the pod's `restartPolicy` (KEP-5307). An init container that has succeeded does not
+//! restart, whatever the pod's policy is. An ephemeral container runs only once.
 
 use k8s_openapi::api::core::v1::{Container, ContainerRestartRule, Pod};
 use skiff_api::pod::spec;
 
 use super::model::{Attempt, FAILED_HOOK, Observed, known_end};
 
-/// Restart policy of a container.
+/// The restart policy that applies to one container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RestartPolicy {
     Always,
@@ -26,6 +27,8 @@ impl RestartPolicy {
         }
     }
 
+    /// Returns the policy that applies to the container: its own policy if it has one, and
+    /// otherwise the pod's policy.
     fn for_container(pod: &Pod, container: &Container) -> Self {
         let mut ephemeral_containers = spec(pod).ephemeral_containers.iter().flatten();
         if ephemeral_containers.any(|ephemeral| ephemeral.name == container.name) {
@@ -45,7 +48,7 @@ impl RestartPolicy {
     }
 }
 
-/// Whether `container` restarts after it ended with this exit code.
+/// Whether `container` restarts after it has exited with this exit code.
 pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     let mut rules = container.restart_policy_rules.iter().flatten();
     if rules.any(|rule| rule.action == "Restart" && rule_matches_exit_code(rule, exit_code)) {
@@ -58,8 +61,10 @@ pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     }
 }
 
-/// Whether another attempt follows an ended one. If the agent stopped it for a restart, its
-/// exit code does not count: many programs exit with 0 on their stop signal.
+/// Whether the container restarts after this attempt (one run of the container) has exited.
+///
+/// If the agent stopped the container in order to restart it, the exit code does not matter,
+/// because many processes exit with code 0 when they get their stop signal.
 pub(super) fn restarts_after_attempt(
     pod: &Pod,
     container: &Container,
@@ -92,12 +97,13 @@ fn status_shows_pending_restart(pod: &Pod, attempt: &Attempt) -> bool {
     is_waiting && last_termination.is_some_and(|last| last.container_id == status.container_id)
 }
 
-/// Whether a missing container has ended and will not restart, by its status in the
-/// API.
+/// Whether the pod's status in the API shows that the container has exited and will not restart.
+/// This is needed for a container that no longer exists in the container runtime.
 pub fn ended_for_good(pod: &Pod, container: &Container) -> bool {
     known_end(pod, &container.name).is_some_and(|(_, code)| !restarts(pod, container, code))
 }
 
+/// Whether the exit code meets the condition of this restart rule.
 fn rule_matches_exit_code(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     let Some(codes) = &rule.exit_codes else { return false };
     let is_listed = codes.values.iter().flatten().any(|code| *code == exit_code);
@@ -108,13 +114,13 @@ fn rule_matches_exit_code(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     }
 }
 
-/// Whether an init container runs again in a new sandbox.
+/// Whether an init container runs again when the pod gets a new sandbox. This is always true.
 #[deprecated(note = "every init container does")]
 pub fn prepares_again(_pod: &Pod, _init: &Container) -> bool {
     true
 }
 
-/// Whether no container of the pod ever restarts.
+/// Whether the pod's `restartPolicy` is `Never`.
 pub fn is_once(pod: &Pod) -> bool {
     spec(pod).restart_policy.as_deref() == Some("Never")
 }
@@ -133,7 +139,8 @@ mod tests {
         let on_42 = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
         let not_0 =
             json!([{"action": "Restart", "exitCodes": {"operator": "NotIn", "values": [0]}}]);
-        // List, container, the pod's policy, and the exit codes that cause a restart.
+        // Each case has the list that contains the container, the container's fields, the pod's
+        // policy, and the exit codes that cause a restart.
         let cases = [
             ("containers", json!({}), "Always", vec![0, 1, 42]),
             ("containers", json!({}), "OnFailure", vec![1, 42]),

@@ -1,6 +1,8 @@
-//! Tells whether the cluster was restored since this node's last list of pods.
+//! Detects whether the cluster was restored from a backup since this node last listed its pods.
 //!
-//! A note has the revision of the last list, and is as old as that list.
+//! A restore increases the cluster's revision by far more than normal writes could. So after each
+//! list of pods, the agent saves the revision in a file. The file's modification time tells how
+//! long ago that list was received.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -11,12 +13,16 @@ use skiff_api::restore::is_leap;
 
 use super::context::Context;
 
-/// Every release purges its directory whole.
+/// The file that contains the saved revision, relative to the data directory. It is in
+/// `agent/shared`, because every release of Skiff deletes that whole directory when it purges its
+/// data.
 const SAVED_REVISION_FILE: &str = "agent/shared/revision";
-/// Time for the API to tell its revision. No pod is handled meanwhile.
+/// The time for which the agent waits when it requests the cluster's revision. The pod manager
+/// handles no pods during this time.
 const REVISION_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The cluster's present revision.
+/// Reads the cluster's current revision from the API server. Returns `None` if the request fails or
+/// times out.
 pub(super) async fn fetch_cluster_revision(ctx: &Context) -> Option<u64> {
     // The response to a list request contains the revision. This list has at most one Node.
     let path = format!("/api/v1/nodes?fieldSelector=metadata.name%3D{}", ctx.config.node_name);
@@ -29,7 +35,11 @@ pub(super) async fn fetch_cluster_revision(ctx: &Context) -> Option<u64> {
     list["metadata"]["resourceVersion"].as_str()?.parse().ok()
 }
 
-/// Without a note, as after an older agent, any restore in the cluster's life counts.
+/// Whether the cluster was restored since the agent last saved the revision. `revision` is the
+/// current revision.
+///
+/// No revision may have been saved, for example because an older version of the agent ran before.
+/// In that case, any restore since the cluster was created counts.
 pub(super) fn was_restored_since_last_list(ctx: &Context, revision: u64) -> bool {
     let file = ctx.config.data_dir.join(SAVED_REVISION_FILE);
     let read_saved_revision = || -> Option<(u64, Duration)> {
@@ -42,6 +52,8 @@ pub(super) fn was_restored_since_last_list(ctx: &Context, revision: u64) -> bool
     is_leap(revision.abs_diff(saved_revision), age)
 }
 
+/// Saves the cluster's revision in a file, for the comparison after the next list of pods. A
+/// failure is only logged.
 pub(super) fn save_revision(ctx: &Context, revision: u64) {
     let file = ctx.config.data_dir.join(SAVED_REVISION_FILE);
     let dir_created = match file.parent() {

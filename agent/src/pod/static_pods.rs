@@ -1,14 +1,17 @@
-//! Static pods: runs manifests from a directory of this node, independently of the API.
+//! Reads static pods from the manifests in a directory of this node. Static pods run independently
+//! of the API server.
 //!
-//! A static pod's UID is a hash of its node, file name and content, so an edited file
-//! is a new pod. The agent creates a mirror pod in the API, which has its own UID and
-//! the static pod's in an annotation. The mirror shows the status; deleting it does not
-//! end the static pod.
+//! A static pod's UID is a hash of the node's name, the file's path and the file's content. So an
+//! edited file defines a new pod. For each static pod, the agent creates a mirror pod in the API,
+//! which shows the pod's status. The mirror pod has its own UID, and an annotation with the static
+//! pod's UID. Deleting the mirror pod does not stop the static pod.
 //!
-//! The directory is watched, not polled. Invalid files are skipped with a log message.
+//! Invalid files are skipped with a log message.
 //!
-//! A replaced directory is not watched until the agent's next start. The edited target of a
-//! symbolic link is read at the directory's next change. The kubelet polls every 20 seconds.
+//! The kubelet polls the directory every 20 seconds, but the agent watches it with inotify. This
+//! has two limits. If the directory itself is replaced, the new directory is not watched until the
+//! agent restarts. And if the target of a symbolic link is edited, the agent notices this only at
+//! the next change in the directory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,21 +32,24 @@ use tracing::warn;
 
 use crate::error::StepError;
 
-/// Annotation of a static pod with its UID.
+/// The annotation that contains the hash of a static pod's manifest. This hash is also the pod's
+/// UID.
 const CONFIG_HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
-/// Bytes of the hash in a UID.
+/// The number of bytes of the manifest's hash that form a static pod's UID.
 const UID_HASH_BYTES: usize = 16;
 
-/// A watched directory of manifests.
+/// A directory with the manifests of static pods, which is watched for changes.
 pub struct ManifestDir {
     path: PathBuf,
     node_name: String,
-    /// The inotify descriptor, read like a pipe.
+    /// The inotify file descriptor that reports changes in the directory. It is wrapped as a pipe,
+    /// so that Tokio can wait for it.
     changes: pipe::Receiver,
 }
 
 impl ManifestDir {
-    /// Starts watching `path` for pods of `node`.
+    /// Starts watching the directory at `path`. Its manifests define static pods for the node
+    /// called `node`.
     pub fn open(path: &Path, node: &str) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         let watched_events = AddWatchFlags::IN_CLOSE_WRITE
@@ -56,11 +62,13 @@ impl ManifestDir {
         Ok(Self { path: path.to_owned(), node_name: node.to_owned(), changes })
     }
 
-    /// Waits for a change in the directory since the last call.
+    /// Waits until the directory has changed. Returns at once if it has already changed since the
+    /// last call.
     pub async fn changed(&self) -> io::Result<()> {
         loop {
             self.changes.readable().await?;
-            // The events' content does not matter: the whole directory is read again.
+            // The content of the inotify events does not matter, because the caller reads the whole
+            // directory again.
             match self.changes.try_read(&mut [0; 4096]) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => return result.map(drop),
@@ -68,7 +76,8 @@ impl ManifestDir {
         }
     }
 
-    /// The pods in the directory, by UID. Of two with one name, the first file counts.
+    /// Reads all manifests in the directory, and returns their pods by UID. If two pods have the
+    /// same namespace and name, only the pod whose file name sorts first is used.
     pub fn read(&self) -> BTreeMap<String, Pod> {
         let mut pods = BTreeMap::new();
         for (file, content) in self.read_visible_files() {
@@ -90,7 +99,8 @@ impl ManifestDir {
         pods
     }
 
-    /// Files that are not hidden, by name. Editors use hidden names for incomplete files.
+    /// Returns the path and content of each file in the directory, sorted by path. Hidden files are
+    /// skipped, because editors use hidden names for incomplete files.
     fn read_visible_files(&self) -> Vec<(PathBuf, io::Result<Vec<u8>>)> {
         let entries = match std::fs::read_dir(&self.path) {
             Ok(entries) => entries,
@@ -107,7 +117,7 @@ impl ManifestDir {
     }
 }
 
-/// Parses a manifest in YAML or JSON as a pod of `node`.
+/// Parses a manifest in YAML or JSON, and returns it as a static pod of the node called `node`.
 fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepError> {
     let text = skiff_yaml::decode(bytes).map_err(StepError::other)?;
     let hash = manifest_hash(bytes, file, node);
@@ -128,7 +138,8 @@ fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepErro
     })
 }
 
-/// The common mistake in a manifest that is valid YAML, but no valid pod.
+/// Looks for a common mistake in a manifest that is valid YAML but not a valid pod. The result
+/// describes the first mistake that was found.
 fn find_common_mistake(text: &str) -> Option<skiff_yaml::Error> {
     let document = Written::first(text)?;
     let pod_schema = Struct::named("core.v1.Pod")?;
@@ -151,6 +162,8 @@ fn find_common_mistake(text: &str) -> Option<skiff_yaml::Error> {
     document.in_mappings(&["labels", "nodeSelector", "limits", "requests"])
 }
 
+/// Hashes the node's name, the file's path and the file's content. The result is the static pod's
+/// UID, in hexadecimal digits.
 fn manifest_hash(bytes: &[u8], file: &Path, node: &str) -> String {
     let mut hasher = Sha256::new();
     for part in [node.as_bytes(), file.as_os_str().as_encoded_bytes(), bytes] {
@@ -160,7 +173,8 @@ fn manifest_hash(bytes: &[u8], file: &Path, node: &str) -> String {
     hasher.finalize().iter().take(UID_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Names, defaults and validates a manifest's pod.
+/// Turns a parsed manifest into a static pod. Appends the node's name to the pod's name, fills in
+/// the default values, and validates the result.
 fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepError> {
     if (pod["apiVersion"].as_str(), pod["kind"].as_str()) != (Some("v1"), Some("Pod")) {
         return Err("it is not a Pod of v1".into());
@@ -188,21 +202,23 @@ fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepE
     skiff_codec::decode(&pod).map_err(StepError::other)
 }
 
+/// Whether the two pods have the same namespace and the same name.
 pub(super) fn has_same_name(pod: &Pod, other: &Pod) -> bool {
     pod.metadata.namespace == other.metadata.namespace && pod.metadata.name == other.metadata.name
 }
 
-/// Whether a UID belongs to a static pod. UIDs of the API contain dashes.
+/// Whether a UID belongs to a static pod. Such a UID has only hexadecimal digits, whereas the UIDs
+/// from the API server contain dashes.
 pub fn is_static_uid(uid: &str) -> bool {
     uid.len() == 2 * UID_HASH_BYTES && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The mirror of a static pod for the API.
+/// Builds the mirror pod that represents a static pod in the API.
 pub fn mirror_of(pod: &Pod) -> Pod {
     let mut mirror = pod.clone();
     mirror.status = None;
     mirror.metadata.uid = None;
-    // No taint ends the pod, so none may evict its mirror.
+    // Taints never evict a static pod, so they must not evict its mirror pod either.
     mirror.spec.get_or_insert_default().tolerations.get_or_insert_default().push(Toleration {
         operator: Some("Exists".into()),
         effect: Some("NoExecute".into()),
@@ -239,7 +255,8 @@ spec: {containers: [{name: a, image: 'img:1'}]}
         let mirror = mirror_of(&pod);
         assert_eq!(mirrored_uid(&mirror), pod.metadata.uid.as_deref());
         assert!(!is_static(&mirror) && mirror.metadata.uid.is_none());
-        // The same content gives the same pod; any change gives another one.
+        // The same manifest always gives the same pod. A different content, path or node gives a
+        // different UID.
         assert_eq!(parse_manifest(MANIFEST.as_bytes(), file, "n1").unwrap(), pod);
         for (text, file, node) in [
             (MANIFEST.replace("img:1", "img:2"), "/etc/pods/web.yaml", "n1"),

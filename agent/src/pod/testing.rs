@@ -1,4 +1,4 @@
-//! Builders for pods and containers in tests.
+//! Helper functions that build pods and containers for tests.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,23 @@ use super::model::spec_hash;
 use super::resources;
 use crate::runtime::{Container, State, labels};
 
-/// The time `second` seconds after 1970.
+/// Returns the time that is `second` seconds after the start of 1970.
 pub(crate) fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
-/// A pod with this spec: `p` in `ns` with UID `u`.
+/// Builds a pod with this spec. Its name is `p`, its namespace is `ns`, and its UID is `u`.
 pub(crate) fn pod(spec: Value) -> Pod {
     from_json(json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec}))
 }
 
-/// A pod in `ns` with this spec, whose name is also its UID.
+/// Builds a pod with this name and spec in the namespace `ns`. The name is also its UID.
 pub(crate) fn named_pod(name: &str, spec: Value) -> Pod {
     from_json(json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}))
 }
 
-/// A container `NAME-ATTEMPT` in the first sandbox, created from a spec with only a
-/// name; the image is `img`.
+/// Builds a runtime container with the ID `NAME-ATTEMPT` and the image `img`. It belongs to the
+/// pod's first sandbox, and was created from a spec that has only a name.
 pub(crate) fn container(name: &str, attempt: u32, state: State) -> Container {
     let hash = spec_hash(&Spec { name: name.into(), ..Spec::default() });
     let labels = [
@@ -55,7 +55,7 @@ pub(crate) fn container(name: &str, attempt: u32, state: State) -> Container {
     }
 }
 
-/// A running or ended sandbox.
+/// Builds a sandbox container, which is running if `alive` is true, and has exited otherwise.
 pub(crate) fn sandbox(attempt: u32, alive: bool) -> Container {
     let state = if alive {
         State::Running { pid: 1, started: at(0) }
@@ -73,7 +73,8 @@ pub(crate) fn sandbox(attempt: u32, alive: bool) -> Container {
     sandbox
 }
 
-/// An object or a part of one, from its JSON.
+/// Converts JSON to a typed API object, or to a part of such an object. Panics if the JSON does not
+/// fit the type.
 #[track_caller]
 pub(crate) fn from_json<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
     serde_json::from_value(value).unwrap()

@@ -1,8 +1,12 @@
-//! Orderly end of pods that vanish from the API without a deletion, as in a restore.
+//! Gracefully stops pods that vanish from the API without being deleted, which happens when the
+//! cluster is restored from a backup.
 //!
-//! Such a pod ends like a deleted one. No controller waits for that, so its successor on this
-//! node does. `DATA/pods/UID/stop.json` keeps the parts of the spec that a later agent needs for
-//! both. It is not synced, because no container outlives a power failure.
+//! Such a pod is stopped in the same way as a deleted pod. No controller waits until it has
+//! stopped, so its replacement on this node has to wait instead.
+//!
+//! If the agent restarts, it needs parts of the pod's spec, both to stop the pod and to make the
+//! replacement wait. These parts are saved in the pod's *stop file*, `DATA/pods/UID/stop.json`. The
+//! file is not synced to the disk, because no container survives a power failure.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +26,8 @@ use crate::volume;
 
 const STOP_FILE: &str = "stop.json";
 
-/// Writes the pod's note once. A running pod must be adopted on a full disk too.
+/// Writes the pod's stop file, unless the file exists or the pod is a static pod. A failure is only
+/// logged, because the agent must adopt a running pod even if the disk is full.
 pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
     let file = pod_dir.join(STOP_FILE);
     if is_static(pod) || file.exists() {
@@ -32,6 +37,8 @@ pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
     drop(crate::blocking::spawn(move || write_stop_file(&pod, &file)).await);
 }
 
+/// Writes the pod to a temporary file and then renames that file, so that the stop file is never
+/// incomplete.
 fn write_stop_file(pod: &Pod, file: &Path) {
     let text = serde_json::json!(pod).to_string();
     let temp_file = file.with_extension("new");
@@ -40,7 +47,8 @@ fn write_stop_file(pod: &Pod, file: &Path) {
     }
 }
 
-/// The pod that an earlier agent has left with these containers.
+/// Reconstructs a pod that an earlier run of the agent has left behind. The pod is read from its
+/// stop file if possible, and is otherwise built from the labels of its `containers`.
 pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]) -> Pod {
     let read_stop_file = || -> Option<Pod> {
         let bytes = fs::read(ctx.config.pod_dir(uid).join(STOP_FILE)).ok()?;
@@ -72,7 +80,8 @@ pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]
     pod
 }
 
-/// The pod as an ordinary deletion would leave it. Notes the deadline for a later agent.
+/// Gives the pod a deletion timestamp and a grace period, as a normal deletion would. The deadline
+/// is saved in the stop file, so that it survives a restart of the agent.
 pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
     let grace_seconds = spec_grace(&pod).as_secs().cast_signed();
     let deadline =
@@ -84,10 +93,11 @@ pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
     pod
 }
 
-/// The reason why `pod` has to wait for a vanished one.
+/// If `pod` cannot start until a vanished pod has stopped, returns a message that explains why.
 pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
     ctx.pods.vanished_pods().iter().find_map(|old| {
-        // Without a note, its claims may be any of the namespace.
+        // If the vanished pod had no stop file, its claims are unknown. It may then be using any
+        // claim of its namespace.
         let has_unknown_claims =
             spec(old).containers.is_empty() && volume::has_driver_records(&ctx.config.pod_dir(uid(old)));
         let conflict = find_conflict(pod, old, has_unknown_claims)?;
@@ -101,7 +111,8 @@ pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
     })
 }
 
-/// Something that both pods use, and that may not bear two users.
+/// Looks for a claim, a host path, a host port or a name that `pod` and the vanished pod `old` must
+/// not use at the same time. Returns a description of the first such conflict.
 fn find_conflict(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
     let old_volumes = || spec(old).volumes.iter().flatten();
     let old_pod_uses_claim = |claim: &String| {
@@ -132,13 +143,15 @@ fn find_conflict(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<Strin
     has_same_name(pod, old).then(|| "this name".to_owned())
 }
 
+/// Whether any init container or main container of the pod mounts this volume with write access.
 fn mounts_volume_writable(pod: &Pod, volume: &str) -> bool {
     let containers = spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
     let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
     mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
-/// Leaves out variables and arguments, which may be secret.
+/// Returns a copy of the pod with only the fields that its stop file needs. Environment variables
+/// and arguments are left out, because they may contain secrets.
 fn copy_for_stop_file(pod: &Pod) -> Pod {
     let reduce_container = |container: &v1::Container| v1::Container {
         name: container.name.clone(),

@@ -1,4 +1,9 @@
-//! Registry of pod workers. Other modules send messages to workers through it.
+//! The registry of all pod workers on this node.
+//!
+//! Many parts of the agent learn something about a pod: a probe fails, a ConfigMap changes, or the
+//! node runs short of memory. These parts know only the pod's UID. The registry finds the inbox of
+//! the pod's worker for them. It also answers questions about all pods of the node, such as which
+//! pods are using resources.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,58 +22,63 @@ use crate::add_on::AddOn;
 use crate::probe::Health;
 use crate::volume::Drivers;
 
-/// Inboxes of all workers by pod UID.
+/// The inboxes of all pod workers on this node, and the parts of the agent that the workers share.
 #[derive(Default)]
 pub struct PodWorkers {
+    /// The inbox of each worker, by pod UID.
     pub(super) inboxes: Mutex<BTreeMap<String, Arc<Inbox>>>,
-    /// Notified of pods with disk limits.
+    /// Notified when a pod that has disk limits is added or changed.
     pub(super) disk_limited_pod_changed: Notify,
-    /// Locked while deciding whether a resize may start.
+    /// A worker holds this lock while it decides whether a resize of its pod fits on the node.
     pub(super) resize_lock: Mutex<()>,
-    /// The drivers of the pods' volumes.
+    /// The volume drivers that set up and tear down the pods' volumes.
     pub(crate) drivers: Drivers,
-    /// The add-ons beside NetworkPolicies; absent beside a fake network.
+    /// The add-ons of the agent, except for NetworkPolicies. This is not set if the pod network is
+    /// a fake.
     pub(crate) add_ons: OnceLock<Vec<Arc<dyn AddOn>>>,
-    /// See [`crate::config::ContainerOptions::allowed_unsafe_sysctls`].
+    /// The unsafe sysctls that pods may set. See
+    /// [`crate::config::ContainerOptions::allowed_unsafe_sysctls`].
     pub(crate) unsafe_sysctls: OnceLock<&'static [String]>,
-    /// The pod network, once it is open.
+    /// The pod network. It is set as soon as the agent has opened the network.
     pub(crate) network: OnceLock<Arc<PodNetwork>>,
 }
 
 impl PodWorkers {
+    /// Returns the inbox of the pod's worker, or `None` if the pod has no worker.
     pub(super) fn get(&self, uid: &str) -> Option<Arc<Inbox>> {
         self.inboxes.lock().get(uid).cloned()
     }
 
-    /// An object that a pod refers to changed.
+    /// Tells the pod's worker that an object that the pod refers to, such as a ConfigMap, has
+    /// changed.
     pub fn objects_changed(&self, uid: &str) {
         if let Some(inbox) = self.get(uid) {
             inbox.objects();
         }
     }
 
-    /// Makes the pod's worker call the drivers of its volumes again.
+    /// Makes the pod's worker call the drivers of the pod's volumes again.
     pub(crate) fn volumes_changed(&self, uid: &str) {
         self.drivers.mark_volumes_outdated(uid);
         self.objects_changed(uid);
     }
 
-    /// The results of a container's probes have changed.
+    /// Tells the pod's worker that the probe results of the container `id` have changed.
     pub fn health(&self, uid: &str, id: &str, health: Health) {
         if let Some(inbox) = self.get(uid) {
             inbox.health(id, health);
         }
     }
 
-    /// A pod has ended or changed its requests: pods that wait for resources check
-    /// again.
+    /// Wakes every worker whose resize is waiting for resources. Call this when a pod has finished
+    /// or has changed its resource requests.
     pub(super) fn retry_deferred_resizes(&self) {
         for inbox in self.inboxes.lock().values() {
             inbox.retry_deferred_resize();
         }
     }
 
-    /// The vanished pods that may still run.
+    /// Returns the pods that have vanished from the API, but whose containers may still be running.
     pub(super) fn vanished_pods(&self) -> Vec<Arc<Pod>> {
         let inboxes = self.inboxes.lock();
         inboxes
@@ -78,7 +88,8 @@ impl PodWorkers {
             .collect()
     }
 
-    /// The last container of a pod that is gone has ended: those that wait for it try again.
+    /// Call this when all containers of a pod have stopped. If the pod had vanished from the API,
+    /// other pods may be waiting for it, so every worker retries its set-up.
     pub(super) fn unblock_waiting_pods(&self, stopped_pod: &Inbox) {
         let was_blocking = stopped_pod.blocks_other_pods.swap(false, Ordering::Relaxed);
         if !was_blocking {
@@ -90,21 +101,22 @@ impl PodWorkers {
         }
     }
 
-    /// Makes every worker plan again.
+    /// Wakes every pod worker, so that each worker plans again.
     pub(crate) fn wake_all(&self) {
         for inbox in self.inboxes.lock().values() {
             inbox.wake.notify_one();
         }
     }
 
-    /// Ends the pod for this reason.
+    /// Tells the pod's worker to stop the pod because of `disruption`, such as an eviction.
     pub fn disrupt(&self, uid: &str, disruption: Disruption) {
         if let Some(inbox) = self.get(uid) {
             inbox.disrupt(disruption);
         }
     }
 
-    /// Ends the pod for a critical one, which may use its resources at once.
+    /// Stops the pod to make room for a critical pod. The critical pod may use the resources at
+    /// once.
     pub(super) fn preempt(&self, uid: &str) {
         if let Some(inbox) = self.get(uid) {
             inbox.release_resources();
@@ -112,8 +124,9 @@ impl PodWorkers {
         }
     }
 
-    /// Waits until these pods have no running containers and the API has their status,
-    /// if it is available.
+    /// Waits until these pods have stopped for a shutdown of the machine. A pod has stopped when
+    /// none of its containers is running and its status is written, unless the API server is
+    /// unavailable.
     pub async fn all_over(&self, uids: &[&str]) {
         let inboxes = uids.iter().filter_map(|uid| self.get(uid));
         let receivers: Vec<_> = inboxes.map(|inbox| inbox.watch_shut_down()).collect();
@@ -123,18 +136,20 @@ impl PodWorkers {
         }
     }
 
-    /// Waits for a new or changed pod with disk limits.
+    /// Waits until a pod that has disk limits is added or changed.
     pub async fn limited_pod_changed(&self) {
         self.disk_limited_pod_changed.notified().await;
     }
 
-    /// The pods that have a worker.
+    /// Returns the newest known version of every pod that has a worker.
     pub fn pods(&self) -> Vec<Arc<Pod>> {
         self.inboxes.lock().values().filter_map(|inbox| inbox.latest_pod()).collect()
     }
 
-    /// The address that leads to a pod now. Its status is no evidence: it keeps an address that
-    /// another pod may have got since.
+    /// Returns the address at which the pod with this name is reachable now.
+    ///
+    /// The address in the pod's status is not reliable for this purpose. The status keeps an
+    /// address after the pod has released it, and another pod may have got that address since.
     pub(crate) fn pod_address(
         &self,
         namespace: &str,
@@ -161,7 +176,8 @@ impl PodWorkers {
         network.addresses(uid(pod))?.iter().next()
     }
 
-    /// All pods with a worker, and whether their requested resize is allowed.
+    /// Returns every pod that has a worker, together with whether the node has allowed the resize
+    /// that the pod requests.
     pub(super) fn pods_with_resize_permission(&self) -> Vec<(Arc<Pod>, bool)> {
         let mut pods = Vec::new();
         for inbox in self.inboxes.lock().values() {
@@ -172,7 +188,8 @@ impl PodWorkers {
         pods
     }
 
-    /// Pods whose resources are unavailable to a new pod.
+    /// Returns the pods that have not released their resources for new pods. The pod with the UID
+    /// `except_uid` is left out.
     pub(super) fn pods_reserving_resources(&self, except_uid: &str) -> Vec<Arc<Pod>> {
         let inboxes = self.inboxes.lock();
         inboxes
@@ -182,12 +199,12 @@ impl PodWorkers {
             .collect()
     }
 
-    /// Number of pods.
+    /// Returns the number of pods that have a worker.
     pub fn len(&self) -> usize {
         self.inboxes.lock().len()
     }
 
-    /// Whether there are no pods.
+    /// Whether no pod has a worker.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -1,5 +1,11 @@
-//! Runs one probe: a command in the container, an HTTP request, a TCP connection, or a
-//! gRPC health check. Connections go from the node to the pod's address.
+//! Runs one probe once, and reports whether it has succeeded.
+//!
+//! A probe can check a container in four ways: it runs a command in the container, sends an HTTP
+//! request, opens a TCP connection, or calls the gRPC health service. Connections go from the node
+//! to the pod's address.
+//!
+//! A probe that cannot run at all is not a failure of the container. Its outcome is *unknown*, so
+//! that a problem of the node does not get a healthy container killed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,24 +20,26 @@ use super::{Target, grpc, http};
 use crate::env::expand;
 use crate::runtime::Runtime;
 
-/// Time for the runtime to start a command and to report its end.
+/// The extra time that the container runtime gets to start a probe's command and to report its
+/// exit. This time does not count towards the probe's own time-out.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The error for a TCP or gRPC probe whose destination cannot be determined.
 const NO_ADDRESS: &str = "the pod has no such port or no address";
 
-/// Result of a probe; the texts appear in events.
+/// The result of one run of a probe. The strings appear in Events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// Success, possibly with a warning.
+    /// The probe has succeeded. The string is an optional warning.
     Success(Option<String>),
-    /// A negative answer, or none.
+    /// The container responded negatively, or did not respond.
     Failure(String),
-    /// The probe could not run, which says nothing about the container.
+    /// The probe could not run, so the container's health is unknown.
     Unknown(String),
 }
 
 impl Outcome {
-    /// The label `result` in metrics.
+    /// Returns the value of the label `result` in the probe metrics.
     pub(super) fn metric_label(&self) -> &'static str {
         match self {
             Self::Success(_) => "successful",
@@ -41,23 +49,26 @@ impl Outcome {
     }
 }
 
-/// A prepared probe.
+/// A probe whose command or destination has been resolved, so that it is ready to run.
 pub(super) struct PreparedProbe {
     container_id: String,
     pod_ip: Option<IpAddr>,
+    /// The probe's `timeoutSeconds`.
     timeout: Duration,
     action: Action,
 }
 
+/// The way in which a probe checks its container.
 enum Action {
+    /// Runs this command in the container.
     Exec(Vec<String>),
+    /// Sends this HTTP `GET` request.
     Http(http::Request),
+    /// Opens a TCP connection to this host and port.
     Tcp(String, u16),
-    Grpc {
-        address: SocketAddr,
-        service: String,
-    },
-    /// The probe has no valid target.
+    /// Calls the standard gRPC health service.
+    Grpc { address: SocketAddr, service: String },
+    /// The probe has no valid destination. The string explains why.
     Invalid(String),
 }
 
@@ -128,6 +139,7 @@ impl PreparedProbe {
         }
     }
 
+    /// Runs the probe once, and returns its outcome.
     pub(super) async fn run(self, runtime: &dyn Runtime) -> Outcome {
         match &self.action {
             Action::Exec(command) => self.run_command(runtime, command).await,
@@ -143,7 +155,8 @@ impl PreparedProbe {
         }
     }
 
-    /// Runs the command. If the runtime cannot do that, the result is unknown.
+    /// Runs the probe's command in the container. The probe succeeds if the command exits with
+    /// code 0. If the runtime cannot run the command, the outcome is unknown.
     async fn run_command(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
         // Start the command.
         let starting = begin(runtime, &self.container_id, command);
@@ -191,10 +204,13 @@ impl PreparedProbe {
         }
     }
 
+    /// Sends the probe's HTTP request. The probe succeeds if the status code is between 200 and
+    /// 399.
     async fn send_http_request(&self, request: &http::Request) -> Outcome {
         match http::get_following_redirects(request, self.timeout).await {
             Ok(http::Answer { status: 200..300, .. }) => Outcome::Success(None),
-            // A redirect to another host is not followed.
+            // `fetch` does not follow a redirect to another host. Such a redirect counts as a
+            // success with a warning.
             Ok(http::Answer { status: 300..400, body, .. }) => {
                 Outcome::Success(Some(format!("Probe terminated redirects, Response body: {body}")))
             }
@@ -205,6 +221,7 @@ impl PreparedProbe {
         }
     }
 
+    /// Opens a TCP connection. The probe succeeds if the connection is accepted in time.
     async fn open_tcp_connection(&self, host: &str, port: u16) -> Outcome {
         let address = http::host_and_port(host, port);
         match timeout(self.timeout, crate::mesh::connect_to_host(host, port, self.pod_ip)).await {
@@ -215,11 +232,11 @@ impl PreparedProbe {
     }
 }
 
-/// Time for killing a command after its time-out.
+/// The time that the container runtime gets to kill a probe's command that has timed out.
 const KILL_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Kills a command after its time-out, so that hanging commands do not accumulate in
-/// the container.
+/// Kills a probe's command that has timed out, so that hanging commands do not accumulate in the
+/// container. A failure is only logged.
 async fn kill_timed_out_command(runtime: &dyn Runtime, session: &str) {
     match timeout(KILL_COMMAND_TIMEOUT, runtime.end_exec(session)).await {
         Ok(Ok(())) => {}

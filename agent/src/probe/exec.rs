@@ -1,10 +1,13 @@
-//! Runs a command in a container to its end, for probes and hooks.
+//! Runs a command in a container and collects its result. Probes and lifecycle hooks use this.
+//!
+//! Starting the command and waiting for it are separate functions, so that a caller can give each
+//! step its own time-out.
 
 use futures::StreamExt;
 
 use crate::runtime::{ExecOptions, Output, Runtime, RuntimeError, Session};
 
-/// Bytes of output that are kept for messages.
+/// The maximum number of bytes of a command's output that are kept for messages.
 const MAX_OUTPUT_BYTES: usize = 10 * 1024;
 
 /// Starts a command in the container `id`. Returns the exec session, which delivers the output.
@@ -22,7 +25,8 @@ pub async fn begin(
     runtime.exec(id, &options).await
 }
 
-/// Waits until a command ends. Returns its exit code and the start of its output.
+/// Waits until the command of an exec session has exited. Returns the command's exit code and the
+/// beginning of its output.
 pub async fn ended(
     runtime: &dyn Runtime,
     mut session: Session,

@@ -1,6 +1,7 @@
-//! Client for gRPC health checks, `grpc.health.v1.Health/Check` over plain HTTP/2.
+//! The client for gRPC probes. It calls `grpc.health.v1.Health/Check` over HTTP/2 without TLS.
 //!
-//! Both messages have only the field 1, so they are encoded like a `String` and an `i32`.
+//! The request and the response each have only one protobuf field, with the number 1. So they are
+//! encoded like a plain `String` and a plain `i32`.
 
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsFd;
@@ -14,10 +15,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::http::{MAX_BODY_BYTES, Purpose, dial_error_message};
 use crate::error::StepError;
 
-/// The `status` of a healthy service.
+/// The value of the field `status` in the health check response of a healthy service.
 const SERVING: i32 = 1;
 
-/// Ends a connection when dropped. hyper's own task has the socket, and may wait for the server.
+/// Shuts a TCP connection down when this value is dropped. This is needed because hyper's
+/// background task owns the socket, and may keep waiting for the server.
 struct ShutdownOnDrop(std::net::TcpStream);
 
 impl Drop for ShutdownOnDrop {
@@ -26,7 +28,7 @@ impl Drop for ShutdownOnDrop {
     }
 }
 
-/// Returns success if the server reports `service` as serving.
+/// Sends a gRPC health check to `address`. Succeeds if the server reports `service` as serving.
 pub(super) async fn check_health(
     address: SocketAddr,
     service: &str,
@@ -65,7 +67,8 @@ async fn is_serving(client: &Client, service: &str) -> Result<bool, Error> {
         .insert("user-agent", MetadataValue::from_static(Purpose::Probe.user_agent()));
     let mut responses = client.call("/grpc.health.v1.Health/Check", request).await?;
     let status = responses.next().await?;
-    // A server may leave out the trailers, but must not report an error in them.
+    // Read to the end of the response. A server may leave out the gRPC trailers, but if it sends
+    // them, they must not report an error.
     match responses.next::<()>().await {
         Ok(second) => Ok(second.is_none() && status == Some(SERVING)),
         Err(Error::Malformed(_, end)) if end.code() == Code::Unknown => Ok(status == Some(SERVING)),
@@ -73,7 +76,8 @@ async fn is_serving(client: &Client, service: &str) -> Result<bool, Error> {
     }
 }
 
-/// The message for a status code. Those that health checks return have their names.
+/// Returns the probe's failure message for a gRPC status code. Codes that are common in health
+/// checks are shown by name, and other codes by number.
 fn status_code_message(code: Code) -> String {
     use Code::*;
     let name = match code {
@@ -100,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    /// Starts a server that expects `request`, and answers it once.
+    /// Starts a gRPC server that expects `request`, and responds once with `message` and `status`.
     async fn start_health_server(
         request: &'static [u8],
         message: Option<&'static [u8]>,
@@ -130,7 +134,7 @@ mod tests {
             });
             let executor = TokioExecutor::new();
             let http = hyper::server::conn::http2::Builder::new(executor);
-            // The client closes the connection after its answer.
+            // Ignore the result, because the client closes the connection once it has the response.
             drop(http.serve_connection(TokioIo::new(stream), answer).await);
         });
         (to, server)
@@ -138,7 +142,7 @@ mod tests {
 
     #[tokio::test]
     async fn grpc_health_checks_follow_the_servers_status() {
-        // Response message, status trailer, and expected result.
+        // Each case has a name, the response message, the status trailer and the expected result.
         let cases = [
             ("serving", Some(&[0, 0, 0, 0, 2, 8, 1][..]), "0", Ok(())),
             (
@@ -174,7 +178,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_probe_that_times_out_closes_its_connection() {
         use std::io::{Read, Write};
-        // SETTINGS with MAX_CONCURRENT_STREAMS 0, which races with the request.
+        // An HTTP/2 SETTINGS frame that sets MAX_CONCURRENT_STREAMS to 0. It may reach the client
+        // before or after the client sends its request.
         const NO_STREAMS: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
         for _ in 0..100 {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,29 +1,36 @@
-//! Results of probes and hooks for one container.
+//! Describes the health of one container, as its probes and its `postStart` hook have found it.
+//!
+//! The runtime only knows whether a container's process is running. The pod worker also needs to
+//! know whether the container is ready, and whether it must be killed.
 
-/// Health of a running container, from its probes and postStart hook.
+/// The health of a running container, according to its probes and its `postStart` hook.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Health {
-    /// Result of the readiness probe; `None` without one.
+    /// Whether the readiness probe considers the container ready. `None` if the container has no
+    /// readiness probe.
     pub ready: Option<bool>,
-    /// Result of the startup probe; `None` without one.
+    /// Whether the startup probe has succeeded. `None` if the container has no startup probe.
     pub started: Option<bool>,
-    /// Whether the postStart hook is still running, or has failed.
+    /// Whether the container's `postStart` hook is still running or has failed.
     pub hook_pending: bool,
-    /// Set when a probe or hook requires the container to be killed.
+    /// The request to kill the container, if a probe or the hook has failed and requires that.
     pub kill_request: Option<KillRequest>,
 }
 
-/// Request to kill a container.
+/// A request to the pod worker to kill a container, because a probe or hook has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KillRequest {
-    /// The reason, for the event.
+    /// The message of the Event that tells the user why the container is killed.
     pub message: String,
-    /// The probe's own grace period in seconds, if it has one.
+    /// The failed probe's `terminationGracePeriodSeconds`. If it is set, it replaces the pod's
+    /// grace period.
     pub grace_seconds: Option<i64>,
 }
 
 impl KillRequest {
-    /// Ends the message of a failed probe. The planner drops it for a container that will not
-    /// restart; the released struct has no room for a field that says so.
+    /// The suffix of the message about a failed probe. The planner removes the suffix if the
+    /// container will not restart.
+    ///
+    /// A separate field would be simpler, but adding one would break the released public API.
     pub(crate) const WILL_RESTART: &str = ", will be restarted";
 }

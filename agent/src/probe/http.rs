@@ -1,10 +1,11 @@
-//! HTTP client for probes and hooks: one request per connection, without certificate
-//! verification. Follows redirects on the same host; a redirect to another host is the
-//! result. Error messages match those of the kubelet's client, so that users find them
-//! in searches.
+//! The HTTP client for probes and lifecycle hooks.
 //!
-//! A body that stalls within its first 10 KiB fails a probe. If the body breaks off, the status
-//! code decides. The kubelet ignores the probe in both cases.
+//! The client sends one request per connection, and does not verify TLS certificates. It follows
+//! redirects on the same host. A redirect to another host is returned as the result. Its error
+//! messages match those of the kubelet's client, so that users find them in web searches.
+//!
+//! Two cases differ from the kubelet, which ignores the probe in both. If the response body stalls
+//! within its first 10 KiB, the probe fails. If the body is cut off, the status code decides.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -21,14 +22,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
 pub use crate::compat::probe_http::{get, is_plain_answer};
 
-/// Bytes of a response body that are read.
+/// The maximum number of bytes to read from a response body.
 pub(super) const MAX_BODY_BYTES: usize = 10 * 1024;
 
-/// A request, resolved from a probe's or hook's spec.
+/// An HTTP GET request that was built from the spec of a probe or lifecycle hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     host: String,
-    /// The address of the pod on whose behalf it is sent.
+    /// The IP address of the pod that the probe or hook belongs to.
     pod_ip: Option<IpAddr>,
     port: u16,
     tls: bool,
@@ -37,12 +38,12 @@ pub struct Request {
     purpose: Purpose,
 }
 
-/// Purpose of a request, sent as `User-Agent`.
+/// Why a request is sent. The purpose decides the `User-Agent` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// A probe.
+    /// The request is a startup, liveness or readiness probe.
     Probe,
-    /// A lifecycle hook.
+    /// The request is a `postStart` or `preStop` lifecycle hook.
     Hook,
 }
 
@@ -55,18 +56,18 @@ impl Purpose {
     }
 }
 
-/// A response.
+/// The HTTP response to a probe or lifecycle hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The status code.
     pub status: u16,
-    /// The start of the body.
+    /// The start of the response body.
     pub body: String,
-    /// The target of a redirect.
+    /// The value of the `Location` header, which is the target of a redirect.
     location: Option<String>,
 }
 
-/// A request that got no response.
+/// The error for a GET request that received no response.
 #[derive(Debug, thiserror::Error)]
 #[error("Get {url:?}: {cause}")]
 pub(crate) struct GetError {
@@ -86,15 +87,16 @@ pub(crate) enum GetErrorCause {
     Other(String),
 }
 
-/// `HOST:PORT`, with brackets around an IPv6 address.
+/// Formats an address as `HOST:PORT`, with brackets around an IPv6 address.
 pub(super) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// The message for a failed connection.
+/// Formats the error of a failed TCP connection in the same words as Go's `dial tcp` errors.
 pub(super) fn dial_error_message(address: &str, error: &std::io::Error) -> String {
     let text = error.to_string();
-    // The standard library starts with a capital letter and appends the error number.
+    // Rust's message starts with a capital letter and ends with the error number. Go's message has
+    // neither, so both are changed here.
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut letters = text.chars();
     let first = letters.next().map(|letter| letter.to_ascii_lowercase());
@@ -108,12 +110,13 @@ impl Request {
         format!("{scheme}://{}{}", self.authority(), self.path)
     }
 
-    /// The destination as `HOST:PORT`.
+    /// Returns the request's destination as `HOST:PORT`.
     pub fn authority(&self) -> String {
         host_and_port(&self.host, self.port)
     }
 
-    /// The request after a redirect; `None` for another host.
+    /// Builds the request that follows a redirect to `location`. Returns `None` if the redirect
+    /// leads to another host.
     fn follow_redirect(&self, location: &str) -> Option<Self> {
         let (origin, path) = split_url(location);
         let mut next = self.clone();
@@ -131,7 +134,8 @@ impl Request {
         Some(next)
     }
 
-    /// The request for `get`, to the pod at `host` unless the action names another.
+    /// Builds the request for the `httpGet` action `get`. It is sent to the pod's IP address
+    /// `host`, unless the action specifies another host.
     pub fn of(
         get: &HTTPGetAction,
         host: Option<IpAddr>,
@@ -159,7 +163,8 @@ impl Request {
         })
     }
 
-    /// The request without TLS, and without headers that contain credentials.
+    /// Returns a copy of the request that uses plain HTTP instead of TLS. The `Authorization`
+    /// header is removed, so that no credentials are sent unencrypted.
     pub fn in_plain(&self) -> Self {
         let mut plain = Self { tls: false, ..self.clone() };
         plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
@@ -167,7 +172,8 @@ impl Request {
     }
 }
 
-/// Splits a URL into scheme and authority, if it has them, and the path with its query.
+/// Splits a URL into two parts. The first is the scheme and the `HOST:PORT` authority, if the URL
+/// has them. The second is the path with its query.
 fn split_url(url: &str) -> (Option<(&str, &str)>, &str) {
     let url = url.split('#').next().unwrap_or_default();
     let Some((scheme @ ("" | "http:" | "https:"), rest)) = url.split_once("//") else {
@@ -177,7 +183,7 @@ fn split_url(url: &str) -> (Option<(&str, &str)>, &str) {
     (Some((scheme, authority)), path)
 }
 
-/// The absolute path for a `target` that may be relative to `base`.
+/// Resolves the path `target`, which may be relative to the path `base`, into an absolute path.
 fn resolve_relative_path(base: &str, mut target: &str) -> String {
     fn parent(path: &str) -> &str {
         path.rsplit_once('/').map_or("", |(dir, _)| dir)
@@ -197,7 +203,7 @@ fn resolve_relative_path(base: &str, mut target: &str) -> String {
     format!("{dir}/{target}")
 }
 
-/// Percent-encodes the bytes that a request line cannot hold.
+/// Percent-encodes the bytes of `path` that are not allowed in an HTTP request line.
 fn percent_encode_path(path: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
         true => char::from(byte).to_string(),
@@ -206,7 +212,7 @@ fn percent_encode_path(path: &str) -> String {
     path.bytes().map(escape).collect()
 }
 
-/// Maximum number of redirects.
+/// The maximum number of redirects that one probe or hook follows.
 const MAX_REDIRECTS: usize = 10;
 
 /// Sends the request, follows redirects and reads the response, all within `timeout`.
@@ -260,9 +266,11 @@ fn tls_error_cause(error: &std::io::Error) -> GetErrorCause {
     }
 }
 
-/// The message for a failed request; a closed connection is `EOF`.
+/// Converts an error of hyper into the cause of a failed request. A connection that closed too
+/// early is reported as `EOF`, as in Go.
 fn hyper_error_cause(error: &hyper::Error) -> GetErrorCause {
-    // A connection that fails before the request is written cancels it.
+    // If the connection fails before the request is written, hyper reports the request as
+    // cancelled. The real error is then the source of that error.
     let cause = std::error::Error::source(error).filter(|_| error.is_canceled());
     let error = cause.and_then(|cause| cause.downcast_ref()).unwrap_or(error);
     GetErrorCause::Other(if error.is_incomplete_message() {
@@ -272,8 +280,9 @@ fn hyper_error_cause(error: &hyper::Error) -> GetErrorCause {
     })
 }
 
-/// An empty reader that is pending once, so that hyper writes before it reads. It refuses a
-/// response that comes before the request, as that of `echo … | nc -l` does.
+/// An empty reader whose first read is pending, so that hyper writes the request before it reads
+/// the response. This is needed because hyper rejects a response that arrives before the request,
+/// such as the response of `echo … | nc -l`.
 #[derive(Default)]
 struct DelayFirstRead {
     has_waited: bool,
@@ -310,7 +319,7 @@ async fn send_request(request: &Request, stream: Box<dyn Stream>) -> Result<Answ
         }
     }
     for (name, value) in &request.headers {
-        // Empty values of these two headers remove them.
+        // If the spec sets `User-Agent` or `Accept` to an empty value, that header is not sent.
         let is_removable =
             ["user-agent", "accept"].iter().any(|removable| name.eq_ignore_ascii_case(removable));
         if !(is_removable && value.is_empty()) {
@@ -324,8 +333,8 @@ async fn send_request(request: &Request, stream: Box<dyn Stream>) -> Result<Answ
     let status = answer.status().as_u16();
     let location = answer.headers().get(http::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
-    // Read the body, so that the server does not get a broken pipe. Longer ones are
-    // truncated.
+    // Read the body, so that the server does not get a broken pipe. Reading stops at
+    // `MAX_BODY_BYTES`.
     let body = Limited::new(answer.into_body(), MAX_BODY_BYTES).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
     let body = String::from_utf8_lossy(&body).into_owned();
@@ -389,7 +398,8 @@ mod tests {
         );
     }
 
-    /// Answers each connection with the next response, then closes the port.
+    /// Starts a server that sends the next of these responses on each connection, and closes its
+    /// port after the last. Returns the port.
     async fn serve_responses(answers: Vec<String>) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();

@@ -1,13 +1,21 @@
-//! Runs liveness, readiness and startup probes.
+//! Runs the startup, readiness and liveness probes of all containers on the node.
 //!
-//! One task schedules all probes of the node with a heap, and sleeps until the next one
-//! is due. Each probe runs in its own task, so a slow one does not delay others.
+//! A process can be running and still be useless, for example because it hangs or is still loading
+//! data. A *probe* is a regular check that finds this out. There are three kinds:
+//! - The startup probe checks whether the container has finished starting. The other probes begin
+//!   only after it has succeeded.
+//! - The readiness probe checks whether the container is ready for requests.
+//! - The liveness probe checks whether the container still works.
 //!
-//! Other probes start after the startup probe has succeeded. Results go to the pod's
-//! worker, which acts on them.
+//! If a startup or liveness probe fails too often, the container must be killed. This module only
+//! reports a container's [`Health`] to its pod worker, and the pod worker acts on it.
 //!
-//! Network probes dial from the node, to any `host` that they name. Only admission refuses a
-//! `host`, through a Pod Security level from v1.34 on.
+//! One task, the `ProbeScheduler`, keeps the next run of every probe in a queue, and sleeps until
+//! the earliest run is due. Each run gets its own task, so a slow probe does not delay the others.
+//! `check.rs` performs one run, and `state.rs` counts the results.
+//!
+//! Network probes connect from the node to any `host` that they specify. Only admission can reject
+//! a `host`, through a Pod Security level of version v1.34 or later.
 
 mod check;
 pub mod exec;
@@ -39,18 +47,18 @@ use check::{Outcome, PreparedProbe};
 pub use health::{Health, KillRequest};
 use state::{Change, ProbeState};
 
-/// Capacity of the command queue. Senders wait when it is full.
+/// The capacity of the probe scheduler's command queue. Senders wait while the queue is full.
 const COMMAND_QUEUE_CAPACITY: usize = 256;
 
-/// Age until which a container that is not ready is probed every second. The kubelet does
-/// so with the status updates that follow a start.
+/// Until a container has this age, a failed readiness probe is repeated after one second. The
+/// kubelet does the same during the status updates that follow a container's start.
 const FAST_READINESS_RETRY_AGE: Duration = Duration::from_secs(2);
 
-/// Longest period for a container that is not ready. The kubelet probes it with each of
-/// its periodic passes over the pod.
+/// The longest interval between the readiness probes of a container that is not ready. The kubelet
+/// also probes such a container in each of its periodic passes over the pod.
 const MAX_PERIOD_WHILE_NOT_READY: Duration = Duration::from_secs(60);
 
-/// Type of a probe.
+/// The three kinds of probes that a container can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ProbeKind {
     Startup,
@@ -59,6 +67,7 @@ enum ProbeKind {
 }
 
 impl ProbeKind {
+    /// Returns the name of this kind of probe, as it appears in Events and metrics.
     fn display_name(self) -> &'static str {
         match self {
             Self::Startup => messages::STARTUP,
@@ -68,27 +77,30 @@ impl ProbeKind {
     }
 }
 
-/// A running container with its probes.
+/// A running container that is to be probed, with everything that its probes need.
 #[derive(Clone)]
 pub struct Target {
-    /// The container as the subject of events.
+    /// Identifies the container in the Events about its probes.
     pub about: About,
-    /// Its spec.
+    /// The container's spec, which defines the probes.
     pub container: Container,
     /// The container's id in the runtime.
     pub id: String,
-    /// Address for network probes.
+    /// The pod's IP address, to which network probes connect.
     pub host: Option<IpAddr>,
-    /// Its health before the agent restarted.
+    /// The container's health when probing begins. After a restart of the agent, this is the health
+    /// that the previous agent reported.
     pub known: Health,
-    /// Time since its start. `initialDelaySeconds` counts from there.
+    /// How long the container has been running when probing begins. A probe's `initialDelaySeconds`
+    /// counts from the container's start.
     pub age: Duration,
 }
 
-/// Receives a container's health: pod UID, container id, health.
+/// A callback that is called whenever the health of a container changes. Its arguments are the
+/// pod's UID, the container's id and the new health.
 pub type Report = Arc<dyn Fn(&str, &str, Health) + Send + Sync>;
 
-/// The probes of this node; cheap to clone.
+/// A handle with which pod workers start and stop the probing of containers. It is cheap to clone.
 #[derive(Clone)]
 pub struct Probes {
     commands_tx: mpsc::Sender<Command>,
@@ -105,7 +117,7 @@ enum Command {
 }
 
 impl Probes {
-    /// Creates the probes and the task that runs them.
+    /// Returns the handle, and the future that runs all probes. The caller must spawn that future.
     pub fn new(
         runtime: Arc<dyn Runtime>,
         recorder: Recorder,
@@ -130,13 +142,13 @@ impl Probes {
         self.send_command(Command::StartProbing(Box::new(target))).await;
     }
 
-    /// Stops the liveness probes of a container that is being stopped. Readiness probes
-    /// continue.
+    /// Stops the startup and liveness probes of a container that is being stopped. The container's
+    /// readiness probe continues.
     pub async fn end(&self, id: &str) {
         self.send_command(Command::KeepOnlyReadinessProbe(id.to_owned())).await;
     }
 
-    /// Stops probing a container.
+    /// Stops all probes of the container with this id.
     pub async fn forget(&self, id: &str) {
         self.send_command(Command::StopProbing(id.to_owned())).await;
     }
@@ -147,8 +159,8 @@ impl Probes {
     }
 }
 
-/// Health of a container before its first probe. `known` is its status in the API, from
-/// an earlier agent.
+/// Returns the health of a container before its first probe. `status` is the container's status in
+/// the API, which an earlier run of the agent may have written.
 pub fn initial_health(container: &Container, status: Option<&ContainerStatus>) -> Health {
     let was_ready = status.is_some_and(|status| status.ready);
     let was_started = status.is_some_and(|status| status.started == Some(true));
@@ -554,7 +566,7 @@ mod tests {
     use crate::runtime::ContainerSpec;
     use crate::runtime::fake::FakeRuntime;
 
-    /// A runtime with a running container, and the container's id.
+    /// Returns a fake runtime with one running container, and the id of that container.
     async fn runtime_with_running_container() -> (Arc<FakeRuntime>, String) {
         let runtime = Arc::new(FakeRuntime::new());
         runtime.add_image("img:1");
@@ -686,7 +698,7 @@ mod tests {
         let (probes, task) =
             Probes::new(runtime.clone(), Recorder::silent(), report, cancel.clone());
         let task = tokio::spawn(task);
-        // The program hangs, so each probe runs into its time-out.
+        // The command `sleep` hangs, so each run of the probe times out.
         let container: Container = from_json(json!({"name": "c", "livenessProbe":
             {"exec": {"command": ["sleep"]}, "initialDelaySeconds": 60, "periodSeconds": 5,
              "timeoutSeconds": 5, "failureThreshold": 3}}));

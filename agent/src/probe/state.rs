@@ -1,10 +1,15 @@
-//! Applies success and failure thresholds to probe results. Pure.
+//! Decides from the results of a probe whether its container counts as healthy.
+//!
+//! One failed run of a probe may be an accident. So a probe's state changes only after enough equal
+//! results in a row: `failureThreshold` failures, or `successThreshold` successes. This file only
+//! counts results. It reads no clock and does no I/O.
 
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 
-/// The thresholds of one probe and its recent results.
+/// The settings of one probe of one container, and the state that the probe's recent results have
+/// led to.
 #[derive(Debug, Clone)]
 pub(super) struct ProbeState {
     /// The time between two runs of the probe.
@@ -25,17 +30,18 @@ pub(super) struct ProbeState {
     streak_length: u32,
 }
 
-/// A change of the probe's state.
+/// The new state of a probe that has reached one of its thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Reached the success threshold.
+    /// The probe has succeeded `successThreshold` times in a row.
     Healthy,
-    /// Reached the failure threshold.
+    /// The probe has failed `failureThreshold` times in a row.
     Unhealthy,
 }
 
 impl ProbeState {
-    /// Starts in the given state.
+    /// Reads the settings of `probe`, with Kubernetes' defaults. `is_healthy` is the state that is
+    /// assumed until a threshold is reached.
     pub(super) fn new(probe: &Probe, is_healthy: bool) -> Self {
         let period_seconds = non_negative_or(probe.period_seconds, 10).max(1);
         let initial_delay_seconds = non_negative_or(probe.initial_delay_seconds, 0);
@@ -59,8 +65,11 @@ impl ProbeState {
         self.initial_delay
     }
 
-    /// Adds a result. Returns the new state if it changed; the first state is always
-    /// reported.
+    /// Counts the result of one run of the probe. Returns the new state if this result changes the
+    /// state, and `None` otherwise.
+    ///
+    /// The first time that a threshold is reached, the state is returned even if it equals the
+    /// assumed state.
     pub(super) fn step(&mut self, success: bool) -> Option<Change> {
         // Count how often in a row the probe has had this result.
         if self.last_was_success == success {

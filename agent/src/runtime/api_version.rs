@@ -1,7 +1,8 @@
-//! Chooses the version of Docker's API that requests name. Pure.
+//! Chooses the version of Docker's API to put into each request. This module does no I/O.
 //!
-//! Docker answers a request without a version in its newest one, whose fields may differ.
-//! No single version fits all: Docker 20.10 ends at 1.41, and 29.0 begins at 1.44.
+//! If a request specifies no version, Docker uses its newest version, whose fields may differ. No
+//! single version works with every Docker release: Docker 20.10 supports at most 1.41, and Docker
+//! 29.0 requires at least 1.44.
 
 use http::{Request, Uri};
 
@@ -10,29 +11,32 @@ use http::{Request, Uri};
 pub struct ApiVersion(usize);
 
 impl ApiVersion {
-    /// The version of Docker 20.10.
+    /// The oldest API version that Skiff supports. It is the version of Docker 20.10.
     pub(super) const OLDEST: Self = Self(41);
-    /// The version of Docker 29.0. The list of CDI devices needs at least 1.50.
+    /// The API version that Skiff prefers. It is the version of Docker 29.0. Listing CDI (Container
+    /// Device Interface) devices needs at least version 1.50.
     const PREFERRED: Self = Self(52);
 
-    /// The pinned version, or the nearest one in the range that `/version` reports as
-    /// `MinAPIVersion` and `ApiVersion`.
+    /// Returns Skiff's preferred API version if Docker supports it, and otherwise the nearest
+    /// supported version. `oldest` and `newest` are the fields `MinAPIVersion` and `ApiVersion` of
+    /// Docker's `/version` response.
     pub fn within(oldest: Option<&str>, newest: Option<&str>) -> Self {
         let parse = |text: Option<&str>| text?.strip_prefix("1.")?.parse().ok().map(Self);
         let [oldest, newest] = [oldest, newest].map(|text| parse(text).unwrap_or(Self::PREFERRED));
         Self::PREFERRED.max(oldest).min(newest)
     }
 
-    /// Puts the version before `path`.
+    /// Returns `path` with this API version as its prefix, as in `/v1.41/info`.
     pub fn path(self, path: &str) -> String {
         format!("/v1.{}{path}", self.0)
     }
 
-    /// Puts the version before the path of a request. The client library takes a version,
-    /// but does not send it.
+    /// Adds this API version as a prefix to the request's path. The Docker client library accepts a
+    /// version setting, but does not send it.
     pub fn pin<B>(self, mut request: Request<B>) -> Request<B> {
         let mut parts = request.uri().clone().into_parts();
-        // A valid path stays valid with the prefix, unless it becomes too long.
+        // Adding the prefix fails only if the path becomes too long. Then the original path is
+        // kept.
         parts.path_and_query =
             parts.path_and_query.map(|path| self.path(path.as_str()).parse().unwrap_or(path));
         if let Ok(uri) = Uri::from_parts(parts) {
@@ -67,7 +71,7 @@ mod tests {
         let cases = [("1.12", "1.41", "1.41"), ("1.44", "1.55", "1.52"), ("1.60", "1.100", "1.60")];
         for (oldest, newest, expected) in cases {
             let paths = Mutex::new(Vec::new());
-            // One answer that fits every request.
+            // The mock Docker sends this same body in response to every request.
             let body = json!({"MinAPIVersion": oldest, "ApiVersion": newest,
                 "Config": {"Tty": true, "Cmd": ["sh"]}});
             let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| {
@@ -82,7 +86,8 @@ mod tests {
                 }
             };
             let ask = async {
-                // The agent subscribes again after each restart of Docker.
+                // Subscribe to events, as the agent does after each restart of Docker. This makes
+                // the client check the API version again.
                 drop(docker.events(&BTreeMap::new()).await.unwrap());
                 let _log = docker.logs("c", &LogOptions::default()).await.unwrap();
                 docker.pull("a", Some(&login), &|_| {}).await.unwrap();

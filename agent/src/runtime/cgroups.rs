@@ -1,14 +1,17 @@
-//! Finds the cgroup of a running container, v1 or v2. Docker's API does not name it.
+//! Finds the cgroup directory of a running container, with cgroup v1 or v2. Docker's API does not
+//! report this directory.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-/// The text of `/proc/PID/cgroup` for a process of container `id`; `None` if it has ended.
+/// Reads the text of `/proc/PID/cgroup` for a process of the container `id`. Returns `None` if the
+/// process has exited.
 pub(crate) fn read_process_cgroups(pid: i32, id: &str) -> Option<String> {
     cgroups_of_first_live_thread(Path::new(&format!("/proc/{pid}/task")), id)
 }
 
-/// The container's directory for a v1 controller, or with an empty name for v2.
+/// Finds the cgroup directory of the container `id` under `mounts`. `cgroups` is the text of
+/// `/proc/PID/cgroup`. `controller` is the name of a cgroup v1 controller, or empty for cgroup v2.
 pub(crate) fn container_directory(
     mounts: &Path,
     cgroups: &str,
@@ -18,16 +21,19 @@ pub(crate) fn container_directory(
     let mut lines = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let (_, path) = lines.find(|(names, _)| names.split(',').any(|name| name == controller))?;
     let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | "..")).collect();
-    // The process may have moved further down, as systemd in a container does.
+    // Find the part of the path that has the container's id. The process may have moved to a child
+    // cgroup below it, as systemd in a container does.
     let container_index = parts.iter().position(|part| part.contains(id))?;
-    // On a machine that is itself a container, the mount begins somewhere along the path.
+    // If this machine is itself a container, its cgroup mount shows only the end of the path. So
+    // try each possible start of the path.
     let directory_starting_at =
         |first: usize| mounts.join(controller).join(parts[first..=container_index].join("/"));
     (0..=container_index).map(directory_starting_at).find(|directory| directory.is_dir())
 }
 
-/// The cgroups of a process's first living thread. A main thread may end before the others;
-/// cgroup v1 then shows it in the root of every controller.
+/// Reads the cgroups of the first thread of a process that is still running. The main thread may
+/// exit before the other threads. With cgroup v1, such a thread then appears in the root cgroup of
+/// every controller, so it must be skipped.
 fn cgroups_of_first_live_thread(threads: &Path, id: &str) -> Option<String> {
     let threads = threads.read_dir().ok()?.flatten();
     let mut texts = threads.filter_map(|thread| read_to_string(thread.path().join("cgroup")).ok());

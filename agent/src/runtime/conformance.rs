@@ -1,7 +1,7 @@
-//! Contract tests for [`Runtime`], run on the fake and on Docker.
+//! Contract tests for [`Runtime`]. The same tests run on the fake runtime and on Docker.
 //!
-//! The Docker tests build their image from the sandbox's program and touch only
-//! containers with a label of this run. Without Docker they print a message and pass.
+//! The Docker tests build their image from the sandbox's `pause` binary, and touch only containers
+//! that have the label of this test run. If Docker is not available, they print a message and pass.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::*;
 
 const IMAGE: &str = "skiff/conformance:1";
 
-/// A runtime with the label of this run's containers.
+/// The runtime under test, and the labels that identify the containers of this test run.
 struct Fixture {
     runtime: Box<dyn Runtime>,
     labels: BTreeMap<String, String>,
@@ -65,7 +65,7 @@ async fn next_event(events: &mut BoxStream<'static, Result<Event>>) -> Event {
     event.expect("an event in time").expect("a stream that goes on").unwrap()
 }
 
-/// Life cycle of a container, observed by calls and events.
+/// Checks each step in the life cycle of a container, both by inspecting it and through its events.
 async fn check_container_life_cycle(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let mut events = runtime.events(&fixture.labels).await.unwrap();
@@ -113,7 +113,7 @@ async fn check_container_life_cycle(fixture: &Fixture) {
     assert!(runtime.list(&fixture.labels).await.unwrap().is_empty());
 }
 
-/// `kill_now` ends a container.
+/// Checks that `kill_now` kills a running container, and is harmless in every other state.
 async fn check_kill_now(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let mut events = runtime.events(&fixture.labels).await.unwrap();
@@ -132,7 +132,7 @@ async fn check_kill_now(fixture: &Fixture) {
     runtime.kill_now(&running).await;
 }
 
-/// Errors of invalid requests.
+/// Checks that each invalid request fails with the right kind of error.
 async fn check_invalid_requests(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let id = runtime.create(&fixture.container_spec("b")).await.unwrap();
@@ -161,7 +161,8 @@ async fn check_invalid_requests(fixture: &Fixture) {
     fixture.remove_containers().await;
 }
 
-/// Images are found by name, loaded, saved, and removed unless in use.
+/// Checks that images can be found by name, loaded and saved, and can be removed unless they are in
+/// use.
 async fn check_image_operations(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     assert_eq!(runtime.image("skiff/none:1").await.unwrap(), None);
@@ -187,7 +188,7 @@ async fn check_image_operations(fixture: &Fixture) {
     assert_eq!(runtime.image(IMAGE).await.unwrap(), None);
 }
 
-/// The user of a container, set explicitly or by the image.
+/// Checks which user a container runs as, if the spec sets the user and if the image decides.
 async fn check_container_users(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let explicit = User { uid: 7, gid: 8, groups: vec![8, 9] };
@@ -234,7 +235,8 @@ async fn docker_passes_the_contract_tests() {
     fixture.remove_containers().await;
 }
 
-/// An attach ends whether it began before or after the container's exit.
+/// Checks that the output stream of an attach session closes, whether the session began before or
+/// after the container's exit.
 async fn check_attach_closes_on_exit(fixture: &Fixture, tty: bool) {
     let runtime = fixture.runtime.as_ref();
     let spec =
@@ -250,7 +252,8 @@ async fn check_attach_closes_on_exit(fixture: &Fixture, tty: bool) {
     }
 }
 
-/// Docker itself has no statistics for a container in a sandbox's network.
+/// Checks that resource usage is reported for a container that has joined a sandbox's network.
+/// Docker itself has no statistics for such a container.
 async fn check_stats_in_sandbox_network(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let sandbox = runtime.create(&fixture.container_spec("sandbox")).await.unwrap();
@@ -265,7 +268,7 @@ async fn check_stats_in_sandbox_network(fixture: &Fixture) {
     assert!(used.cpu_nanos > 0 && used.memory_usage_bytes > 0 && used.processes > 0, "{used:?}");
 }
 
-/// Reads a file of a container that was never started.
+/// Checks that a file can be read from a container that was never started.
 async fn check_reading_files(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let id = runtime.create(&fixture.container_spec("g")).await.unwrap();
@@ -275,7 +278,8 @@ async fn check_reading_files(fixture: &Fixture) {
     fixture.remove_containers().await;
 }
 
-/// Starting a missing program fails, and the container's state has the error.
+/// Checks that a container with a missing executable fails to start, and that its state contains
+/// the error.
 async fn check_failed_start(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let spec = ContainerSpec { entrypoint: vec!["/none".into()], ..fixture.container_spec("d") };

@@ -1,7 +1,8 @@
-//! Properties of the engine's process: its namespaces and capabilities.
+//! Finds out the namespaces and capabilities of the Docker Engine's process.
 //!
-//! The peer credentials of its socket identify the process. With socket activation that
-//! is process 1, whose namespaces and capabilities equal the engine's.
+//! The process is identified by the peer credentials of Docker's socket. If systemd opens that
+//! socket (socket activation), the credentials identify process 1 instead, which has the same
+//! namespaces and capabilities as Docker.
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
@@ -9,18 +10,21 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
-/// The capability to lower a process's out-of-memory score, and to raise its hard limits.
+/// The Linux capability that lets a process lower its out-of-memory score and raise its hard
+/// resource limits.
 const CAP_SYS_RESOURCE: u32 = 24;
 
-/// The process behind the engine's socket; `None` if unknown.
+/// Returns the id of the process that listens on Docker's socket, or `None` if the id cannot be
+/// found out.
 pub fn process(socket: &Path) -> Option<i32> {
     let stream = UnixStream::connect(socket).ok()?;
     let pid = getsockopt(&stream, PeerCredentials).ok()?.pid();
     (pid > 0).then_some(pid)
 }
 
-/// The agent's network namespace, if the engine runs in another one. Pods with
-/// `hostNetwork` then join it by this path.
+/// Returns the path of the agent's network namespace if Docker runs in a different network
+/// namespace. Pods with `hostNetwork` must then join the agent's namespace by this path. `engine`
+/// is Docker's process id.
 pub fn foreign_netns(engine: Option<i32>) -> Option<PathBuf> {
     let inode = |path: String| std::fs::metadata(path).map(|meta| meta.ino()).ok();
     let agent_netns = inode("/proc/self/ns/net".into())?;
@@ -29,8 +33,8 @@ pub fn foreign_netns(engine: Option<i32>) -> Option<PathBuf> {
         .then(|| PathBuf::from(format!("/proc/{}/ns/net", std::process::id())))
 }
 
-/// The lowest out-of-memory score that the engine may set. An engine in a container
-/// often may not go below its own.
+/// Returns the lowest out-of-memory score that Docker may give a container. If Docker itself runs
+/// in a container, it often may not set a score below its own score.
 pub fn least_oom_score(engine: Option<i32>) -> i64 {
     let proc_entry = engine.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
     let Ok(status) = std::fs::read_to_string(format!("/proc/{proc_entry}/status")) else {
@@ -43,14 +47,16 @@ pub fn least_oom_score(engine: Option<i32>) -> i64 {
     engine_score.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Whether Docker can enforce AppArmor profiles. It needs the kernel's interface for them, which
-/// a container lacks.
+/// Returns whether Docker can enforce AppArmor profiles. Docker needs the kernel's AppArmor
+/// interface for this, which is not available inside a container.
 pub fn enforces_app_armor() -> bool {
     let switch = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled");
     switch.is_ok_and(|text| text.trim() == "Y")
         && Path::new("/sys/kernel/security/apparmor").exists()
 }
 
+/// Returns whether `status`, the text of `/proc/PID/status`, shows the capability
+/// `CAP_SYS_RESOURCE`.
 pub(super) fn has_cap_sys_resource(status: &str) -> bool {
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let bits =

@@ -1,7 +1,7 @@
-//! Finds out whether the program behind Docker's socket can run a node's pods.
+//! Checks whether the container engine behind Docker's socket can run a node's pods.
 //!
-//! The agent and the engine must see the same files and processes: the engine mounts the
-//! agent's files, and the agent enters the network namespaces of the engine's processes.
+//! The agent and the engine must see the same files and processes. The engine mounts the agent's
+//! files into containers, and the agent enters the network namespaces of the engine's processes.
 
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
@@ -13,42 +13,44 @@ use skiff_api::untyped::items;
 
 use super::ApiVersion;
 
-/// Time-out for each answer.
+/// The longest wait for each response from Docker.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Places for data that a snap shares with the machine.
+/// The data directories of the host that Docker can see if it is installed as a snap package.
 const DIRS_VISIBLE_TO_SNAP: [&str; 7] =
     ["/home", "/root", "/mnt", "/media", "/run", "/var/snap", "/var/tmp"];
 
-/// An engine that runs pods.
+/// The description of a container engine that is able to run pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Engine {
-    /// Its release, such as `28.5.2`.
+    /// The engine's release number, such as `28.5.2`.
     pub version: String,
-    /// Its answer to `/info`.
+    /// The engine's response to `GET /info`.
     pub info: Value,
-    /// Set if some pods cannot run on it.
+    /// A warning if some kinds of pods cannot run on this engine.
     pub warning: Option<Unfit>,
 }
 
-/// The reason that pods cannot run.
+/// The reason why a container engine cannot run some or all pods, with advice for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}; {cure}")]
 pub struct Unfit {
-    /// The cause.
+    /// The description of the problem.
     pub message: String,
-    /// The way out.
+    /// Advice on how the user can fix the problem.
     pub cure: String,
 }
 
-/// Asks the engine at `socket` about itself, for a node with its files in `data_dir`. Blocks.
+/// Queries the engine at `socket`, and checks that it can run the pods of a node whose files are in
+/// `data_dir`. This function blocks.
 pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
     let query =
         |path: &str| get_json(socket, path).map_err(|error| explain_request_error(socket, &error));
     let version = query("/version")?;
     let info = query(&choose_api_version(&version).path("/info"))?;
-    // The engine gets the path as it is given, so it must see both ends of a link.
+    // `data_dir` may be a symbolic link, and the engine receives the path unresolved. So the engine
+    // must be able to see both the link and its target.
     let given = std::path::absolute(data_dir).unwrap_or_default();
     check_engine_suitability(socket, &given, &version, info.clone())?;
     let mut engine =
@@ -65,7 +67,8 @@ pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
     Ok(engine)
 }
 
-/// The API version for requests to the engine at `socket`. Blocks.
+/// Queries the engine at `socket`, and returns the API version to use in requests to it. This
+/// function blocks.
 pub fn negotiate(socket: &Path) -> Result<ApiVersion, Unfit> {
     Ok(choose_api_version(
         &get_json(socket, "/version").map_err(|error| explain_request_error(socket, &error))?,
@@ -76,6 +79,7 @@ fn choose_api_version(version: &Value) -> ApiVersion {
     ApiVersion::within(version["MinAPIVersion"].as_str(), version["ApiVersion"].as_str())
 }
 
+/// Decides from the engine's `/version` and `/info` responses whether it can run pods.
 fn check_engine_suitability(
     socket: &Path,
     data_dir: &Path,
@@ -146,7 +150,8 @@ fn explain_request_error(socket: &Path, error: &io::Error) -> Unfit {
     Unfit { message, cure: cure.to_owned() }
 }
 
-/// With HTTP/1.0 the body has no chunks and ends with the connection.
+/// Sends a GET request to Docker and parses the JSON response. The request uses HTTP/1.0, so that
+/// the body is not chunked and ends when the connection closes.
 fn get_json(socket: &Path, path: &str) -> io::Result<Value> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;

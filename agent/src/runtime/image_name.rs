@@ -1,17 +1,17 @@
-//! Normalizes image names.
+//! Converts image names into a form in which they can be compared.
 //!
-//! Docker returns the short form: `redis:7` for `docker.io/library/redis:7`, and
-//! `redis@sha256:…` for `redis:7@sha256:…`. Names are compared in canonical form, with
-//! all parts.
+//! Docker returns a short form of each name: `redis:7` for `docker.io/library/redis:7`, and
+//! `redis@sha256:…` for `redis:7@sha256:…`. Skiff compares names in their canonical form, in which
+//! no part is left out.
 
-/// Registry of images whose name has none.
+/// The registry that is used if an image name does not specify a registry.
 pub const DOCKER_HUB: &str = "docker.io";
 
-/// Docker Hub's host in old image names.
+/// An older host name of Docker Hub that some image names still use.
 const OLD_DOCKER_HUB_HOST: &str = "index.docker.io";
 
-/// The canonical form of a name: with registry, and with either a tag or a digest.
-/// Other text, such as an image id, is unchanged.
+/// Returns the canonical form of an image name, which has a registry and either a tag or a digest.
+/// An image id is returned unchanged.
 pub fn canonical(name: &str) -> String {
     if name.starts_with("sha256:") {
         return name.to_owned();
@@ -31,19 +31,19 @@ pub fn canonical(name: &str) -> String {
     format!("{registry}/{library}{path}{version}")
 }
 
-/// The short form of a name, as Docker displays it.
+/// Returns the short form of an image name, as Docker displays it.
 pub fn familiar(name: &str) -> String {
     let full = canonical(name);
     let hub = full.strip_prefix("docker.io/").unwrap_or(&full);
     hub.strip_prefix("library/").unwrap_or(hub).to_owned()
 }
 
-/// The registry of a name, by default Docker Hub.
+/// Returns the registry of an image name. The default is Docker Hub.
 pub fn registry(name: &str) -> &str {
     split_registry(name).0.unwrap_or(DOCKER_HUB)
 }
 
-/// Splits a name without digest into repository and tag.
+/// Splits an image name that has no digest into its repository and its tag.
 pub fn split_tag(name: &str) -> (&str, Option<&str>) {
     match name.rsplit_once(':') {
         Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
@@ -51,7 +51,8 @@ pub fn split_tag(name: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Splits off the registry: a first part with a dot or port, or `localhost`.
+/// Splits an image name into its registry, if it has one, and the rest. The part before the first
+/// slash is a registry if it contains a dot or a port, or is `localhost`.
 pub fn split_registry(name: &str) -> (Option<&str>, &str) {
     match name.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => {

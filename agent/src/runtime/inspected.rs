@@ -1,7 +1,8 @@
-//! Keeps what Docker's answers have shown of a node's containers.
+//! Caches what Docker's inspect calls have reported about this node's containers.
 //!
-//! The agent inspects each container when it starts, ends or is adopted. So metrics and the links
-//! to logs need no call of their own, and metrics work while Docker hangs.
+//! The agent inspects each container anyway when the container starts, exits or is adopted. With
+//! this cache, the metrics and the symbolic links to log files need no extra calls to Docker. The
+//! metrics also keep working while Docker hangs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,9 +16,9 @@ use super::{Container, State, processes::process_exists};
 use crate::blocking;
 use crate::layout::{Layout, logs};
 
-/// The containers of one node.
+/// A cache of the containers of one node, filled from the results of inspect calls.
 pub(super) struct ContainerCache {
-    /// The labels that all of them have.
+    /// The labels that every container of this node has.
     pub(super) node_labels: BTreeMap<String, String>,
     layout: Layout,
     state: Mutex<ContainerCacheState>,
@@ -25,11 +26,12 @@ pub(super) struct ContainerCache {
 
 #[derive(Default)]
 struct ContainerCacheState {
-    /// By id, with only the labels that name them, and the handler of a sandbox.
+    /// The running containers, by id. Each keeps only the labels that identify it, and a sandbox
+    /// also keeps its RuntimeClass handler.
     running: BTreeMap<String, Container>,
-    /// Ids of those whose logs have links.
+    /// The ids of the containers whose log files have symbolic links.
     ids_with_log_links: BTreeSet<String>,
-    /// Whether all containers were listed once.
+    /// Whether all containers have been listed at least once, so that the cache lacks none.
     is_complete: bool,
     logs_dir: Option<PathBuf>,
 }
@@ -39,7 +41,8 @@ impl ContainerCache {
         Self { node_labels, layout, state: Mutex::default() }
     }
 
-    /// Takes in an inspected container, whose log file is `log`.
+    /// Updates the cache with a container that was just inspected, and creates the links to its log
+    /// file `log`.
     pub(super) async fn record_container(&self, container: &Container, log: PathBuf) {
         let is_ours =
             self.node_labels.iter().all(|(key, value)| container.label(key) == value.as_str());
@@ -73,7 +76,7 @@ impl ContainerCache {
         }
     }
 
-    /// Forgets a container that no longer exists.
+    /// Removes a container that no longer exists from the cache, and removes the links to its log.
     pub(super) async fn remove_container(&self, id: &str) {
         self.state.lock().running.remove(id);
         let has_links = self.state.lock().ids_with_log_links.remove(id);
@@ -82,12 +85,14 @@ impl ContainerCache {
         }
     }
 
-    /// Ends a list of all containers, and forgets those that were removed unnoticed.
+    /// Marks the cache as complete after all containers were listed. Also drops the containers that
+    /// were removed without the agent noticing.
     pub(super) async fn finish_listing(&self) {
         {
             let mut state = self.state.lock();
             state.is_complete = true;
-            // The list itself may lack one that started meanwhile.
+            // Check each container's process instead of comparing with the list, because the list
+            // may lack a container that has started in the meantime.
             state
                 .running
                 .retain(|_, container| matches!(container.state, State::Running { pid, .. } if process_exists(pid)));
@@ -95,13 +100,13 @@ impl ContainerCache {
         self.update_log_links(logs::prune_log_links).await;
     }
 
-    /// The running containers; `None` before the first list.
+    /// Returns the running containers, or `None` if the containers have not been listed yet.
     pub(super) fn running_containers(&self) -> Option<Vec<Container>> {
         let state = self.state.lock();
         state.is_complete.then(|| state.running.values().cloned().collect())
     }
 
-    /// One running container.
+    /// Returns the container with this id if it is running.
     pub(super) fn running_container(&self, id: &str) -> Option<Container> {
         self.state.lock().running.get(id).cloned()
     }
@@ -110,7 +115,8 @@ impl ContainerCache {
         self.state.lock().logs_dir.clone()
     }
 
-    /// A pod runs without its links too, as on a full disk.
+    /// Applies `change` to the symbolic links to log files. A failure, for example on a full disk,
+    /// is only logged, because a pod can run without these links.
     async fn update_log_links(
         &self,
         change: impl FnOnce(&Layout) -> io::Result<()> + Send + 'static,

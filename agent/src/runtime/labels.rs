@@ -1,8 +1,8 @@
-//! Container labels that identify the pod and its state.
+//! The labels that the agent puts on Docker containers to record their pod and their state.
 
 use std::collections::{BTreeMap, HashMap};
 
-/// The installation on this machine; see [`crate::instance`].
+/// The label that identifies the Skiff installation on this machine. See [`crate::instance`].
 pub const INSTANCE: &str = "skiff.instance";
 /// The node's name.
 pub const NODE: &str = "skiff.node";
@@ -14,50 +14,59 @@ pub const POD_NAME: &str = "skiff.pod.name";
 pub const POD_UID: &str = "skiff.pod.uid";
 /// The container's name in the pod, or [`SANDBOX`].
 pub const CONTAINER: &str = "skiff.container";
-/// Number of earlier containers with this name in the pod.
+/// The label with the number of earlier containers that had this name in the pod.
 pub const ATTEMPT: &str = "skiff.attempt";
-/// Number of consecutive restarts, reset after ten minutes of running.
+/// The label with the number of consecutive restarts. The count is reset once the container has run
+/// for ten minutes.
 pub const CRASHES: &str = "skiff.crashes";
-/// The delays between restarts: [`STEADY`], or empty for those of Kubernetes.
+/// The label that selects the delays between restarts. Its value is [`STEADY`], or empty for
+/// Kubernetes' usual back-off.
 pub const BACK_OFF: &str = "skiff.back-off";
-/// Value of [`BACK_OFF`] for a container that many others wait for.
+/// The value of [`BACK_OFF`] for a container whose restart delay must not grow. It is used for a
+/// container that many other containers depend on, such as the mesh proxy.
 pub const STEADY: &str = "steady";
-/// Number of the sandbox that the container joined.
+/// The label with the attempt number of the sandbox that the container joined.
 pub const SANDBOX_ATTEMPT: &str = "skiff.sandbox-attempt";
-/// Hash of the container's spec.
+/// The label with a hash of the container's spec.
 pub const SPEC_HASH: &str = "skiff.spec-hash";
 
-/// The devices of all containers of the pod, as JSON; see [`crate::devices`].
+/// The label that lists, as JSON, the devices of all containers of the pod. See [`crate::devices`].
 pub const DEVICES: &str = "skiff.devices";
 
-/// Prefix of the labels that the OCI runtime gets as annotations.
+/// Labels with this prefix are passed to the OCI runtime as annotations.
 pub(crate) const ANNOTATION_PREFIX: &str = "skiff.annotation.";
 
-/// The image reference in the container's status. The image may be retagged later.
+/// The label with the image reference to show in the container's status. The reference is saved
+/// because the image's tags may change later.
 pub const IMAGE: &str = "skiff.image";
 
-/// The image that the container was created from; see [`is_copy`].
+/// The label with the image that the container was created from. It helps to recognize a copy that
+/// a user made with `docker commit`.
 pub(super) const CREATED_FROM: &str = "skiff.created-from";
 
-/// Seconds that the container gets to stop when the runtime shuts down.
+/// The label with the number of seconds that the container gets to exit when Docker itself shuts
+/// down.
 pub(crate) const STOP_TIMEOUT: &str = "skiff.stop-timeout";
 
-/// The handler of the pod's RuntimeClass, on its sandbox.
+/// The label on a sandbox that contains the handler of the pod's RuntimeClass.
 pub const HANDLER: &str = "skiff.handler";
 
-/// Value of [`CONTAINER`] for the container that holds a pod's namespaces. A
-/// slash cannot occur in a container's name.
+/// The value of [`CONTAINER`] for the sandbox, which keeps a pod's namespaces alive. It cannot be
+/// confused with a real container name, because those never contain a slash.
 pub const SANDBOX: &str = "/sandbox";
 
-/// Whether the runtime of a [`HANDLER`] keeps sockets and packets from the node's kernel.
+/// Returns whether the OCI runtime `handler`, such as gVisor or Kata, has its own network stack.
+/// Such a stack hides the pod's sockets and packets from the node's kernel.
 pub(crate) fn has_own_network_stack(handler: &str) -> bool {
     ["runsc", "gvisor", "kata"].iter().any(|name| handler.contains(name))
 }
 
-/// Whether a container has only inherited its labels, through an image from `docker commit`.
+/// Returns whether a container is a user's copy, which only inherited Skiff's labels from an image
+/// made with `docker commit`.
 ///
-/// A copy has neither the name nor the image that the labels describe. An original may lack one:
-/// users rename containers, and released agents wrote no [`CREATED_FROM`].
+/// A copy has neither the name nor the image that its labels describe. An original container may
+/// fail one of these two checks, because users can rename containers, and older agents did not
+/// write the label [`CREATED_FROM`].
 pub(super) fn has_only_inherited_labels(
     name: &str,
     image: &str,
@@ -72,12 +81,12 @@ pub(super) fn has_only_inherited_labels(
     !has_expected_name && label(CREATED_FROM).is_none_or(|original| original != image)
 }
 
-/// Labels of all containers of one agent.
+/// Returns the labels that all containers of one agent have.
 pub fn of_node(instance: &str, node: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(INSTANCE.into(), instance.into()), (NODE.into(), node.into())])
 }
 
-/// Labels of all attempts of one container.
+/// Returns the labels that one container of a pod keeps across all its restarts.
 pub fn of_container(
     instance: &str,
     node: &str,

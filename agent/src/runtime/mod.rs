@@ -1,11 +1,14 @@
-//! Container runtime behind one trait.
+//! Defines the interface between the agent and the container runtime.
 //!
-//! [`Runtime`] manages containers and images; it does not know pods. The labels in
-//! [`labels`] assign a container to a pod; [`crate::pod`] writes them and reads them
-//! back after a restart.
+//! The agent does not run containers itself. It tells a *container runtime* to do so, and Skiff
+//! uses Docker for that. All calls go through one trait, [`Runtime`], so that the agent's tests can
+//! run without Docker.
 //!
-//! Two implementations pass the same tests (`conformance`): [`docker::Docker`]
-//! and the in-memory [`fake::FakeRuntime`], on which the tests of the agent run.
+//! The runtime knows only containers and images, not pods. So [`crate::pod`] gives each container
+//! the [`labels`] that identify its pod, and reads them back after the agent restarts.
+//!
+//! There are two implementations: [`docker::Docker`], and the in-memory [`fake::FakeRuntime`] for
+//! tests. Both pass the same tests in `conformance`.
 
 mod api_version;
 pub(crate) mod cgroups;
@@ -44,22 +47,23 @@ pub use streams::{
     AttachOptions, ExecOptions, LogOptions, Output, Session, Terminal, TerminalSize,
 };
 
-/// Result of a call to the runtime.
+/// The result of a call to the container runtime.
 pub type Result<T> = std::result::Result<T, RuntimeError>;
 
-/// Exit code of a container that SIGKILL has ended.
+/// The exit code of a container that was killed by SIGKILL: 128 plus the signal's number, 9.
 pub(crate) const SIGKILL_EXIT_CODE: i32 = 137;
 
-/// Errors of the runtime.
+/// The ways in which a call to the container runtime can fail.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RuntimeError {
     /// The container, image or exec session does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The name is in use, or the container's state does not allow this.
+    /// The container's name is already in use, or the container's state does not allow the
+    /// operation.
     #[error("{0}")]
     Conflict(String),
-    /// The runtime rejected the request, with this message.
+    /// The runtime rejected the request. The string is the runtime's error message.
     #[error("{0}")]
     Refused(String),
     /// The runtime is down, restarting or hanging.
@@ -68,7 +72,7 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
-    /// The message without the description of the error's type.
+    /// Returns the error's message without a prefix such as "container runtime is down".
     pub fn reason(&self) -> &str {
         match self {
             Self::NotFound(text)
@@ -79,25 +83,29 @@ impl RuntimeError {
     }
 }
 
-/// Containers and images of one machine.
+/// A container runtime, which manages the containers and images of one machine.
 ///
-/// Every call may be repeated; `stop`, `kill` and `remove` succeed if the container is
-/// already in that state. Dropping a call leaves the container in its state at that
-/// time.
+/// Every call is safe to repeat: `stop`, `kill` and `remove` succeed if the container is already
+/// stopped or removed. If the future of a call is dropped, nothing is undone, and the container
+/// keeps the state that it has reached.
 #[async_trait]
 pub trait Runtime: Send + Sync + 'static {
-    /// Name and version, such as `docker` and `20.10.24`.
+    /// Returns the runtime's name and version, such as `docker` and `20.10.24`, and facts about its
+    /// machine.
     async fn version(&self) -> Result<Version>;
 
-    /// Version of runc, such as `1.3.2`; empty if the engine does not name it.
+    /// Returns the version of runc, such as `1.3.2`. The result is empty if the runtime does not
+    /// report that version.
     async fn runc_version(&self) -> Result<String>;
 
-    /// Whether containers without a seccomp profile are to get the runtime's.
+    /// Whether a container that specifies no seccomp profile should get the runtime's default
+    /// profile.
     fn seccomp_default(&self) -> bool {
         true
     }
 
-    /// Whether containers get runc and the built-in seccomp filter, not an administrator's choice.
+    /// Whether the runtime uses runc and its built-in seccomp filter by default. This is `false` if
+    /// an administrator has configured another OCI runtime or another filter.
     async fn has_stock_seccomp(&self) -> Result<bool> {
         Ok(false)
     }
@@ -107,71 +115,79 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Ids of all containers with all these labels, running or not.
+    /// Returns the ids of all containers that have all of these labels, whether they are running or
+    /// not.
     async fn ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>>;
 
-    /// The same containers with their details.
+    /// Returns the details of all containers that have all of these labels, whether they are
+    /// running or not.
     async fn list(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>>;
 
-    /// The running ones among them, with at least the labels that name them. The answer may
-    /// come from memory.
+    /// Returns the running containers that have all of these labels.
+    ///
+    /// The result may come from a cache. Its containers may then have only the labels that identify
+    /// them.
     async fn running(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
         let containers = self.list(labels).await?;
         Ok(containers.into_iter().filter(Container::is_running).collect())
     }
 
-    /// The directory below which containers have their log files, once one has started.
+    /// Returns the directory below which the runtime keeps the containers' log files. It is `None`
+    /// until a container has started.
     fn logs_dir(&self) -> Option<PathBuf> {
         None
     }
 
-    /// Ids of images that have containers of any owner.
+    /// Returns the ids of all images that a container uses, including containers that do not belong
+    /// to Skiff.
     async fn images_in_use(&self) -> Result<BTreeSet<String>>;
 
-    /// One container, by id or name.
+    /// Returns the details of one container. `id` can also be the container's name.
     async fn inspect(&self, id: &str) -> Result<Container>;
 
-    /// Creates a container and returns its id. `Conflict` if the name is in use,
-    /// `NotFound` if the image is missing.
+    /// Creates a container and returns its id. Fails with `Conflict` if the container's name is in
+    /// use, and with `NotFound` if its image is missing.
     async fn create(&self, spec: &ContainerSpec) -> Result<String>;
 
-    /// Starts a created container.
+    /// Starts a container that was created with `create`.
     async fn start(&self, id: &str) -> Result<()>;
 
-    /// Sends the stop signal, waits up to `grace` and kills. Returns when the
-    /// container has stopped.
+    /// Sends the stop signal to a container, and kills the container if it has not exited after
+    /// `grace`. Returns when the container has stopped.
     async fn stop(&self, id: &str, grace: Duration) -> Result<()>;
 
-    /// Sends a signal, such as `SIGTERM`.
+    /// Sends a signal, such as `SIGTERM`, to a container.
     async fn kill(&self, id: &str, signal: &str) -> Result<()>;
 
-    /// Kills the first process of a running container and waits until it ended. Only
-    /// for containers of Skiff's own image. This makes the removal cheaper; errors are
-    /// left to it.
+    /// Kills the first process of a running container, and waits until the process has exited. This
+    /// makes the following `remove` cheaper. Errors are ignored, because `remove` kills the
+    /// container in any case.
+    ///
+    /// Use this only for containers that run Skiff's own image, such as sandboxes.
     async fn kill_now(&self, container: &Container);
 
-    /// Kills and removes a container with its anonymous volumes.
+    /// Kills a container if it is running, and removes it together with its anonymous volumes.
     async fn remove(&self, id: &str) -> Result<()>;
 
-    /// Changes the limits of a running container.
+    /// Changes the resource limits of a running container.
     async fn update(&self, id: &str, limits: &Limits) -> Result<()>;
 
     /// Removes the CPU limit of a running container.
     async fn lift_cpu_limit(&self, id: &str) -> Result<()>;
 
-    /// A local image by name, digest or id; `None` if it is missing. Never contacts a
-    /// registry.
+    /// Finds an image on this machine by its name, digest or id. Returns `None` if the image is
+    /// missing. This never contacts a registry.
     async fn image(&self, name: &str) -> Result<Option<Image>>;
 
-    /// The paths that a local image declares with `VOLUME`, in the image's spelling.
+    /// Returns the paths that a local image declares with `VOLUME`. The paths are not normalized.
     async fn declared_volumes(&self, _image: &str) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
-    /// All local images.
+    /// Lists all images on this machine.
     async fn images(&self) -> Result<Vec<Image>>;
 
-    /// Pulls an image from its registry and reports progress to `told`.
+    /// Pulls an image from its registry, and reports the progress to `on_progress`.
     async fn pull(
         &self,
         name: &str,
@@ -179,167 +195,176 @@ pub trait Runtime: Send + Sync + 'static {
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Image>;
 
-    /// Loads images from a tar stream in the format of `docker save`. Returns their
-    /// names.
+    /// Loads images from a tar stream in the format of `docker save`. Returns the names of the
+    /// loaded images.
     async fn load_stream(&self, tar: Tar) -> Result<Vec<String>>;
 
-    /// Loads images from a tar in memory.
+    /// Loads images from a tar archive that is completely in memory.
     async fn load(&self, tar: Bytes) -> Result<()> {
         let single_chunk = futures::stream::iter([Ok(tar)]);
         self.load_stream(Box::pin(single_chunk)).await?;
         Ok(())
     }
 
-    /// An image in the format of `docker save`. `NotFound` may also be the stream's
-    /// first item.
+    /// Exports an image as a tar stream in the format of `docker save`. If the image is missing,
+    /// either this call or the stream's first item fails with `NotFound`.
     async fn save(&self, name: &str) -> Result<Tar>;
 
     /// Removes an image by name or id.
     async fn remove_image(&self, name: &str) -> Result<()>;
 
-    /// The container's output, oldest first.
+    /// Returns the container's log as a stream, with the oldest output first.
     async fn logs(
         &self,
         id: &str,
         options: &LogOptions,
     ) -> Result<BoxStream<'static, Result<Output>>>;
 
-    /// Runs a command in a running container.
+    /// Starts a command in a running container. Returns the exec session, which carries the
+    /// command's input and output.
     async fn exec(&self, id: &str, options: &ExecOptions) -> Result<Session>;
 
-    /// The exit code of an exec session, `None` while it runs.
+    /// Returns the exit code of an exec session's command, or `None` while the command is running.
     async fn exec_exit_code(&self, session: &str) -> Result<Option<i64>>;
 
-    /// Waits for the end of a session's process, whose output may still be unread.
-    /// Returns early if the runtime cannot tell.
+    /// Waits until the process of an exec or attach session has exited. Some of its output may
+    /// still be unread at that time. Returns early if the runtime cannot observe the process.
     async fn process_ended(&self, _terminal: &Terminal) {}
 
-    /// Waits until the process of a new exec session has run for `limit`, and returns whether it
-    /// still runs. The time that the runtime needs to start it does not count.
+    /// Waits until the process of a new exec session has run for `limit`, and returns whether the
+    /// process is still running. The time that the runtime needs to start the process does not
+    /// count.
     async fn exec_outlasts(&self, _session: &str, limit: Duration) -> Result<bool> {
         tokio::time::sleep(limit).await;
         Ok(true)
     }
 
-    /// Kills the process of an abandoned exec session.
+    /// Kills the process of an exec session whose result nobody waits for any more.
     async fn end_exec(&self, session: &str) -> Result<()>;
 
-    /// Attaches to a running container's first process. The output ends with the container,
-    /// even if that has just exited.
+    /// Attaches to the input and output of a running container's first process. The output stream
+    /// ends when the container exits, even if the container exited just before this call.
     async fn attach(&self, id: &str, options: &AttachOptions) -> Result<Session>;
 
-    /// Sets the size of a terminal.
+    /// Sets the width and height of a session's terminal.
     async fn resize(&self, terminal: &Terminal, size: TerminalSize) -> Result<()>;
 
-    /// State changes of containers with all these labels, from now on. The stream ends
-    /// or yields an error when the runtime goes down. List containers after each
-    /// subscription, so that no change is missed.
+    /// Subscribes to the future state changes of all containers that have all of these labels.
+    ///
+    /// If the runtime goes down, the stream ends or yields an error. After each subscription, the
+    /// caller should list the containers, so that it misses no change.
     async fn events(
         &self,
         labels: &BTreeMap<String, String>,
     ) -> Result<BoxStream<'static, Result<Event>>>;
 
-    /// Resource use of a running container.
+    /// Returns the CPU time, the memory and the number of processes that a running container uses.
     async fn stats(&self, id: &str) -> Result<Stats>;
 
-    /// Further counters of a running container.
+    /// Returns the counters of a running container that `stats` does not include.
     async fn details(&self, _id: &str) -> Result<Details> {
         Ok(Details::default())
     }
 
-    /// Disk use of a container. Expensive: the runtime counts its files.
+    /// Returns the disk usage of a container. This call is expensive, because the runtime adds up
+    /// the sizes of the container's files.
     async fn disk_use(&self, id: &str) -> Result<DiskUse>;
 
-    /// The volumes that the runtime has made for the `VOLUME`s of a container's image: the path in
-    /// the container, and the directory on the host. A new one has the image's files.
+    /// Lists the anonymous volumes that the runtime has created for the `VOLUME`s of a container's
+    /// image. Each pair contains the path in the container and the directory on the host. A new
+    /// anonymous volume contains the files that the image has at that path.
     async fn anonymous_volumes(&self, _id: &str) -> Result<Vec<(String, PathBuf)>> {
         Ok(Vec::new())
     }
 
-    /// The content of a file in a container, running or not; `None` if it is missing.
+    /// Reads a file in a container, whether the container is running or not. Returns `None` if the
+    /// file does not exist.
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>>;
 
-    /// The user of a container's process; `None` if it has ended.
+    /// Returns the user and groups of a container's first process. Returns `None` if they cannot be
+    /// found out, for example because the process has exited.
     async fn user(&self, container: &Container) -> Option<User>;
 }
 
-/// Progress of a pull in bytes.
+/// The progress of an image pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// Bytes transferred.
+    /// The number of bytes that have been received so far.
     pub came: u64,
-    /// Total size as far as known.
+    /// The total number of bytes to receive, as far as it is known yet.
     pub all: u64,
 }
 
-/// A tar stream of images.
+/// A stream with the bytes of a tar archive that contains images.
 pub type Tar = BoxStream<'static, Result<Bytes>>;
 
-/// The runtime's own name and versions.
+/// The name and version of the container runtime, and the facts that it reports about its machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// `docker` or `hollow`.
+    /// The runtime's name: `docker`, or `hollow` on a simulated node.
     pub name: String,
-    /// Version of the engine.
+    /// The runtime's version, such as `20.10.24`.
     pub version: String,
-    /// Kernel, as the engine reports it.
+    /// The version of the kernel, as the runtime reports it.
     pub kernel: String,
-    /// Operating system image, such as `Debian GNU/Linux 12 (bookworm)`.
+    /// The name of the operating system, such as `Debian GNU/Linux 12 (bookworm)`.
     pub os_image: String,
-    /// Directory with images and container layers.
+    /// The directory in which the runtime stores images and the containers' writable layers.
     pub root_dir: String,
-    /// The devices that it knows by name, as `vendor.com/class=name`.
+    /// The names of the CDI devices that the runtime knows, in the form `vendor.com/class=name`.
     pub devices: Vec<String>,
-    /// The engine's cgroup driver; `None` if the agent cannot change its cgroups.
+    /// The runtime's cgroup driver, or `None` if the agent cannot change the runtime's cgroups.
     pub cgroup_driver: Option<CgroupDriver>,
 }
 
-/// Cgroup driver of the engine.
+/// The way in which the container runtime creates cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CgroupDriver {
-    /// The engine creates cgroup directories.
+    /// The runtime creates the cgroup directories itself.
     Cgroupfs,
-    /// systemd creates cgroups at the engine's request.
+    /// The runtime tells systemd to create the cgroups.
     Systemd,
 }
 
-/// A container's details.
+/// A container as the runtime reports it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Container {
-    /// Its id.
+    /// The id that the runtime has given to the container.
     pub id: String,
-    /// Its name.
+    /// The container's name in the runtime. This is not its name in the pod's spec.
     pub name: String,
-    /// Its labels.
+    /// The container's labels in the runtime, which identify its pod.
     pub labels: BTreeMap<String, String>,
-    /// The image name it was created from.
+    /// The name of the image from which the container was created.
     pub image: String,
-    /// The id of that image, `sha256:…`.
+    /// The id of the container's image, in the form `sha256:…`.
     pub image_id: String,
-    /// Creation time.
+    /// The time at which the container was created.
     pub created: Timestamp,
-    /// Its state.
+    /// Whether the container is only created, is running, or has exited.
     pub state: State,
-    /// The enforced limits.
+    /// The resource limits that the runtime enforces for the container.
     pub limits: Limits,
-    /// The user of its first process, if its spec has numeric ids.
+    /// The user of the container's first process, or `None` unless the container was created with a
+    /// numeric user id and group id.
     pub user: Option<User>,
 }
 
-/// User and groups of a process.
+/// The user and the groups as which a process runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct User {
     /// The user's id.
     pub uid: i64,
     /// The id of the primary group.
     pub gid: i64,
-    /// Ids of all groups.
+    /// The ids of all groups of the process, including the primary group.
     pub groups: Vec<i64>,
 }
 
 impl User {
-    /// Parses `UID:GID`, with supplementary groups; `None` without both numbers,
-    /// because then the image decides.
+    /// Builds a `User` from a string in the form `UID:GID` and from the supplementary groups.
+    /// Returns `None` unless the string has both numbers, because the image then decides what is
+    /// missing.
     pub fn told(user: &str, supplementary_groups: &[i64]) -> Option<Self> {
         let (uid, gid) = user.split_once(':')?;
         let uid = uid.parse().ok()?;
@@ -356,120 +381,122 @@ impl User {
 /// The state of a container.
 #[derive(Debug, Clone, PartialEq)]
 pub enum State {
-    /// Created, never started.
+    /// The container was created, but has never been started.
     Created,
-    /// Running.
+    /// The container's first process is running.
     Running {
-        /// Process id of its first process, in the machine's namespace.
+        /// The process id of the container's first process, as the host sees it.
         pid: i32,
-        /// Start time.
+        /// The time at which the container started.
         started: Timestamp,
     },
-    /// Ended or failed to start.
+    /// The container has exited, or has failed to start.
     Exited {
-        /// Exit code; 128 + n for signal n.
+        /// The exit code of the first process. If signal n killed the process, the code is 128 + n.
         exit_code: i32,
-        /// Whether the kernel killed it for lack of memory.
+        /// Whether the kernel killed the container because it ran out of memory.
         oom_killed: bool,
-        /// Error of a failed start, or empty.
+        /// The error message if the container failed to start, and otherwise empty.
         error: String,
-        /// Start time; `None` if it never started.
+        /// The time at which the container started, or `None` if it never started.
         started: Option<Timestamp>,
-        /// End time.
+        /// The time at which the container exited.
         finished: Timestamp,
     },
 }
 
 impl Container {
-    /// Whether its process is running.
+    /// Whether the container's first process is running.
     pub fn is_running(&self) -> bool {
         matches!(self.state, State::Running { .. })
     }
 
-    /// The value of a label; empty if it is missing.
+    /// Returns the value of the container's label `key`, or an empty string if there is no such
+    /// label.
     pub fn label(&self, key: &str) -> &str {
         self.labels.get(key).map_or("", String::as_str)
     }
 }
 
-/// A local image.
+/// An image that is stored on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Image {
-    /// Its id, `sha256:…`.
+    /// The image's id, in the form `sha256:…`.
     pub id: String,
-    /// Names with tags.
+    /// The image's names that have a tag, such as `nginx:1.27`.
     pub tags: Vec<String>,
-    /// Names with digests.
+    /// The image's names that have a digest, such as `nginx@sha256:…`.
     pub digests: Vec<String>,
-    /// Bytes on disk.
+    /// The image's size on disk, in bytes.
     pub size: i64,
-    /// The user; empty for root.
+    /// The user that the image sets with `USER`. An empty string means root.
     pub user: String,
-    /// Whether it has an entrypoint or command.
+    /// Whether the image defines an `ENTRYPOINT` or a `CMD`.
     pub has_command: bool,
-    /// Its entrypoint.
+    /// The image's `ENTRYPOINT`.
     pub entrypoint: Vec<String>,
-    /// Its command.
+    /// The image's `CMD`.
     pub command: Vec<String>,
 }
 
-/// Credentials for a registry.
+/// The credentials for logging in to an image registry.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// User name.
+    /// The user name at the registry.
     pub username: String,
-    /// Password or token.
+    /// The user's password or access token.
     pub password: String,
     /// The registry's address.
     pub registry: String,
 }
 
-/// A change of a container's state.
+/// The runtime's notification that the state of a container has changed. This is not a Kubernetes
+/// Event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The container's id.
     pub id: String,
-    /// Its labels.
+    /// The container's labels, which identify its pod.
     pub labels: BTreeMap<String, String>,
-    /// The type of the change.
+    /// What has happened to the container.
     pub kind: EventKind,
 }
 
-/// Type of a state change.
+/// The kinds of changes to a container that the runtime reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
-    /// Its process started.
+    /// The container's first process has started.
     Started,
-    /// Its process ended.
+    /// The container's first process has exited.
     Died,
-    /// It was removed.
+    /// The container was removed from the runtime.
     Removed,
 }
 
-/// Resource usage at one time.
+/// A container's resource usage at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
-    /// Time of the reading.
+    /// The time at which the values were measured.
     pub at: Timestamp,
-    /// CPU time since the start, in nanoseconds.
+    /// The CPU time that the container has used since its start, in nanoseconds.
     pub cpu_nanos: u64,
-    /// Memory in use without reclaimable cache, in bytes.
+    /// The memory in use, without the cache that the kernel can reclaim, in bytes.
     pub memory_bytes: u64,
-    /// Memory that counts towards the limit, in bytes.
+    /// All memory that counts towards the container's memory limit, in bytes.
     pub memory_usage_bytes: u64,
-    /// Anonymous memory in bytes.
+    /// The anonymous memory, which no file backs, in bytes.
     pub memory_rss_bytes: u64,
-    /// Page cache in bytes.
+    /// The memory that the page cache uses for the container's files, in bytes.
     pub memory_cache_bytes: u64,
-    /// Number of processes and threads.
+    /// The number of processes and threads in the container.
     pub processes: u64,
 }
 
-/// Disk usage of a container without its image, in bytes.
+/// The disk space that a container uses in addition to its image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskUse {
-    /// Size of the writable layer.
+    /// The size of the container's writable layer, in bytes.
     pub layer_bytes: u64,
-    /// Size of its log.
+    /// The size of the container's log, in bytes.
     pub log_bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! Signals and inspects processes of containers.
+//! Kills, inspects and waits for the processes of containers directly, without calling Docker.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -10,12 +10,12 @@ use rustix::process::{self, PidfdFlags, pidfd_open, pidfd_send_signal};
 
 use super::User;
 
-/// Milliseconds to wait for the end of a killed process before Docker removes the
-/// container anyway.
+/// The number of milliseconds to wait for a killed process to exit. After this time, Docker removes
+/// the container anyway.
 const EXIT_TIMEOUT_MILLIS: u16 = 1000;
 
-/// Kills the process `pid` of this container and its process group. Checks that the
-/// process belongs to the container, because the id may have been reused.
+/// Kills the process `pid`, and also its process group if it leads one. Does nothing unless the
+/// process belongs to `container`, because the process id may have been reused.
 pub(super) fn kill_process_and_group(pid: i32, container: &str) -> io::Result<()> {
     if pid <= 1 || !belongs_to_container(pid, container)? {
         return Ok(());
@@ -30,16 +30,17 @@ pub(super) fn kill_process_and_group(pid: i32, container: &str) -> io::Result<()
     Ok(())
 }
 
-/// Kills the first process of this container and waits until it has ended. Checks that
-/// the process belongs to the container.
+/// Kills the container's first process, and waits until it has exited. Does nothing unless the
+/// process belongs to `container`.
 ///
-/// Docker starts another program (`runc kill`) to kill a container, which takes about
-/// as much CPU time as everything the agent does for the end of a pod.
+/// This is cheaper than a request to Docker, which starts a separate process (`runc kill`) to kill
+/// a container. That process takes about as much CPU time as all of the agent's work to stop a pod.
 ///
-/// Blocks for some milliseconds, at most a second.
+/// This function usually blocks for a few milliseconds, and at most for a second.
 pub(super) fn kill_first_process_and_wait(pid: i32, container: &str) -> io::Result<()> {
     let Some(raw) = process::Pid::from_raw(pid) else { return Ok(()) };
-    // The pidfd is opened first, so that the check below applies to the same process.
+    // Open the pidfd before the ownership check, so that the check and the signal apply to the same
+    // process even if its id is reused.
     let process = pidfd_open(raw, PidfdFlags::empty())?;
     if !belongs_to_container(pid, container)? {
         return Ok(());
@@ -57,11 +58,11 @@ pub(crate) fn process_exists(pid: i32) -> bool {
     std::path::Path::new(&format!("/proc/{pid}")).exists()
 }
 
-/// Waits for the end of a process.
+/// Waits until the process `pid` has exited.
 pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
     let Some(raw) = process::Pid::from_raw(pid) else { return Ok(()) };
     let process = pidfd_open(raw, PidfdFlags::empty())?;
-    // Dropping this future closes the pipe, which ends the thread.
+    // If this future is dropped, the pipe closes, which wakes the thread below and lets it exit.
     let (cancelled, _waiting) = io::pipe()?;
     let (ended_tx, ended_rx) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("skiff-exec".to_owned()).spawn(move || {
@@ -73,14 +74,17 @@ pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// User and group ids of the process `pid` of this container.
+/// Returns the user and group ids of the process `pid`. Returns `None` unless the process belongs
+/// to `container`.
 pub(super) fn user_of_process(pid: i32, container: &str) -> Option<User> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    // Checked afterwards: if the process belongs to the container now, it did before.
+    // Check the ownership after reading the status. If the process belongs to the container now, it
+    // also did while the status was read.
     belongs_to_container(pid, container).ok()?.then(|| parse_user(&status)).flatten()
 }
 
-/// Parses the real ids, which come first, from a process's `status`.
+/// Parses the user and groups from the text of `/proc/PID/status`. It takes the real ids, which
+/// come first on the lines `Uid:` and `Gid:`.
 fn parse_user(status: &str) -> Option<User> {
     let ids_on_line = |name: &str| {
         let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
@@ -93,7 +97,7 @@ fn parse_user(status: &str) -> Option<User> {
     })
 }
 
-/// Whether the process is in a cgroup of the container.
+/// Returns whether the process `pid` is in a cgroup of the container with the id `container`.
 fn belongs_to_container(pid: i32, container: &str) -> io::Result<bool> {
     match std::fs::read_to_string(format!("/proc/{pid}/cgroup")) {
         Ok(groups) => Ok(!container.is_empty() && groups.contains(container)),

@@ -1,8 +1,10 @@
-//! Builds the images of the gateway and the lessons from the running program, and loads them.
+//! Builds the images for the gateway and the lessons from the running Skiff binary, and loads them
+//! into the container runtime.
 //!
-//! The image has the program, the shared libraries that it has loaded, and the machine's
-//! CA certificates. Its tag is a hash of their sizes and times, so an upgrade loads a new
-//! image. Files are streamed: the program is larger than the agent's memory budget.
+//! An image contains the binary, the shared libraries that the binary has loaded, and the machine's
+//! CA certificates. The gateway image's tag is a hash of the sizes and modification times of these
+//! files, so a new image is loaded after an upgrade. The files are streamed, because the binary is
+//! larger than the agent's memory budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, c_int, c_void};
@@ -25,24 +27,27 @@ use super::sandbox_image::{
 use super::{Image, Result, Runtime, RuntimeError};
 use crate::blocking;
 
-/// Repository of all images of the program.
+/// The start of the name of every gateway image: its repository and a colon.
 pub(super) const REPOSITORY: &str = "skiff/gateway:";
 
-/// Libraries that glibc before 2.34 loads at the first look-up of a name.
+/// The DNS resolver libraries. Before version 2.34, glibc loads them only when the first host name
+/// is looked up.
 const RESOLVER_LIBRARIES: [&str; 3] = ["libnss_dns.so.2", "libnss_files.so.2", "libresolv.so.2"];
 
-/// CA certificates on Debian, Red Hat and SUSE. The image uses the first path.
+/// The paths of the CA certificate bundle on Debian, Red Hat and SUSE. Inside the image, the bundle
+/// always has the first path.
 const CA_BUNDLES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
 ];
 
-/// Bytes that are sent to the runtime at a time.
+/// The number of bytes that are sent to the container runtime in one chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Tells builds of one version number apart, alike on all machines: a hash of the program's
-/// first page, which has the linker's build ID and the sizes of the segments.
+/// A short id that distinguishes different builds with the same version number. One build has the
+/// same id on all machines. The id is a hash of the binary's first 4 KiB, which contain the
+/// linker's build ID and the sizes of the segments.
 pub(crate) static BUILD_ID: LazyLock<String> = LazyLock::new(|| {
     let mut page = [0; 4096];
     match File::open("/proc/self/exe").and_then(|mut file| file.read_exact(&mut page)) {
@@ -51,7 +56,8 @@ pub(crate) static BUILD_ID: LazyLock<String> = LazyLock::new(|| {
     }
 });
 
-/// Loads the image unless it exists, and removes unused ones of earlier programs.
+/// Builds and loads the gateway image, unless it already exists. Before loading, removes the unused
+/// gateway images of earlier Skiff binaries.
 pub async fn ensure(runtime: &dyn Runtime) -> Result<Image> {
     let content = ImageContent::open().map_err(image_build_error)?;
     let name = content.gateway_image_name().map_err(image_build_error)?;
@@ -69,23 +75,27 @@ pub async fn ensure(runtime: &dyn Runtime) -> Result<Image> {
     runtime.image(&name).await?.ok_or_else(removed)
 }
 
-/// Images with fixed tags that share one layer: the program and further files.
+/// A group of images with fixed tags. They share one layer, which contains the Skiff binary and
+/// some extra files.
 ///
-/// Each has its tag in the variable `VERSION`. A second tag, `TAG-build-ID`, names the program.
+/// Each image has its tag in the environment variable `VERSION`. Each image also gets a second tag,
+/// `TAG-build-ID`, which identifies the build of the Skiff binary.
 #[derive(Debug, Clone, Copy)]
 pub struct Family {
-    /// Their name without a tag.
+    /// The name that all these images share, without a tag.
     pub repository: &'static str,
-    /// One tag for each image.
+    /// The tags of the images. One image is built for each tag.
     pub tags: &'static [&'static str],
-    /// Their command, a file in `/bin`.
+    /// The default command of the images, which is the name of a file in `/bin`.
     pub command: &'static str,
-    /// Opens the further files, by their path in the image.
+    /// A function that opens the extra files for the images. The key of each file is its path in
+    /// the image.
     pub files: fn() -> io::Result<BTreeMap<PathBuf, File>>,
 }
 
 impl Family {
-    /// Loads the images unless this program's exist, and removes unused ones of other programs.
+    /// Builds and loads the images, unless they already exist for this build of Skiff. After
+    /// loading, removes the unused images of other builds.
     pub async fn ensure(&self, runtime: &dyn Runtime) -> Result<()> {
         let mut content = ImageContent::open().map_err(image_build_error)?;
         let mut missing = Vec::new();
@@ -114,7 +124,8 @@ impl Family {
         Ok(())
     }
 
-    /// Removes all images, or none while a container uses one: its pod may want the next.
+    /// Removes all images of this group. Removes nothing while a container uses any of them,
+    /// because that container's pod may need another tag next.
     pub async fn remove(&self, runtime: &dyn Runtime) -> Result<()> {
         let used = runtime.images_in_use().await?;
         let images = runtime.images().await?;
@@ -132,7 +143,8 @@ impl Family {
     }
 }
 
-/// The names of an image, and its settings for containers.
+/// One image to build: its names, and its configuration for containers, such as the command and the
+/// environment.
 type ImageVariant = (Vec<String>, Value);
 
 async fn build_and_load_images(
@@ -140,7 +152,8 @@ async fn build_and_load_images(
     content: ImageContent,
     variants: Vec<ImageVariant>,
 ) -> Result<()> {
-    // When the channel is full, the writer waits for the runtime.
+    // When this channel is full, the thread that writes the archive waits until the runtime has
+    // read more.
     let (pieces_tx, pieces_rx) = mpsc::channel(4);
     let writer = blocking::spawn(move || {
         let send = |piece: &[u8]| {
@@ -160,7 +173,8 @@ fn image_build_error(error: io::Error) -> RuntimeError {
     RuntimeError::Refused(format!("cannot make an image of the running program: {error}"))
 }
 
-/// The files of the image. They stay open, so that both passes read the same bytes.
+/// The files that go into the image. They are read twice, first to hash them and then to send them.
+/// They are kept open, so that both passes read the same bytes.
 struct ImageContent {
     files: Vec<(PathBuf, File)>,
     library_dirs: BTreeSet<String>,
@@ -211,7 +225,8 @@ impl ImageContent {
         layer.finish()
     }
 
-    /// Writes a tar for `docker load`. A first pass finds the layer's size and digest.
+    /// Writes a tar archive for `docker load`. The layer is generated twice, because its size and
+    /// digest must be calculated before it is written.
     fn write_image(&self, variants: &[ImageVariant], out: &mut dyn Write) -> io::Result<()> {
         let mut hash = Context::new(&SHA256);
         let mut size = 0;
@@ -224,7 +239,8 @@ impl ImageContent {
         header.set_path("layer.tar")?;
         header.set_cksum();
         out.write_all(header.as_bytes())?;
-        // A tar consists of whole blocks, so it needs no padding.
+        // The layer is itself a tar archive, whose size is a multiple of the block size. So this
+        // entry needs no padding.
         self.write_layer(out)?;
 
         let layer = format!("sha256:{}", to_hex_string(hash.finish().as_ref()));
@@ -263,8 +279,9 @@ fn executable_tar_header(size: u64) -> tar::Header {
     header
 }
 
-/// The dynamic loader and the libraries, by the names that the program asks for.
-/// `/proc/self/maps` would give the targets of their symbolic links instead.
+/// Returns the paths of the dynamic loader and of the loaded shared libraries, as the binary
+/// requests them. `/proc/self/maps` is not used, because it shows the targets of symbolic links
+/// instead of these paths.
 fn loaded_libraries() -> BTreeSet<PathBuf> {
     unsafe extern "C" fn add_library_path(
         info: *mut libc::dl_phdr_info,
@@ -284,7 +301,8 @@ fn loaded_libraries() -> BTreeSet<PathBuf> {
     let mut paths = BTreeSet::<PathBuf>::new();
     // SAFETY: the callback runs only during this call, while nothing else uses the set.
     unsafe { libc::dl_iterate_phdr(Some(add_library_path), (&raw mut paths).cast()) };
-    // The program and the kernel's vDSO have no path.
+    // Leave out the binary itself and the kernel's vDSO (a virtual library), which have no file
+    // path here.
     paths.retain(|path| path.is_absolute() && !path.starts_with("/proc"));
     paths
 }

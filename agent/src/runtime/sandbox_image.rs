@@ -1,8 +1,9 @@
-//! Builds the sandbox image from a small static program and loads it.
+//! Builds the sandbox image from the small static binary `pause`, and loads it into the container
+//! runtime.
 //!
-//! The image is never pulled, so a node works without a registry. Its tag is a hash of
-//! its content: an upgrade with another program loads a new image beside the old one,
-//! whose pods keep running.
+//! The image is never pulled, so a node works without a registry. The image's tag is a hash of its
+//! content. If an upgrade changes the binary, a new image is loaded beside the old image, and pods
+//! that use the old image keep running.
 
 use bytes::Bytes;
 use serde_json::json;
@@ -10,27 +11,28 @@ use sha2::{Digest, Sha256};
 
 use super::{Result, Runtime, RuntimeError};
 
-/// The program, compiled by `build.rs`.
+/// The `pause` binary that runs in each sandbox. `build.rs` compiles it.
 const PAUSE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 
-/// Security option for a seccomp filter that suffices for the program. It is a subset of Docker's
-/// filter, and runc compiles it in a fraction of the time.
+/// Docker's security option for a seccomp filter that allows only what the `pause` binary needs.
+/// The filter is a subset of Docker's default filter, and runc compiles it much faster.
 pub(crate) const SECCOMP_OPTION: &str =
     concat!("seccomp=", include_str!("../../sandbox/seccomp.json"));
 
-/// The program's path in the image.
+/// The path of the `pause` binary inside the sandbox image.
 pub const PAUSE_PATH: &str = "/pause";
 
-/// Repository of all sandbox images.
+/// The start of the name of every sandbox image: its repository and a colon.
 const REPOSITORY: &str = "skiff/pause:";
 
-/// The image's name and tag.
+/// Returns the name of the sandbox image, including its tag.
 pub fn name() -> String {
     format!("{REPOSITORY}{}", &to_hex_string(&Sha256::digest(PAUSE))[..12])
 }
 
-/// Removes unused sandbox and gateway images of this and earlier versions. Returns their
-/// number. Another installation that needs one loads it again.
+/// Removes the unused sandbox and gateway images of this and earlier Skiff versions, and returns
+/// how many were removed. If another Skiff installation on this machine needs such an image, it
+/// loads the image again.
 pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
     let repositories = [REPOSITORY, super::program_image::REPOSITORY];
     remove_unused_matching(runtime, |name| {
@@ -39,7 +41,8 @@ pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
     .await
 }
 
-/// Removes the unused images whose names are `selected`.
+/// Removes each unused image for whose name `selected` returns `true`. Returns the number of
+/// removed images.
 pub(super) async fn remove_unused_matching(
     runtime: &dyn Runtime,
     selected: impl Fn(&str) -> bool,
@@ -51,7 +54,7 @@ pub(super) async fn remove_unused_matching(
         }
         match runtime.remove_image(&name).await {
             Ok(()) => removed += 1,
-            // A container uses it.
+            // A container still uses this image, so the image is kept.
             Err(RuntimeError::Conflict(_)) => {}
             Err(error) => return Err(error),
         }
@@ -59,7 +62,7 @@ pub(super) async fn remove_unused_matching(
     Ok(removed)
 }
 
-/// Loads the image unless it exists. Returns its name.
+/// Loads the sandbox image unless it already exists, and returns its name.
 pub async fn ensure(runtime: &dyn Runtime) -> Result<String> {
     let name = name();
     if runtime.image(&name).await?.is_none() {
@@ -70,7 +73,8 @@ pub async fn ensure(runtime: &dyn Runtime) -> Result<String> {
     Ok(name)
 }
 
-/// A tar for `docker load` with an image of one executable. Tests use it as well.
+/// Builds a tar archive for `docker load` that contains an image with a single executable. Tests
+/// also use this function.
 pub fn image_tar(name: &str, program: &[u8]) -> std::io::Result<Bytes> {
     let layer = {
         let mut layer = tar::Builder::new(Vec::new());
@@ -111,7 +115,8 @@ pub(super) fn append_file_to_tar(
     tar.append_data(&mut header, path, content)
 }
 
-/// The machine's architecture, as images and Node objects spell it.
+/// Returns the machine's CPU architecture in the form that images and Node objects use, such as
+/// `amd64`.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

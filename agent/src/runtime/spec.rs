@@ -1,4 +1,4 @@
-//! Specification of a new container.
+//! The types that describe a container that the runtime should create.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,77 +8,81 @@ use skiff_api::quantity::Quantity;
 
 use super::labels;
 
-/// Parameters of a new container.
+/// The settings with which the runtime creates a new container.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ContainerSpec {
-    /// Its name, unique on the machine.
+    /// The container's name, which must be unique on the machine.
     pub name: String,
-    /// Its labels.
+    /// The container's labels.
     pub labels: BTreeMap<String, String>,
-    /// Image name or id. The image must exist locally.
+    /// The name or id of the image. The image must already be on this machine.
     pub image: String,
-    /// Replaces the image's entrypoint when not empty.
+    /// The entrypoint to run. If it is empty, the image's entrypoint is used.
     pub entrypoint: Vec<String>,
-    /// Replaces the image's command when not empty.
+    /// The arguments, which replace the image's command unless the list is empty.
     pub args: Vec<String>,
-    /// Environment as `NAME=value`.
+    /// The environment variables, each in the form `NAME=value`.
     pub env: Vec<String>,
-    /// Working directory; the image's when `None`.
+    /// The working directory. If it is `None`, the image's working directory is used.
     pub working_dir: Option<String>,
-    /// `uid`, `uid:gid` or a name; the image's when `None`.
+    /// The user, as `uid`, `uid:gid` or a user name. If it is `None`, the image's user is used.
     pub user: Option<String>,
-    /// Supplementary group ids.
+    /// The ids of the user's supplementary groups.
     pub groups: Vec<i64>,
-    /// Host name; only for a container with its own network namespace.
+    /// The host name. It applies only to a container that has its own network namespace.
     pub hostname: Option<String>,
-    /// Domain name.
+    /// The container's domain name.
     pub domainname: Option<String>,
-    /// `none`, `host` or `container:ID`.
+    /// Docker's network mode: `none`, `host`, or `container:ID` to join another container's network
+    /// namespace.
     pub network: String,
-    /// Empty, `host`, `shareable` or `container:ID`.
+    /// Docker's IPC namespace mode: empty for the default, `host`, `shareable` or `container:ID`.
     pub ipc: String,
-    /// Empty, `host` or `container:ID`.
+    /// Docker's PID namespace mode: empty for a private namespace, `host` or `container:ID`.
     pub pid: String,
-    /// Bind mounts.
+    /// The files and directories of the host that are bind-mounted into the container.
     pub mounts: Vec<Mount>,
-    /// Device requests to the runtime's drivers.
+    /// The devices, such as GPUs, that the container requests from the runtime.
     pub devices: Vec<DeviceRequest>,
-    /// Resource limits.
+    /// The container's limits for CPU, memory and processes.
     pub limits: Limits,
-    /// Parent cgroup; the runtime's default when `None`.
+    /// The parent cgroup. If it is `None`, the runtime's default is used.
     pub cgroup_parent: Option<String>,
-    /// Out-of-memory score adjustment, -1000 to 1000.
+    /// The adjustment of the out-of-memory score, from -1000 to 1000.
     pub oom_score_adj: i64,
-    /// All capabilities and devices, and no confinement.
+    /// Whether the container gets all capabilities and all devices, and runs without confinement
+    /// such as seccomp.
     pub privileged: bool,
-    /// Capabilities added, without `CAP_`.
+    /// The Linux capabilities to add, without the prefix `CAP_`.
     pub cap_add: Vec<String>,
-    /// Capabilities dropped.
+    /// The Linux capabilities to drop.
     pub cap_drop: Vec<String>,
     /// Docker's security options, such as `no-new-privileges:true`.
     pub security_opt: Vec<String>,
-    /// Kernel settings of its namespaces.
+    /// The kernel settings (sysctls) to apply in the container's namespaces.
     pub sysctls: BTreeMap<String, String>,
-    /// Whether its root file system is read-only.
+    /// Whether the container's root file system is read-only.
     pub read_only_rootfs: bool,
-    /// Whether it has a terminal.
+    /// Whether the container has a terminal.
     pub tty: bool,
-    /// Whether its standard input stays open.
+    /// Whether the container's standard input is kept open.
     pub stdin: bool,
-    /// Whether standard input closes after the first client has left.
+    /// Whether standard input is closed after the first attached client disconnects.
     pub stdin_once: bool,
-    /// The signal `stop` sends first; the image's when `None`.
+    /// The signal that asks the container to stop. If it is `None`, the image's stop signal is
+    /// used.
     pub stop_signal: Option<String>,
     /// Whether `/proc` is fully visible and writable.
     pub unmasked_proc: bool,
-    /// Size of `/dev/shm`; the runtime's default when `None`.
+    /// The size of `/dev/shm` in bytes. If it is `None`, the runtime's default is used.
     pub shm_size: Option<i64>,
-    /// OCI runtime such as `runsc`; the engine's default when `None`.
+    /// The OCI runtime to use, such as `runsc`. If it is `None`, Docker's default runtime is used.
     pub handler: Option<String>,
 }
 
 impl ContainerSpec {
-    /// Sets the OCI runtime and its label; an empty `handler` means the default.
+    /// Selects the OCI runtime `handler`, and records it in a label. An empty `handler` keeps the
+    /// default runtime.
     pub fn with_handler(mut self, handler: &str) -> Self {
         if !handler.is_empty() {
             self.labels.insert(labels::HANDLER.into(), handler.into());
@@ -88,77 +92,83 @@ impl ContainerSpec {
     }
 }
 
-/// Request for devices of one driver.
+/// A container's request for devices that one device driver provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceRequest {
-    /// The driver, `nvidia` or `cdi`; `node` for a device node, which needs none.
+    /// The device driver, which is `nvidia` or `cdi`. The special value `node` requests a device
+    /// file of the host, which needs no driver.
     pub driver: String,
-    /// Device ids of the driver. An empty list only checks that the driver exists.
+    /// The ids by which the driver knows the devices. A request with an empty list only checks that
+    /// the driver exists.
     pub ids: Vec<String>,
 }
 
 impl DeviceRequest {
-    /// A device node of the host at `target`, with `permissions` out of `rwm`.
+    /// Requests the host's device file `source` at the path `target` in the container.
+    /// `permissions` is a combination of `r` (read), `w` (write) and `m` (mknod).
     pub(crate) fn for_device_file(source: &str, target: &str, permissions: &str) -> Self {
         Self { driver: "node".into(), ids: [source, target, permissions].map(String::from).into() }
     }
 
-    /// The arguments of [`Self::node`].
+    /// Returns the source, target and permissions if this is a request for a device file of the
+    /// host.
     pub(super) fn as_device_file(&self) -> Option<&[String; 3]> {
         self.ids.first_chunk().filter(|_| self.driver == "node")
     }
 }
 
-/// One bind mount.
+/// A bind mount of a host path into a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     /// Path on the host.
     pub source: String,
     /// Path in the container.
     pub target: String,
-    /// Whether it is read-only.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// Mount propagation.
+    /// How later mounts below this path propagate between the host and the container.
     pub propagation: Propagation,
 }
 
 impl Mount {
-    /// A mount without propagation.
+    /// Creates a bind mount without mount propagation.
     pub(crate) fn without_propagation(source: &Path, target: String, read_only: bool) -> Self {
         let source = source.to_string_lossy().into_owned();
         Self { source, target, read_only, propagation: Propagation::Private }
     }
 }
 
-/// Propagation of later mounts between host and container.
+/// Whether mounts that are made later below a bind mount become visible on the other side, in the
+/// host or in the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Propagation {
-    /// None.
+    /// Later mounts do not propagate in either direction.
     #[default]
     Private,
-    /// From the host to the container.
+    /// Later mounts on the host also appear in the container.
     HostToContainer,
-    /// In both directions.
+    /// Later mounts on the host appear in the container, and later mounts in the container appear
+    /// on the host.
     Bidirectional,
 }
 
-/// Limits of one container. `None` is unlimited.
+/// The resource limits of one container. `None` means that there is no limit.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Limits {
-    /// Relative weight, 1024 for one CPU.
+    /// The container's relative CPU weight. A request of one CPU corresponds to 1024.
     pub cpu_shares: Option<i64>,
-    /// Microseconds of CPU per 100 ms.
+    /// The CPU time, in microseconds, that the container may use in every 100 ms.
     pub cpu_quota_us: Option<i64>,
-    /// Bytes of memory.
+    /// The memory limit in bytes.
     pub memory_bytes: Option<i64>,
-    /// Number of processes.
+    /// The maximum number of processes.
     pub pids: Option<i64>,
-    /// Bytes of huge pages by page size. Only for a pod as a whole, since Docker has no
-    /// such limit for containers.
+    /// The limit for huge pages in bytes, for each page size. It applies only to a pod as a whole,
+    /// because Docker has no such limit for containers.
     pub huge_pages: BTreeMap<i64, i64>,
 }
 
-/// The limits that a resize changes, in the units of a pod's spec.
+/// Shows the limits that an in-place resize can change, in the units that a pod's spec uses.
 impl fmt::Display for Limits {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [cpu, shares, memory] = [

@@ -1,7 +1,7 @@
-//! Reads a container's resource use from its cgroup, v1 or v2.
+//! Reads a container's resource usage directly from its cgroup, with cgroup v1 or v2.
 //!
-//! Docker's own statistics include the network. They fail as a whole for a container that
-//! joins a sandbox whose network Docker has not set up.
+//! Docker's own statistics are not used, because they include network counters. The whole request
+//! fails for a container that has joined a sandbox whose network Docker did not set up.
 
 use std::collections::BTreeMap;
 use std::fs::read_to_string;
@@ -11,22 +11,22 @@ use jiff::Timestamp;
 
 use super::{Stats, cgroups, daemon};
 
-/// Counters of a container that only monitoring reads.
+/// Additional counters of a container that are needed only for monitoring.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Details {
-    /// Periods of the CPU quota in which it ran.
+    /// The number of CPU quota periods in which the container ran.
     pub(crate) periods: u64,
     pub(crate) throttled_periods: u64,
     pub(crate) throttled_nanos: u64,
     pub(crate) swap_bytes: u64,
     pub(crate) oom_kills: u64,
-    /// Without their threads, which [`Stats`] counts too.
+    /// The number of processes. Unlike the count in [`Stats`], it does not include their threads.
     pub(crate) processes: usize,
-    /// By the device's `MAJOR:MINOR`.
+    /// The block I/O counters of each disk. The key is the device number, as `MAJOR:MINOR`.
     pub(crate) disks: BTreeMap<String, DiskIo>,
 }
 
-/// Block I/O on one device.
+/// A container's block I/O counters for one disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DiskIo {
     pub(crate) read_bytes: u64,
@@ -35,10 +35,12 @@ pub(crate) struct DiskIo {
     pub(crate) writes: u64,
 }
 
-/// Reads counters, given the cgroup mounts, the text of `/proc/PID/cgroup` and a container's id.
+/// A function that reads a container's counters. Its arguments are the directory of the cgroup
+/// mounts, the text of `/proc/PID/cgroup`, and the container's id.
 pub(super) type CounterReader<T> = fn(&Path, &str, &str) -> Option<T>;
 
-/// Counters of container `id`, whose first process is `pid`; `None` if it has ended. Blocks.
+/// Uses `read` to read the counters of the container `id`, whose first process is `pid`. Returns
+/// `None` if the container has exited. This function blocks.
 pub(super) fn read_container_counters<T>(
     socket: &Path,
     pid: i32,
@@ -48,14 +50,18 @@ pub(super) fn read_container_counters<T>(
     let cgroups = cgroups::read_process_cgroups(pid, id)?;
     let read_under_root =
         |root: &str| read(Path::new(&format!("{root}/sys/fs/cgroup")), &cgroups, id);
-    // An agent with a `/sys` of its own, as under `ip netns exec`, sees no cgroups there.
+    // If the agent has its own `/sys`, as under `ip netns exec`, it sees no cgroups there. Then
+    // read the cgroups through the root directory of Docker's process.
     read_under_root("")
         .or_else(|| read_under_root(&format!("/proc/{}/root", daemon::process(socket)?)))
 }
 
-/// `cgroups` is the text of `/proc/PID/cgroup`. Without the memory or pids controller the
-/// processes are asked, or eviction would pick pods by name. Their memory leaves out tmpfs
-/// files and the page cache.
+/// Reads the CPU, memory and process counters of the container `id`. `cgroups` is the text of
+/// `/proc/PID/cgroup`.
+///
+/// If the memory or pids controller is missing, the values of the container's processes in `/proc`
+/// are added up instead. Without this fallback, eviction could rank pods only by name. Memory that
+/// is measured this way does not include tmpfs files or the page cache.
 pub(super) fn read_usage(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
     let text =
         |controller: &str, file: &str| read_cgroup_file(mounts, cgroups, id, controller, file);
@@ -65,27 +71,30 @@ pub(super) fn read_usage(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats
     };
     let usage = number("memory", "memory.current")
         .or_else(|| number("memory", "memory.usage_in_bytes"))
-        // The proportional set size counts shared pages once.
+        // Use the proportional set size (PSS), so that the sum counts each shared page only once.
         .unwrap_or_else(|| sum("smaps_rollup", "Pss:") << 10);
     let memory = text("memory", "memory.stat").unwrap_or_default();
     let memory_stat = |v1, v2| {
         parse_counter(&memory, v1).or_else(|| parse_counter(&memory, v2)).unwrap_or_default()
     };
     Some(Stats {
-        // The working set: memory that cannot be reclaimed without writing to disk.
+        // This is the working set, which is the memory that cannot be reclaimed without writing to
+        // disk.
         memory_bytes: usage.saturating_sub(memory_stat("total_inactive_file", "inactive_file")),
         memory_usage_bytes: usage,
         memory_rss_bytes: memory_stat("total_rss", "anon"),
         memory_cache_bytes: memory_stat("total_cache", "file"),
         processes: number("pids", "pids.current").unwrap_or_else(|| sum("status", "Threads:")),
-        // Read last: it also shows that the cgroup existed for the other counters.
+        // Read the CPU time last. If this succeeds, the cgroup also existed while the other
+        // counters were read.
         cpu_nanos: number("cpuacct", "cpuacct.usage")
             .or_else(|| parse_counter(&text("", "cpu.stat")?, "usage_usec")?.checked_mul(1000))?,
         at: Timestamp::now(),
     })
 }
 
-/// Counters that a controller lacks are zero.
+/// Reads the additional counters of the container `id` for monitoring. A counter that its cgroup
+/// does not provide is zero.
 pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Details> {
     let text =
         |controller: &str, file: &str| read_cgroup_file(mounts, cgroups, id, controller, file);
@@ -94,10 +103,11 @@ pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Det
     let v1_bytes = "blkio.throttle.io_service_bytes";
     let v1_calls = "blkio.throttle.io_serviced";
     for file in ["io.stat", v1_bytes, v1_calls] {
-        // `8:0 rbytes=1 wbytes=2` or `8:0 Read 1`
+        // A line looks like `8:0 rbytes=1 wbytes=2` in cgroup v2, and like `8:0 Read 1` in v1.
         for line in text("blkio", file).unwrap_or_default().lines() {
             let words: Vec<_> = line.split([' ', '=']).collect();
-            // Some kernels put devices without counters at the start of the next line.
+            // Take the last device number on the line. Some kernels print no line break after a
+            // device without counters, so that device appears at the start of the next line.
             let Some(&device) = words.iter().rfind(|word| word.contains(':')) else { continue };
             for pair in words.windows(2) {
                 let counter: fn(&mut DiskIo) -> &mut u64 = match (pair[0], file == v1_bytes) {
@@ -128,7 +138,8 @@ pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Det
     })
 }
 
-/// A file in the container's cgroup of a v1 controller, or else of v2.
+/// Reads a file from the container's cgroup. Uses the directory of the cgroup v1 `controller` if
+/// that exists, and otherwise the cgroup v2 directory.
 fn read_cgroup_file(
     mounts: &Path,
     cgroups: &str,
@@ -140,7 +151,8 @@ fn read_cgroup_file(
     read_to_string(directory_for(controller).or_else(|| directory_for(""))?.join(file)).ok()
 }
 
-/// Adds up one value of `/proc/PID/FILE` for the processes that still exist.
+/// Adds up the value `key` from `/proc/PID/FILE` for all processes in `pids`, which has one process
+/// id per line. Skips processes that no longer exist.
 fn sum_over_processes(pids: &str, file: &str, key: &str) -> u64 {
     let number = |pid| {
         let text = read_to_string(format!("/proc/{pid}/{file}")).ok()?;

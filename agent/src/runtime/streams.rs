@@ -1,4 +1,4 @@
-//! Streams of containers: logs, exec and attach.
+//! The types for a container's input and output streams: logs, exec and attach.
 
 use std::pin::Pin;
 
@@ -9,25 +9,25 @@ use tokio::io::AsyncWrite;
 
 use super::Result;
 
-/// A part of the output.
+/// A chunk of the output of a container or command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// From standard output, or from the terminal.
+    /// Bytes from standard output, or from the terminal.
     Stdout(Bytes),
-    /// From standard error.
+    /// Bytes from standard error.
     Stderr(Bytes),
 }
 
-/// Options of a log request.
+/// The options of a request for a container's log.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct LogOptions {
-    /// Keep sending lines until the container ends.
+    /// Whether to keep sending new lines until the container exits.
     pub follow: bool,
-    /// Only this number of last lines.
+    /// If set, only this many lines from the end of the log are sent.
     pub tail: Option<i64>,
-    /// Only lines after this time.
+    /// If set, only the lines that were written after this time are sent.
     pub since: Option<Timestamp>,
-    /// Prefix each line with its timestamp (RFC 3339).
+    /// Whether each line starts with its timestamp, in RFC 3339 format.
     pub timestamps: bool,
     /// Whether to include standard output.
     pub stdout: bool,
@@ -35,56 +35,57 @@ pub struct LogOptions {
     pub stderr: bool,
 }
 
-/// Options of an exec request.
+/// The options for running a command in a container, as `kubectl exec` does.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ExecOptions {
-    /// The command and its arguments; no shell is involved.
+    /// The command and its arguments. The command is run directly, without a shell.
     pub command: Vec<String>,
-    /// Allocate a terminal.
+    /// Whether the command gets a terminal.
     pub tty: bool,
-    /// Connect standard input.
+    /// Whether to connect the command's standard input.
     pub stdin: bool,
-    /// Connect standard output.
+    /// Whether to connect the command's standard output.
     pub stdout: bool,
-    /// Connect standard error; with a terminal it arrives as output.
+    /// Whether to connect the command's standard error. With a terminal, errors arrive on standard
+    /// output instead.
     pub stderr: bool,
 }
 
-/// Options of an attach request.
+/// The options for attaching to a container's first process, as `kubectl attach` does.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AttachOptions {
-    /// Connect standard input.
+    /// Whether to connect the container's standard input.
     pub stdin: bool,
-    /// Connect standard output.
+    /// Whether to connect the container's standard output.
     pub stdout: bool,
-    /// Connect standard error.
+    /// Whether to connect the container's standard error.
     pub stderr: bool,
 }
 
-/// The streams of an exec or attach.
+/// The input and output streams of an exec or attach session.
 pub struct Session {
-    /// The runtime's id of the exec session; the container's id for an attach.
+    /// The runtime's id for an exec session, or the container's id for an attach session.
     pub id: String,
-    /// The output. Ends with the process.
+    /// The process's output. The stream closes when the process exits.
     pub output: BoxStream<'static, Result<Output>>,
-    /// The standard input. Shutting it down closes the process's standard input.
+    /// The writer for the process's standard input. Shutting the writer down closes that input.
     pub input: Pin<Box<dyn AsyncWrite + Send>>,
 }
 
-/// The owner of a terminal.
+/// Identifies a terminal by the exec session or container that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Terminal {
-    /// An exec session, by session id.
+    /// The terminal of the exec session with this id.
     Exec(String),
-    /// A container's first process, by container id.
+    /// The terminal of the first process in the container with this id.
     Container(String),
 }
 
 /// Size of a terminal in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TerminalSize {
-    /// Columns.
+    /// The number of columns.
     pub width: u16,
-    /// Rows.
+    /// The number of rows.
     pub height: u16,
 }

@@ -1,8 +1,8 @@
-//! Chooses the SELinux level of a pod's containers and files. Pure.
+//! Chooses the SELinux level of a pod's containers and files. This module does no I/O.
 //!
-//! Docker would pick a random level for each sandbox, and for each container with a label
-//! option. A level from the pod's UID lets its containers share `/dev/shm` and volumes, and
-//! keeps their files readable after a reboot.
+//! Docker would pick a random level for each sandbox, and for each container that has a label
+//! option. The agent derives the level from the pod's UID instead. In this way, the pod's
+//! containers can share `/dev/shm` and volumes, and their files remain readable after a reboot.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,33 +13,39 @@ use skiff_api::pod::{all_containers, spec, uid};
 
 use crate::runtime::ContainerSpec;
 
-/// The level of files that every container may use.
+/// The SELinux level of files that every container may use.
 pub(crate) const SHARED: &str = "s0";
 
-/// The container label in which a sandbox records its level.
+/// The Docker label in which a sandbox records its SELinux level.
 pub(crate) const LABEL: &str = "skiff.selinux-level";
 
-/// Gives a sandbox, and with it `/dev/shm`, its pod's level.
+/// Gives the pod's SELinux level to its sandbox. This also sets the level of the pod's `/dev/shm`.
 pub(crate) fn assign_to_sandbox(pod: &Pod, sandbox: &mut ContainerSpec) {
     let level = level_for_pod(pod);
     sandbox.security_opt.push(format!("label=level:{level}"));
     sandbox.labels.insert(LABEL.into(), level);
 }
 
-/// Gives a container its sandbox's `level`, unless it has its own. An empty one stands for
-/// an adopted sandbox with a random level, which Docker passes on by itself.
+/// Gives a container the SELinux `level` of its sandbox, unless the container specifies a level
+/// itself.
+///
+/// An empty `level` means that the agent adopted a sandbox with a random level. Docker then passes
+/// that level on by itself.
 pub(crate) fn inherit_from_sandbox(level: &str, container: &mut ContainerSpec) {
     let has_option =
         |prefix: &str| container.security_opt.iter().any(|option| option.starts_with(prefix));
-    // Docker leaves these unconfined, but only without a label option. A privileged container
-    // stays unconfined with one, and needs it: each start relabels the pod's `/dev/mqueue`.
+    // Docker does not confine a container that uses the host's IPC or PID namespace, unless the
+    // container has a label option. So such a container gets the level only if it already has a
+    // label option. A privileged container remains unconfined even with a label option. It needs
+    // the level, because each start relabels the pod's `/dev/mqueue`.
     let needs_host = container.ipc == "host" || container.pid == "host";
     if !level.is_empty() && !has_option("label=level:") && (has_option("label=") || !needs_host) {
         container.security_opt.push(format!("label=level:{level}"));
     }
 }
 
-/// The level of the pod's files: its sandbox's `level`, if all its containers have that.
+/// Returns the SELinux level for the pod's files. This is the sandbox's `level` if all of the pod's
+/// containers use that level, and otherwise the shared level.
 pub(crate) fn level_for_files(pod: &Pod, level: &str) -> String {
     let has_other_level = all_containers(pod).iter().any(|container| {
         let context = container.security_context.as_ref();
@@ -50,8 +56,10 @@ pub(crate) fn level_for_files(pod: &Pod, level: &str) -> String {
     file_level.to_owned()
 }
 
-/// The `paths` that belong to the pod alone. A `subPath` may be part of a `hostPath`; other
-/// ones get their label with their volume.
+/// Returns those `paths` that belong only to this pod, so that they may be relabelled.
+///
+/// `subPath` mounts are left out. Such a mount may be part of a `hostPath` volume, and otherwise it
+/// gets its label together with its volume.
 pub(crate) fn paths_private_to_pod(
     pod_dir: &Path,
     paths: impl Iterator<Item = PathBuf>,
@@ -63,7 +71,8 @@ pub(crate) fn paths_private_to_pod(
 fn level_for_pod(pod: &Pod) -> String {
     let context = spec(pod).security_context.as_ref();
     context.and_then(|context| requested_level(&context.se_linux_options)).unwrap_or_else(|| {
-        // Two different categories. Docker reserves the last two of the 1,024.
+        // Derive two different categories from the UID. Use only 1,022 of the 1,024 categories,
+        // because Docker reserves the last two.
         let hash = Sha256::digest(uid(pod));
         let first = u16::from_be_bytes([hash[0], hash[1]]) % 1022;
         let second = (first + 1 + u16::from_be_bytes([hash[2], hash[3]]) % 1021) % 1022;

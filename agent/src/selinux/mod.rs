@@ -1,10 +1,13 @@
-//! SELinux: labels the files that pods mount, since Docker does not relabel bind mounts.
+//! Sets the SELinux labels of the files that pods mount, because Docker does not relabel bind
+//! mounts.
 //!
-//! A confined container may use files of the type `container_file_t` that have its level,
-//! or the shared level `s0`. `level` decides on a pod's level. Files that the agent adds
-//! later inherit the type from their directory.
+//! A container that SELinux confines may use a file only if the file has the type
+//! `container_file_t`, and either the container's level or the shared level `s0`. The module
+//! `level` chooses a pod's level. Files that the agent adds later inherit the type from their
+//! directory.
 //!
-//! Left out: `hostPath` volumes, as in the kubelet, and labels by mount option.
+//! Left out: relabelling `hostPath` volumes, which the kubelet does not do either, and setting
+//! labels through a mount option.
 
 pub(crate) mod level;
 
@@ -24,29 +27,31 @@ use skiff_files::tree::{self, Entry};
 use crate::runtime::Runtime;
 
 const ATTRIBUTE: &str = "security.selinux";
-/// Directories whose labels the machine needs. A `local` volume may name one by mistake.
+/// System directories that must keep their labels, because the machine needs them. A `local` volume
+/// may refer to such a directory by mistake.
 const SYSTEM_DIRS: &str = "/ /dev /home /media /mnt /opt /root /run /srv /tmp /usr /usr/local /usr/share \
                       /var /var/home /var/lib /var/lib/docker /var/log /var/roothome /var/tmp";
-/// The same, with everything below them.
+/// System directories that must keep their labels, together with everything below them.
 const SYSTEM_TREES: &str =
     "/boot /etc /proc /sys /usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/sbin";
-/// Parents of home directories. sshd needs the label of `~/.ssh`.
+/// The directories that contain home directories. A home directory must keep its labels, because
+/// sshd needs the label of `~/.ssh`.
 const HOME_PARENT_DIRS: &str = "/home /var/home";
 
 /// The state of SELinux in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Absent or turned off.
+    /// The kernel has no SELinux, or SELinux is turned off.
     Disabled,
-    /// Denials are only logged.
+    /// SELinux only logs violations of its policy, and allows the access.
     Permissive,
-    /// Denials apply.
+    /// SELinux denies any access that violates its policy.
     Enforcing,
 }
 
-/// The machine's mode.
+/// Returns the SELinux mode of this machine.
 pub fn mode() -> Mode {
-    // The machines of a lab have their own `/sys`.
+    // A simulated machine of a lab has its own `/sys`, so fall back to the `/sys` of process 1.
     let read = |root| std::fs::read_to_string(format!("{root}/sys/fs/selinux/enforce"));
     match read("").or_else(|_| read("/proc/1/root")) {
         Ok(text) if text.trim() == "0" => Mode::Permissive,
@@ -55,12 +60,14 @@ pub fn mode() -> Mode {
     }
 }
 
-/// Whether containers are confined. Costs no call on a machine without SELinux.
+/// Returns whether SELinux confines the runtime's containers. On a machine without SELinux, the
+/// runtime is not called.
 pub(crate) async fn confines_containers(runtime: &dyn Runtime) -> crate::runtime::Result<bool> {
     Ok(mode() != Mode::Disabled && runtime.uses_selinux().await?)
 }
 
-/// Checks that the files in `dir`, which need not exist yet, will get labels.
+/// Checks that the agent will be able to set SELinux labels on the files in `dir`. The directory
+/// does not have to exist yet.
 pub fn can_label(dir: &Path) -> io::Result<()> {
     let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     let dir = &dir.canonicalize()?;
@@ -83,22 +90,26 @@ pub fn can_label(dir: &Path) -> io::Result<()> {
     )))
 }
 
-/// Whether `dir` has the type of containers' files.
+/// Returns whether `dir` has the SELinux type `container_file_t`, which containers may access.
 pub(crate) fn has_container_file_type(dir: &Path) -> bool {
     label_of(&dir.join(".")).contains(":container_file_t:")
 }
 
-/// Gives `root` and its content to the containers of this level. A failure is only logged:
-/// the policy may allow the access anyway, as for NFS, and otherwise denies it.
+/// Labels `root` and everything in it, so that containers with the SELinux level `level` can use
+/// the files.
+///
+/// A failure is only logged. The policy may allow the access anyway, as it does for NFS. Otherwise
+/// SELinux denies the access.
 pub(crate) fn relabel(root: &Path, level: &str) {
     let label = format!("system_u:object_r:container_file_t:{level}");
     let set_label = |path: &Path| {
-        // A write changes the file's ctime, and wakes programs that watch it.
+        // Skip a label that is already correct, because setting it would change the file's ctime
+        // and wake processes that watch the file.
         if label_of(path) == label {
             return Ok(());
         }
         match lsetxattr(path, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) {
-            // Removed meanwhile, or immutable.
+            // The file was removed in the meantime, or it is immutable.
             Err(Errno::NOENT | Errno::PERM) => Ok(()),
             result => result.map_err(io::Error::from),
         }
@@ -109,15 +120,15 @@ pub(crate) fn relabel(root: &Path, level: &str) {
     }
 }
 
-/// The label of a file or link; empty if it has none.
+/// Returns the SELinux label of a file or symbolic link, or an empty string if it has no label.
 fn label_of(path: &Path) -> String {
     let mut label = [0_u8; 1024];
     let length = lgetxattr(path, ATTRIBUTE, &mut label[..]).unwrap_or(0);
     String::from_utf8_lossy(&label[..length]).trim_end_matches('\0').to_owned()
 }
 
-/// Visits `root` and its content. Links and mounts in it may lead to the host's files, so
-/// they are not followed.
+/// Calls `visit` for `root` and everything in it. Symbolic links and mounts are not followed,
+/// because they may lead to the host's files.
 fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let root = root.canonicalize()?;
     if is_system_or_home_dir(&root) {
@@ -125,7 +136,7 @@ fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) ->
             "system and home directories keep their labels; give the volume its own directory";
         return Err(io::Error::other(why));
     }
-    // First, so that files that are created meanwhile inherit the label.
+    // Label the root first, so that files that are created during the walk inherit the label.
     visit(&root)?;
     let root_metadata = root.metadata()?;
     let enter = |entry: &Entry<'_>| {

@@ -1,8 +1,8 @@
-//! Limits connections without a client certificate per address.
+//! Limits how many connections without a client certificate each IP address may have.
 //!
-//! Every host that reaches the node can connect to port 10250. A client that opens many
-//! connections exhausts only its own limit, not the agent's file descriptors, so the
-//! API server can still connect.
+//! Every host that can reach the node can connect to port 10250. With this limit, a client that
+//! opens many connections cannot use up the agent's file descriptors, so the API server can still
+//! connect.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,15 +10,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Maximum number of connections per address that are in their handshake or have no
-/// certificate.
+/// The maximum number of connections from one IP address that are still in their TLS handshake or
+/// have no client certificate.
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
 
-/// Number of such connections by address.
+/// Counts the open connections without a client certificate for each IP address.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AnonymousConnections(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// A counted connection; released on drop.
+/// A guard for one connection that counts towards its address's limit. Dropping the guard lowers
+/// the count.
 #[derive(Debug)]
 pub(super) struct AnonymousConnection {
     anonymous: AnonymousConnections,
@@ -26,7 +27,8 @@ pub(super) struct AnonymousConnection {
 }
 
 impl AnonymousConnections {
-    /// Counts a new connection; `None` if its address has reached the limit.
+    /// Counts a new connection from `address`. Returns `None` if that address has reached its
+    /// limit.
     pub(super) fn try_add_connection(&self, address: IpAddr) -> Option<AnonymousConnection> {
         let mut counts = self.0.lock();
         let count = counts.entry(address).or_default();

@@ -1,4 +1,5 @@
-//! Node functions that the server needs, with an implementation based on the container
+//! Defines `Backend`, the trait through which the agent's HTTPS server reaches the node's
+//! containers, images and volumes. Also contains its implementation, which uses the container
 //! runtime.
 
 use std::{
@@ -25,37 +26,38 @@ use crate::usage::Meter;
 use crate::volume::persistent::volumes_dir;
 use crate::volume::shared::Shared;
 
-/// Directory of the machine's logs.
+/// The directory that contains the machine's system logs.
 const LOG_DIR: &str = "/var/log";
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Errors of the node.
+/// The errors that the node can report to the agent's HTTPS server.
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
-    /// No such pod or container.
+    /// The requested pod, container or image does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// Its state does not allow the request.
+    /// The request is invalid, or is not possible in the current state of the pod or container.
     #[error("{0}")]
     BadState(String),
-    /// The client is not allowed to use it.
+    /// The client is not allowed to use the requested resource.
     #[error("{0}")]
     Forbidden(String),
-    /// The runtime failed.
+    /// A call to the container runtime failed.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// A network error inside the pod.
+    /// A network connection inside the pod failed.
     #[error("{0}")]
     Network(#[from] io::Error),
 }
 
-/// The node, as the server uses it.
+/// The operations that the agent's HTTPS server needs from the node.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// The container runtime.
+    /// Returns the node's container runtime.
     fn runtime(&self) -> &dyn Runtime;
 
-    /// The newest container of this name in a pod; with `previous`, the one before it.
+    /// Finds the newest container with this name in a pod. If `previous` is true, finds the
+    /// container that ran before it instead.
     async fn container(
         &self,
         namespace: &str,
@@ -64,56 +66,58 @@ pub trait Backend: Send + Sync + 'static {
         previous: bool,
     ) -> Result<Container, BackendError>;
 
-    /// Connects to a port on the pod's loopback.
+    /// Connects to `port` on the loopback address inside the pod.
     async fn dial(&self, namespace: &str, pod: &str, port: u16) -> Result<TcpStream, BackendError>;
 
-    /// The address that a pod holds now. By default, that in the status of an unfinished pod.
+    /// Returns the pod's current IP address. The default implementation takes it from the pod's
+    /// status, unless the pod has finished.
     fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
         pod_ip_from_status(&self.pods(), namespace, pod)
     }
 
-    /// The agent's pods, as a PodList.
+    /// Returns the agent's pods as a PodList.
     fn pods(&self) -> Value;
 
-    /// The agent's pods that have one of these UIDs.
+    /// Returns those of the agent's pods whose UID is in `uids`.
     fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
         filter_pods_by_uid(&self.pods(), uids)
     }
 
-    /// Pods with running containers in the runtime, as a PodList with only names and
-    /// containers.
+    /// Returns the pods that have running containers in the runtime. The result is a PodList that
+    /// contains only names and containers.
     async fn running_pods(&self) -> Result<Value, BackendError>;
 
-    /// The node's running containers.
+    /// Lists the node's running containers.
     async fn running(&self) -> Result<Vec<Container>, BackendError> {
         Err(BackendError::BadState("this node does not list its containers".into()))
     }
 
-    /// Metrics as Prometheus text.
+    /// Returns the agent's metrics in Prometheus' text format.
     fn metrics(&self) -> String;
 
-    /// The images of this machine.
+    /// Returns the manager for the container images on this machine.
     fn images(&self) -> &Images;
 
     /// The directory of this node's local volumes.
     fn volumes_dir(&self) -> &Path;
 
-    /// This node's part in shared volumes.
+    /// Returns the component that manages volumes of the class `shared` on this node, if there is
+    /// one.
     fn shared_volumes(&self) -> Option<&Shared> {
         None
     }
 
-    /// Resource usage of the node and its pods.
+    /// Returns the component that measures the resource usage of the node and its pods.
     fn meter(&self) -> &Meter;
 
-    /// The agent's configuration as a KubeletConfiguration.
+    /// Returns the agent's configuration as a KubeletConfiguration.
     fn settings(&self) -> &Value;
 
-    /// The directory of the machine's logs.
+    /// Returns the directory that contains the machine's system logs.
     fn log_dir(&self) -> &Path;
 }
 
-/// Finds containers by their labels.
+/// The server's backend for a real node. It finds containers in the runtime by their labels.
 pub struct Node {
     runtime: Arc<dyn Runtime>,
     instance: String,
@@ -124,14 +128,14 @@ pub struct Node {
     shared: Option<Shared>,
     volumes_dir: PathBuf,
     meter: Meter,
-    /// The pods' workers, and the node's address.
+    /// The node's pod workers, together with the node's IP address.
     workers: Option<(Arc<PodWorkers>, IpAddr)>,
     settings: Value,
 }
 
 impl Node {
-    /// A node with the containers of `node` of `instance` on `runtime`. The functions
-    /// provide the agent's pods and metrics.
+    /// Creates the backend for the node called `node` in the Skiff installation `instance`. The
+    /// functions `pods` and `metrics` return the agent's current pods and metrics.
     pub fn new(
         runtime: Arc<dyn Runtime>,
         instance: &str,
@@ -156,7 +160,7 @@ impl Node {
 }
 
 impl Node {
-    /// Sets the images.
+    /// Sets the image manager that the server uses.
     pub fn with_images(self, images: Images) -> Self {
         Self { images, ..self }
     }
@@ -165,19 +169,21 @@ impl Node {
         Self { shared: Some(shared), ..self }
     }
 
-    /// Applies the agent's configuration.
+    /// Takes the directory of local volumes and the settings for `/configz` from the agent's
+    /// configuration.
     pub fn configured(self, config: &Config) -> Self {
         let settings = configz::kubelet_configuration(config);
         Self { volumes_dir: volumes_dir(&config.data_dir), settings, ..self }
     }
 
-    /// Adds the node's pods, for their usage and their addresses.
+    /// Adds the node's pod workers, from which the backend learns the pods' resource usage and IP
+    /// addresses.
     pub(crate) fn with_workers(self, workers: Arc<PodWorkers>, config: &Config) -> Self {
         let meter = self.meter.with_pods(workers.clone(), &config.data_dir);
         Self { meter, workers: Some(workers).zip(config.node_ips.iter().next()), ..self }
     }
 
-    /// Adds the options for containers to the settings of a configured node.
+    /// Adds the container options to the settings that `/configz` shows. Call `configured` first.
     pub(crate) fn with_container_options(mut self, options: ContainerOptions) -> Self {
         self.settings.put(&["seccompDefault"], Value::from(options.seccomp_default));
         self.settings.put(&["singleProcessOOMKill"], Value::from(options.single_process_oom_kill));
@@ -187,8 +193,11 @@ impl Node {
         self
     }
 
-    /// Finds a running container without Docker's list, whose cost grows with all containers of
-    /// the machine. No other attempt is newer, unless two pods have the name.
+    /// Finds a running container without listing Docker's containers, which gets slower with every
+    /// container on the machine.
+    ///
+    /// A running container is always the newest container of its name in its pod. If two pods have
+    /// the same name, the newest container may be in the other pod, so the function returns `None`.
     async fn find_running_container(
         &self,
         namespace: &str,
@@ -230,7 +239,8 @@ impl Backend for Node {
         }
         let wanted = labels::of_container(&self.instance, &self.node, namespace, pod, container);
         let found = self.runtime.list(&wanted).await?;
-        // During a restart back-off, the container that ended last is the newest.
+        // During a restart back-off, the container that exited last is also the newest container.
+        // So for `previous`, prefer the container that the pod's status reports in `lastState`.
         let last_terminated_id = if previous {
             last_terminated_container_id(&self.pods(), namespace, pod, container)
         } else {
@@ -252,9 +262,10 @@ impl Backend for Node {
             return Err(BackendError::BadState(format!("pod {pod:?} is not running")));
         };
         let (reply_tx, reply_rx) = tokio::sync::oneshot::channel();
-        // Needs its own thread: it enters the pod's network namespace and stays there.
+        // Connect from a separate thread, because the thread enters the pod's network namespace and
+        // never leaves it.
         std::thread::Builder::new().name("skiff-dial".to_owned()).spawn(move || {
-            // Fails only if the request was cancelled.
+            // Sending fails only if the request was cancelled, so the error can be ignored.
             let _ = reply_tx.send(connect_in_pod_netns(pid, port));
         })?;
         let stream = reply_rx.await.map_err(io::Error::other)??;
@@ -353,13 +364,13 @@ fn connect_in_pod_netns(pid: i32, port: u16) -> io::Result<StdTcpStream> {
     Ok(stream)
 }
 
-/// The pods in a PodList that have one of these UIDs.
+/// Returns the pods in the PodList `pods` whose UID is in `uids`.
 fn filter_pods_by_uid(pods: &Value, uids: &BTreeSet<&str>) -> Vec<Value> {
     let all = items(&pods["items"]).iter();
     all.filter(|pod| uids.contains(skiff_api::meta::uid(pod))).cloned().collect()
 }
 
-/// The status of a pod in a PodList.
+/// Finds a pod in the PodList `pods`, and returns its status.
 fn find_pod_status<'a>(pods: &'a Value, namespace: &str, pod: &str) -> Option<&'a Value> {
     let is_wanted = |item: &&Value| {
         item["metadata"]["namespace"] == namespace && item["metadata"]["name"] == pod
@@ -373,7 +384,7 @@ fn pod_ip_from_status(pods: &Value, namespace: &str, pod: &str) -> Option<IpAddr
     status["podIP"].as_str().filter(|_| !is_finished)?.parse().ok()
 }
 
-/// Id of the container in `lastState` of the pod's status.
+/// Returns the id of the terminated container that the pod's status shows under `lastState`.
 fn last_terminated_container_id(
     pods: &Value,
     namespace: &str,
@@ -388,15 +399,17 @@ fn last_terminated_container_id(
     id.strip_prefix("docker://").map(str::to_owned)
 }
 
-/// The newest attempt, or the one before it.
+/// Picks the newest of several containers that have the same name in a pod. If `previous` is true,
+/// picks the second newest.
 fn pick_newest_or_previous(mut containers: Vec<Container>, previous: bool) -> Option<Container> {
     let attempt =
         |container: &Container| container.label(labels::ATTEMPT).parse::<u64>().unwrap_or(0);
-    // A new pod of the same name may exist while the old one is cleaned up.
+    // A new pod with the same name may exist while the old pod is being cleaned up. Keep only the
+    // containers of the newest pod.
     let newest = containers.iter().max_by_key(|container| container.created)?;
     let uid = newest.label(labels::POD_UID).to_owned();
     containers.retain(|container| container.label(labels::POD_UID) == uid);
-    // The clock may have been set back between two attempts.
+    // Sort by attempt number first, because the clock may have been set back between two attempts.
     containers.sort_by_key(|container| (attempt(container), container.created));
     containers.into_iter().nth_back(usize::from(previous))
 }

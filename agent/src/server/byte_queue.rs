@@ -1,19 +1,19 @@
-//! Queue with a capacity in bytes instead of messages.
+//! A queue whose capacity is measured in bytes instead of in messages.
 //!
-//! Clients choose the size of messages. With a limit on their number, one client whose
-//! process or port reads nothing could exhaust the agent's memory.
+//! Clients choose the size of their messages. If only the number of messages were limited, a single
+//! client could exhaust the agent's memory by sending to a process or port that reads nothing.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// Additional size of each item, for its place in the queue.
+/// The bytes that each item counts in addition to its payload, to cover its entry in the queue.
 const ITEM_OVERHEAD_BYTES: usize = 256;
 
-/// Items with a size.
+/// An item that knows its size, so that the queue can count it against its capacity.
 pub(super) trait PayloadSize {
-    /// Bytes of payload.
+    /// Returns the size of the item's payload in bytes.
     fn payload_bytes(&self) -> usize;
 }
 
@@ -23,7 +23,7 @@ impl PayloadSize for Bytes {
     }
 }
 
-/// Sending half.
+/// The sending half of a byte-limited queue.
 #[derive(Debug, Clone)]
 pub(super) struct Sender<T> {
     items: mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>,
@@ -31,19 +31,19 @@ pub(super) struct Sender<T> {
     capacity: u32,
 }
 
-/// Receiving half.
+/// The receiving half of a byte-limited queue.
 #[derive(Debug)]
 pub struct Receiver<T> {
     items: mpsc::UnboundedReceiver<(T, OwnedSemaphorePermit)>,
     free_bytes: Arc<Semaphore>,
 }
 
-/// The receiver was dropped.
+/// The error that a sender gets if the queue's receiver was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QueueClosed;
 
-/// A queue for `capacity` bytes. A larger item waits until the queue is empty and then
-/// fills it.
+/// Creates a queue that can contain `capacity` bytes. An item that is larger than the capacity
+/// waits until the queue is empty, and then fills the whole queue.
 pub(super) fn channel<T: PayloadSize>(capacity: u32) -> (Sender<T>, Receiver<T>) {
     let (items_tx, items_rx) = mpsc::unbounded_channel();
     let free_bytes = Arc::new(Semaphore::new(capacity as usize));
@@ -52,7 +52,7 @@ pub(super) fn channel<T: PayloadSize>(capacity: u32) -> (Sender<T>, Receiver<T>)
 }
 
 impl<T: PayloadSize> Sender<T> {
-    /// Sends an item; waits for free capacity.
+    /// Adds an item to the queue. Waits until the queue has enough free capacity.
     pub(super) async fn send(&self, item: T) -> Result<(), QueueClosed> {
         let size = u32::try_from(item.payload_bytes().saturating_add(ITEM_OVERHEAD_BYTES))
             .unwrap_or(u32::MAX);
@@ -63,7 +63,8 @@ impl<T: PayloadSize> Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The next item; `None` after all senders were dropped.
+    /// Waits for the next item. Returns `None` once the queue is empty and all senders have been
+    /// dropped.
     pub async fn recv(&mut self) -> Option<T> {
         self.items.recv().await.map(|(item, _)| item)
     }
@@ -71,7 +72,8 @@ impl<T> Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        // Wakes senders that wait for capacity.
+        // Closing the semaphore wakes the senders that wait for capacity, and they then get an
+        // error.
         self.free_bytes.close();
     }
 }

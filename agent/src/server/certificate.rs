@@ -1,4 +1,5 @@
-//! Obtains the server's certificate, and renews it.
+//! Obtains the serving certificate for the agent's HTTPS server, and renews the certificate before
+//! it expires.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -12,24 +13,29 @@ use crate::join::{Identity, RequestError, obtain_serving_certificate};
 use crate::metrics::operations::{SERVER_RENEW_ERRORS, SERVER_TTL};
 use crate::tls::{self, ServingCertificate};
 
-/// Retry delay for the first certificate.
+/// The delay between attempts to obtain the first certificate. It is also the first delay of the
+/// growing back-offs for later retries.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Longest retry delay for renewals, which start months before the certificate expires.
+/// The longest delay between attempts to renew the certificate. It can be long, because renewal
+/// starts months before the certificate expires.
 const MAX_RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Longest pause between requests for missing addresses.
+/// The longest delay between requests for a new certificate while the current certificate lacks
+/// some of the node's addresses.
 const MAX_ADDRESS_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
-/// Makes a certificate for the node with these addresses, and its key, both as PEM.
+/// A function that issues a serving certificate for the given addresses of the node. It returns the
+/// certificate and its private key, both in PEM format.
 pub type Issuer = Box<dyn Fn(&[IpAddr]) -> anyhow::Result<(String, String)> + Send + Sync>;
 
 pub(super) enum CertificateSigner {
     Api(kube::Client),
-    /// The master in this process. The API gives its address to nobody.
+    /// The master in this process issues the certificate directly. This is needed because the API
+    /// never issues a certificate for a master's address.
     OwnMaster(Issuer),
 }
 
-/// The stored certificate, or a new one, with retries until the server issues it;
-/// `None` when cancelled.
+/// Returns the stored serving certificate if it is still usable. Otherwise requests a new
+/// certificate, and retries until it is issued. Returns `None` if `cancel` is triggered first.
 pub(super) async fn load_or_request_certificate(
     settings: &Settings,
     signer: &CertificateSigner,
@@ -39,13 +45,14 @@ pub(super) async fn load_or_request_certificate(
     let stored = Identity::load(&dir, &settings.node_name)
         .with_context(|| format!("serving certificate in {}", dir.display()))?;
     let now = skiff_clock::now();
-    // A certificate of another CA is useless.
+    // Ignore a stored certificate that was issued by another CA, or that is not valid now.
     let stored = stored.filter(|stored| stored.ca_pem == settings.ca_pem && stored.is_valid(now));
     if stored.is_some() {
         return Ok(stored);
     }
     loop {
-        // Without addresses for now: the Node may not list them yet.
+        // Request the first certificate without IP addresses, because the Node object may not list
+        // them yet.
         match request_and_save_certificate(settings, &[], signer).await {
             Ok(identity) => return Ok(Some(identity)),
             Err(error) => {
@@ -65,7 +72,8 @@ pub(super) async fn keep_certificate_renewed(
     certificate: &ServingCertificate,
     mut identity: Identity,
 ) {
-    // Missing addresses are requested again, ever more rarely, unless the signer refuses them.
+    // While the certificate lacks some of the node's addresses, request a new certificate at
+    // growing intervals. Stop doing so if the signer denies the addresses.
     let mut address_delays = Delays::new(FIRST_RETRY_DELAY, MAX_ADDRESS_RETRY_DELAY);
     let mut address_retry = Some(Duration::ZERO);
     let mut renewal_delays = Delays::new(FIRST_RETRY_DELAY, MAX_RENEWAL_RETRY_DELAY);
@@ -89,7 +97,8 @@ pub(super) async fn keep_certificate_renewed(
             renewed.as_ref().err().and_then(|error| error.downcast_ref::<RequestError>())
         {
             if let RequestError::Denied(why) = error {
-                // Usual beside `skiff server`, whose address no request gets.
+                // This is normal on a machine that also runs `skiff server`, because the API never
+                // issues a certificate for a master's address.
                 tracing::debug!(why, "the serving certificate gets no addresses");
                 address_retry = None;
             } else {
@@ -114,7 +123,8 @@ pub(super) async fn keep_certificate_renewed(
                 );
             }
         }
-        // If the clocks differ, even a new certificate is due.
+        // If this node's clock differs from the signer's clock, even a new certificate can be due
+        // for renewal. Wait before the next attempt.
         let now = skiff_clock::now();
         if identity.next_renewal_time(now) <= now {
             timer.wait_until(later(now, renewal_delays.next().unwrap_or_default())).await;
@@ -122,7 +132,7 @@ pub(super) async fn keep_certificate_renewed(
     }
 }
 
-/// Whether a certificate contains all of these addresses.
+/// Returns whether the certificate is valid for all of these IP addresses.
 fn certificate_has_addresses(certificate_pem: &str, addresses: &[IpAddr]) -> bool {
     tls::ip_addresses_in_certificate(certificate_pem).is_some_and(|in_certificate| {
         addresses.iter().all(|address| in_certificate.contains(address))

@@ -1,6 +1,6 @@
-//! Serves `/configz`: the agent's configuration as a KubeletConfiguration.
+//! Serves `/configz`, which shows the agent's configuration as a KubeletConfiguration.
 //!
-//! Contains only settings that Skiff supports.
+//! The response contains only the settings that Skiff supports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) async fn serve_configz(State(node): State<Arc<dyn Backend>>) -> Json<
     Json(json!({"kubeletconfig": node.settings()}))
 }
 
-/// Converts the agent's configuration.
+/// Converts the agent's configuration into the JSON of a KubeletConfiguration.
 pub fn kubelet_configuration(config: &Config) -> Value {
     let thresholds = &config.thresholds;
     let graces: Map<String, Value> = (thresholds.soft_grace.iter())
@@ -71,7 +71,8 @@ pub fn kubelet_configuration(config: &Config) -> Value {
 fn eviction_thresholds_json(thresholds: &Bounds) -> Map<String, Value> {
     let text = |bound: &Bound| match bound {
         Bound::Amount(amount) => amount.to_string(),
-        // The kubelet has no syntax for the smaller of two values.
+        // The kubelet's format cannot express the smaller of a percentage and an amount, so only
+        // the percentage is shown.
         Bound::Percent(share) | Bound::PercentUpTo(share, _) => format!("{share}%"),
     };
     thresholds

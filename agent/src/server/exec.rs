@@ -1,8 +1,8 @@
-//! Serves exec and attach, over WebSocket or SPDY.
+//! Serves exec and attach requests, over WebSocket or SPDY.
 //!
-//! A transport converts its frames to [`Incoming`] and [`Outgoing`] to frames. [`run`]
-//! copies between these and the runtime's session, and finally sends a `Status` on the
-//! error channel.
+//! A transport converts the client's frames into [`Incoming`] messages, and converts [`Outgoing`]
+//! messages into frames. `run_session` copies data between these messages and the runtime's
+//! session. At the end, it sends a `Status` on the error channel.
 
 use std::sync::Arc;
 
@@ -25,21 +25,23 @@ use super::{
 };
 use crate::runtime::{AttachOptions, ExecOptions, Session, Terminal, TerminalSize};
 
-/// Number of output messages that wait for the client; then the process blocks.
+/// The number of output messages that may wait for the client. When the queue is full, the process
+/// has to wait.
 pub(super) const OUTPUT_QUEUE_LEN: usize = 32;
-/// Bytes of input that wait for the process; then the client blocks.
+/// The number of input bytes that may wait for the process. When the queue is full, the client has
+/// to wait.
 pub(super) const INPUT_QUEUE_BYTES: u32 = 1 << 20;
 
 const SPDY_PROTOCOLS: [&str; 1] = ["v4.channel.k8s.io"];
 
-/// A message from the client.
+/// A message from the client of an exec or attach session.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Incoming {
-    /// Bytes for standard input.
+    /// Bytes for the process's standard input.
     Stdin(Bytes),
-    /// End of standard input.
+    /// The client has closed standard input.
     StdinClosed,
-    /// New size of the client's terminal.
+    /// The client's terminal has changed to this size.
     Resize(TerminalSize),
 }
 
@@ -52,18 +54,18 @@ impl PayloadSize for Incoming {
     }
 }
 
-/// A message to the client.
+/// A message to the client of an exec or attach session.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outgoing {
-    /// Standard output or terminal output.
+    /// Bytes from the process's standard output or terminal.
     Stdout(Bytes),
-    /// Standard error.
+    /// Bytes from the process's standard error.
     Stderr(Bytes),
-    /// The result as a `Status`. It is the last message.
+    /// The result of the session, as a Kubernetes `Status` object. It is always the last message.
     Status(Value),
 }
 
-/// The streams that a client requests.
+/// The command, streams and terminal that a client requests for an exec or attach session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SessionOptions {
     pub(super) command: Vec<String>,
@@ -74,8 +76,8 @@ pub(super) struct SessionOptions {
 }
 
 impl SessionOptions {
-    /// Parses the query. Accepts the kubelet's names (input, output, error) and the
-    /// API's (stdin, stdout, stderr).
+    /// Parses the query string of the request. Accepts both the kubelet's parameter names (`input`,
+    /// `output`, `error`) and the API's names (`stdin`, `stdout`, `stderr`).
     fn from_query(query: &str) -> Result<Self, InvalidQuery> {
         let mut wanted = Self::default();
         for (key, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -89,7 +91,7 @@ impl SessionOptions {
                 _ => {}
             }
         }
-        // A terminal has a single output stream.
+        // A terminal has only one output stream, so there is no separate stderr.
         wanted.stderr &= !wanted.tty;
         if wanted.stdin || wanted.stdout || wanted.stderr {
             Ok(wanted)
@@ -99,7 +101,7 @@ impl SessionOptions {
     }
 }
 
-/// The request to run once the client's streams are open.
+/// An exec or attach request that will run once the client's connection has been upgraded.
 struct SessionRequest {
     kind: SessionKind,
     /// The container's id.
@@ -113,7 +115,8 @@ enum SessionKind {
     Attach,
 }
 
-/// Namespace, pod and container.
+/// The parts of the URL path that identify a container: the namespace, the pod's name and the
+/// container's name.
 type ContainerPath = (String, String, String);
 
 pub(super) async fn serve_exec(
@@ -170,7 +173,8 @@ fn upgrade_and_run_session(node: SharedBackend, job: SessionRequest, request: Re
             let (incoming_tx, incoming_rx) = byte_queue::channel(INPUT_QUEUE_BYTES);
             let (outgoing_tx, outgoing_rx) = mpsc::channel(OUTPUT_QUEUE_LEN);
             if job.wanted.stdout {
-                // Clients may wait for this sign that the channels are open. The queue has room.
+                // Send an empty message first, because some clients wait for it as a sign that the
+                // channels are open. This cannot fail, because the queue is still empty.
                 let _ = outgoing_tx.try_send(Outgoing::Stdout(Bytes::new()));
             }
             tokio::join!(
@@ -198,7 +202,7 @@ fn upgrade_and_run_session(node: SharedBackend, job: SessionRequest, request: Re
     )
 }
 
-/// Runs a request until its process ends or the client disconnects.
+/// Runs an exec or attach session until its process exits or the client disconnects.
 async fn run_session(
     node: &dyn Backend,
     job: &SessionRequest,
@@ -220,7 +224,7 @@ async fn run_session(
         Err(error) => Some(internal_error_status(&error.to_string())),
     };
     if let Some(status) = status {
-        // Fails only if the client has disconnected.
+        // Sending fails only if the client has disconnected, so the error can be ignored.
         let _ = outgoing.send(Outgoing::Status(status)).await;
     }
 }
@@ -236,7 +240,8 @@ async fn start_runtime_session(
                 command: wanted.command.clone(),
                 tty: wanted.tty,
                 stdin: wanted.stdin,
-                // The end of the output tells that the command has ended.
+                // Always request stdout, because the end of the output shows that the command has
+                // exited.
                 stdout: true,
                 stderr: wanted.stderr,
             };
@@ -253,7 +258,8 @@ async fn start_runtime_session(
     }
 }
 
-/// Parses `{"Width":80,"Height":24}`, with names in any case, as Go does.
+/// Parses a resize message such as `{"Width":80,"Height":24}`. Upper and lower case in the field
+/// names are treated as equal, as in Go.
 pub(super) fn parse_terminal_size(text: &[u8]) -> Option<TerminalSize> {
     let size: Value = serde_json::from_slice(&text.to_ascii_lowercase()).ok()?;
     let side = |key: &str| u16::try_from(size[key].as_u64()?).ok();

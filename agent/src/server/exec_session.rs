@@ -1,6 +1,7 @@
-//! Copies the streams of an exec or attach between its client and the runtime.
+//! Copies the streams of an exec or attach session between the client and the container runtime.
 //!
-//! A client that disconnects loses no input that has arrived, and a slow one no output.
+//! If the client disconnects, the input that has already arrived still reaches the process. If the
+//! client is slow, it still gets all of the output.
 
 use std::{future::pending, pin::pin, time::Duration};
 
@@ -18,20 +19,22 @@ use super::{
 };
 use crate::runtime::{Output, Result, Runtime, Session, Terminal};
 
-/// Bytes of output that wait for a client that keeps up.
+/// The number of output bytes that are buffered for the client while the process is running.
 const OUTPUT_BUFFER_BYTES: u32 = 256 << 10;
-/// Additional bytes of an ended process's output; more than Docker buffers.
+/// The number of bytes by which the output buffer grows when the process has exited, so that the
+/// remaining output fits. This is more than Docker buffers.
 const EXTRA_BUFFER_BYTES: usize = 4 << 20;
-/// Time after which a process may have ended unnoticed: Docker answers no question about
-/// it while it waits for the pipes.
+/// If the process is not reported as exited within this time, it may still have exited unnoticed.
+/// Docker does not respond to requests about a process while it waits for that process's pipes to
+/// be read.
 const EXIT_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of polls for the exit code, which the runtime has only some time after the
-/// output ends.
+/// How many times the runtime is polled for a command's exit code. The runtime knows the exit code
+/// only some time after the output has closed.
 const MAX_EXIT_CODE_POLLS: u32 = 50;
 const EXIT_CODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Copies data in both directions. Returns the final status; `None` if the session ends
-/// because its client has disconnected.
+/// Copies data between the client and the process, in both directions. Returns the session's final
+/// `Status`, or `None` if the session stopped because the client disconnected.
 pub(super) async fn copy_session_streams(
     runtime: &dyn Runtime,
     wanted: &SessionOptions,
@@ -55,7 +58,9 @@ pub(super) async fn copy_session_streams(
             Ok(()) => success_status(),
         }
     };
-    // Before v5 a WebSocket client can end an upload only by disconnecting.
+    // A session with input but without a terminal is treated as an upload, which may outlive its
+    // client. Before protocol v5, a WebSocket client can signal the end of its input only by
+    // disconnecting.
     let is_upload = wanted.stdin && !wanted.tty;
     let abandoned = async {
         tokio::select! {
@@ -71,14 +76,16 @@ pub(super) async fn copy_session_streams(
         status = finished => return Some(status),
         () = abandoned => {}
     }
-    // Otherwise an abandoned command would run forever.
+    // The client has disconnected. Kill its command, because the command might otherwise run
+    // forever.
     if is_exec && let Err(error) = runtime.end_exec(&id).await {
         tracing::debug!(%error, "cannot end a command after its client disconnected");
     }
     None
 }
 
-/// Passes the client's messages on until it disconnects, then closes the input.
+/// Forwards the client's input and resize messages to the process. When the client disconnects,
+/// closes the process's standard input.
 async fn forward_client_input(
     runtime: &dyn Runtime,
     terminal: &Terminal,
@@ -97,12 +104,13 @@ async fn forward_client_input(
             tracing::debug!(%error, "the process has ended or closed its input");
         }
     }
-    // Fails if it is closed already.
+    // This fails if the input is already closed, which is harmless.
     let _ = input.shutdown().await;
 }
 
-/// Sends the output at the client's pace, but reads ahead once the process has `ended`:
-/// two seconds later Docker discards what is still in its pipes.
+/// Sends the process's output to the client, as fast as the client reads it. Once the future
+/// `ended` completes, more output is read into a buffer. This is needed because Docker discards the
+/// output that is still in its pipes two seconds after the process exits.
 async fn forward_process_output(
     mut output: impl Stream<Item = Result<Output>> + Unpin,
     ended: impl Future<Output = ()>,
@@ -111,7 +119,7 @@ async fn forward_process_output(
 ) -> Result<()> {
     let free_bytes = &Semaphore::new(OUTPUT_BUFFER_BYTES as usize);
     let buffer_full = &Notify::new();
-    // Bounded by `room`.
+    // This channel can be unbounded, because the semaphore `free_bytes` limits its content.
     let (pieces_tx, mut pieces_rx) = mpsc::unbounded_channel();
     let read = async move {
         while let Some(piece) = output.next().await {
@@ -125,14 +133,14 @@ async fn forward_process_output(
             }
             let size = u32::try_from(size).unwrap_or(u32::MAX).min(OUTPUT_BUFFER_BYTES);
             let permit = free_bytes.acquire_many(size).await;
-            // The receiver outlives this loop.
+            // Sending cannot fail, because the receiver outlives this loop.
             let _ = pieces_tx.send((piece, permit));
         }
         Result::<()>::Ok(())
     };
     let write = async {
         while let Some((piece, _permit)) = pieces_rx.recv().await {
-            // Without a client the output is discarded.
+            // If the client has disconnected, the output is discarded.
             let _ = outgoing.send(piece).await;
         }
     };
@@ -220,7 +228,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_gets_the_output_that_docker_would_discard() {
         let after = |seconds| sleep(Duration::from_secs(seconds));
-        // Docker discards the rest after five seconds.
+        // In this test, the simulated Docker discards the remaining output after five seconds.
         for (name, noticed, bytes) in
             [("ends late", 3, 2 * EXTRA_BUFFER_BYTES), ("locked", 6, EXTRA_BUFFER_BYTES)]
         {

@@ -1,8 +1,9 @@
-//! Exec and attach over SPDY: the client opens one stream each for error, stdin,
+//! The SPDY transport for exec and attach. The client opens one stream each for error, stdin,
 //! stdout, stderr and resize, in any order.
 //!
-//! Unlike with the kubelet, the client must use `v4.channel.k8s.io`, streams have no idle
-//! timeout, and the command starts before the client has opened its streams.
+//! Skiff differs from the kubelet in three ways. The client must use the protocol
+//! `v4.channel.k8s.io`. Streams have no idle timeout. The command starts before the client has
+//! opened its streams.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -18,12 +19,13 @@ use super::{
     spdy::connection::{self, Gone, Stream, StreamWriter},
 };
 
-/// Time for the client to open its streams.
+/// The longest time that the client may take to open its streams.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum length of a resize message.
+/// The maximum length of a terminal resize message in bytes.
 const MAX_RESIZE_MESSAGE_BYTES: usize = 4096;
 
-/// Runs the transport until both sides are finished.
+/// Carries an exec or attach session over a SPDY connection, until both the client and the process
+/// have finished.
 pub(super) async fn run_spdy_transport<T>(
     transport: T,
     wanted: &SessionOptions,
@@ -42,8 +44,8 @@ pub(super) async fn run_spdy_transport<T>(
     }
 }
 
-/// Waits for the client's streams and copies data. Dropping `accepted` at the end
-/// closes the connection.
+/// Waits for the client to open its streams, and then copies data between the streams and the
+/// session's queues. The SPDY connection closes when this function drops `accepted`.
 async fn copy_stream_data(
     mut accepted: mpsc::Receiver<Stream>,
     wanted: &SessionOptions,
@@ -68,7 +70,7 @@ async fn copy_stream_data(
                     return;
                 }
             }
-            // The process may have ended.
+            // Sending fails if the process has already exited, which is harmless.
             let _ = incoming.send(Incoming::StdinClosed).await;
         }
     };
@@ -100,16 +102,18 @@ async fn copy_stream_data(
     let write_until_disconnect = async move {
         tokio::select! {
             () = write => {}
-            // Refuses further streams; the channel ends when the client disconnects.
+            // Reject any further streams by dropping them. This channel closes when the client
+            // disconnects.
             () = async { while accepted.recv().await.is_some() {} } => {}
         }
     };
-    // None ends the others: output outlives its process, and input its client.
+    // Wait for all three tasks, so that no data is lost. Output may still be on its way after the
+    // process has exited, and input may still be on its way after the client has disconnected.
     tokio::join!(write_until_disconnect, read_stdin, read_resize);
 }
 
-/// Returns the streams by type when all requested ones are open. `None` if the client
-/// opens an unexpected one or disconnects.
+/// Waits until the client has opened all requested streams, and returns them by stream type.
+/// Returns `None` if the client opens an unexpected stream or disconnects.
 async fn accept_requested_streams(
     accepted: &mut mpsc::Receiver<Stream>,
     wanted: &SessionOptions,
@@ -151,8 +155,8 @@ async fn write_to_matching_stream(
     }
 }
 
-/// Extracts complete messages, which are consecutive JSON objects, from the start of
-/// `buffer`. Drops invalid ones.
+/// Removes all complete resize messages from the start of `buffer`, and returns the valid messages.
+/// The messages are JSON objects that follow each other directly.
 fn take_resize_messages(buffer: &mut BytesMut) -> Vec<Incoming> {
     let mut messages = Vec::new();
     while let Some(end) = buffer.iter().position(|byte| *byte == b'}') {
@@ -177,7 +181,8 @@ mod tests {
         headers::Encoder,
     };
 
-    /// Both ends of a connection whose client has sent two pieces of input.
+    /// Creates a connection on which the client has already sent two pieces of input. Returns the
+    /// client's end, the server's end and the session's options.
     async fn connection_with_input() -> (DuplexStream, DuplexStream, SessionOptions) {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let mut encoder = Encoder::new().unwrap();

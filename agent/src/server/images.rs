@@ -1,5 +1,5 @@
-//! Lists, loads and removes images for the API server (`skiffctl image`), and sends
-//! them to other nodes.
+//! The routes for container images. The API server uses them to list, load and remove images for
+//! `skiffctl image`. Other nodes use them to fetch images.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -22,14 +22,15 @@ use crate::runtime::RuntimeError;
 
 type SharedBackend = Arc<dyn Backend>;
 
-/// Query with an image name.
+/// The query string of a request that refers to one image by name.
 #[derive(Debug, Deserialize)]
 pub(super) struct Named {
     name: String,
 }
 
 impl Named {
-    /// The name with its tag. Invalid names are rejected here.
+    /// Returns the image name, with the tag `latest` added if it has no tag or digest. Fails if the
+    /// name is invalid.
     fn normalized_name(&self) -> Result<String, BackendError> {
         normalized(&self.name).ok_or_else(|| {
             BackendError::BadState(format!("{:?} is not the name of an image", self.name))
@@ -37,7 +38,7 @@ impl Named {
     }
 }
 
-/// `GET /images`.
+/// Handles `GET /images`, which lists the images on this node.
 pub(super) async fn list_images(
     State(node): State<SharedBackend>,
 ) -> Result<Response, BackendError> {
@@ -49,8 +50,8 @@ pub(super) async fn list_images(
     Ok(Json(json!({ "images": items })).into_response())
 }
 
-/// `GET /images/tar?name=…` returns a tar of `docker save`, if pods with the secrets in
-/// [`ACCESS_HEADER`] may use the image.
+/// Handles `GET /images/tar?name=…`, which returns an image in the format of `docker save`. The
+/// image is sent only if a pod with the secrets in [`ACCESS_HEADER`] may use it.
 pub(super) async fn export_image(
     State(node): State<SharedBackend>,
     Query(named): Query<Named>,
@@ -76,9 +77,10 @@ pub(super) async fn export_image(
     Ok((response_headers, Body::from_stream(tar)).into_response())
 }
 
-/// `POST /images` with a tar of `docker save`. The response starts at once, because
-/// loading may take longer than the client's time-out; its only line contains the
-/// result.
+/// Handles `POST /images`, which loads images from an archive in the format of `docker save`.
+///
+/// The response starts immediately, because loading may take longer than the client's timeout. The
+/// response body is a single line with the result, which is sent when loading has finished.
 pub(super) async fn load_images(State(node): State<SharedBackend>, body: Body) -> Response {
     let loading = async move {
         let pieces = body.into_data_stream().map(|piece| {
@@ -94,7 +96,7 @@ pub(super) async fn load_images(State(node): State<SharedBackend>, body: Body) -
     ([(header::CONTENT_TYPE, "application/json")], response_body).into_response()
 }
 
-/// `DELETE /images?name=…`.
+/// Handles `DELETE /images?name=…`, which removes an image from this node.
 pub(super) async fn remove_image(
     State(node): State<SharedBackend>,
     Query(named): Query<Named>,

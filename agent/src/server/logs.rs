@@ -20,10 +20,11 @@ use super::{
 };
 use crate::runtime::{self, LogOptions, Output};
 
-/// WebSocket subprotocols for logs, preferred first; the empty one stands for none.
+/// The WebSocket subprotocols for logs, in order of preference. The empty name matches a client
+/// that requests no subprotocol.
 const WEBSOCKET_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
 
-/// Query of a log request, validated by the API server.
+/// The query parameters of a log request. The API server has already validated them.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct LogQuery {
@@ -61,7 +62,8 @@ pub(super) async fn serve_container_log(
     request: Request,
 ) -> Result<Response, BackendError> {
     let found = node.container(&namespace, &pod, &container, query.previous).await?;
-    // Docker would send an empty log and end it, also to a client that follows.
+    // Reject a container that has not started. Docker would send an empty log and close the stream,
+    // even if the client wants to follow the log.
     if found.state == runtime::State::Created {
         let message = format!("container {container:?} in pod {pod:?} has not started");
         return Err(BackendError::NotFound(message));
@@ -73,7 +75,8 @@ pub(super) async fn serve_container_log(
         None => bytes.boxed(),
     };
     if skiff_websocket::is_websocket(request.headers()) {
-        // Clients may wait for an empty first message, or skip it.
+        // Send an empty message first, because some clients wait for it or always skip the first
+        // message.
         let bytes = stream::iter([Ok(Bytes::new())]).chain(bytes);
         return Ok(match upgrade::negotiate_upgrade(request, &WEBSOCKET_PROTOCOLS, &[]) {
             Ok(requested_upgrade) => requested_upgrade.accept_with_handlers(
@@ -93,13 +96,14 @@ pub(super) async fn serve_container_log(
     Ok((StatusCode::OK, [(header::CONTENT_TYPE, "text/plain")], body).into_response())
 }
 
-/// The first `limit` bytes of a stream.
+/// Returns a stream that contains only the first `limit` bytes of `bytes`.
 fn take_first_bytes<E>(
     bytes: impl stream::Stream<Item = Result<Bytes, E>>,
     limit: u64,
 ) -> impl stream::Stream<Item = Result<Bytes, E>> {
     stream::try_unfold((Box::pin(bytes), limit), |(mut bytes, remaining)| async move {
-        // Checked first: a followed log may never have another line.
+        // Check the limit before waiting for more data, because a followed log may never get
+        // another line.
         let piece = if remaining == 0 { None } else { bytes.next().await.transpose()? };
         Ok(piece.map(|mut piece| {
             piece.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));

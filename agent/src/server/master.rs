@@ -1,7 +1,8 @@
-//! Confirms requests about volumes with the master that this node follows.
+//! Checks a request about a volume against the objects in this node's own cluster, before the agent
+//! acts on the request.
 //!
-//! A master's certificate is not enough: one that was restored on a spare machine has the same
-//! keys, and knows the nodes' addresses.
+//! It is not enough that the sender has a master's certificate. A master that was restored from a
+//! backup on a spare machine has the same keys, and knows the nodes' addresses.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -15,10 +16,12 @@ use skiff_api::volume::{SIZE_ENFORCED, is_home, size_limit};
 use skiff_api::volume_transfer::Transfer;
 use skiff_client::{Api, chain};
 
-/// Time for a running controller to name itself in the Node again.
+/// The time that a running controller needs to write its id into the Node's annotation again, after
+/// the node has removed the annotation.
 const SENDER_RENEWAL_WAIT: Duration = Duration::from_secs(10);
 
-/// The API as this node reads it. A server that [`super::serve`] runs follows none.
+/// A client for this node's own master, which is used to confirm requests about volumes. A server
+/// that is started with [`super::serve`] has no such client.
 #[derive(Clone)]
 pub(super) struct VolumeRequestVerifier {
     pub(super) client: kube::Client,
@@ -26,8 +29,9 @@ pub(super) struct VolumeRequestVerifier {
 }
 
 impl VolumeRequestVerifier {
-    /// Returns the volume if its files may be deleted: it is released with the policy `Delete`,
-    /// or was never ready for a claim.
+    /// Returns the PersistentVolume `name` if its files may be deleted, and fails otherwise.
+    /// Deletion is allowed if the volume is released or failed and has the reclaim policy `Delete`,
+    /// or if it never became ready for a claim.
     pub(super) async fn confirm_deletion(&self, name: &str) -> io::Result<PersistentVolume> {
         let volume = self.get_volume(name).await?;
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -44,7 +48,9 @@ impl VolumeRequestVerifier {
         Ok(volume)
     }
 
-    /// Returns the volume if it is on this node, and it or its claim asks for that many bytes.
+    /// Returns the PersistentVolume `name` if it may have the size `bytes`, and fails otherwise.
+    /// The volume must be on this node, and the volume or its claim must specify at least that
+    /// size.
     pub(super) async fn confirm_size(
         &self,
         name: &str,
@@ -62,10 +68,13 @@ impl VolumeRequestVerifier {
         Ok(volume)
     }
 
-    /// Confirms the controller that has sent an assignment of shared volumes.
+    /// Checks that an assignment of shared volumes comes from the controller whose id is in this
+    /// Node's annotation.
     ///
-    /// One of an earlier release has no id, and leaves its predecessor's in the Node. So the node
-    /// removes that id, which comes back only if its controller still leads.
+    /// A controller of an earlier Skiff release sends no id, and does not remove the previous
+    /// controller's id from the Node. In that case, the node removes the id itself and waits. The
+    /// id comes back only if its controller is still the leader, and then the assignment is
+    /// rejected.
     pub(super) async fn confirm_sender(&self, sender: Option<&str>) -> io::Result<()> {
         if sender.is_none() && self.read_sender_annotation().await?.is_some() {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: null}}}));
@@ -101,7 +110,8 @@ impl VolumeRequestVerifier {
             Api::namespaced(self.client.clone(), &claim.namespace.unwrap_or_default());
         let name = claim.name.unwrap_or_default();
         let claim = match claims.get(&name).await {
-            // A master of an earlier release shows a claim only to the nodes of its pods.
+            // A master of an earlier Skiff release lets a node read a claim only if a pod on that
+            // node uses the claim. The size cannot be checked then, so accept it.
             Err(kube::Error::Api(status)) if status.code == 403 => return Ok(true),
             claim => claim.map_err(|error| self.read_error("claim", &name, &error))?,
         };

@@ -1,12 +1,12 @@
-//! HTTPS server of the agent: logs, exec, attach and port-forward for the API server,
-//! and a public health endpoint.
+//! The agent's HTTPS server. It provides logs, exec, attach and port-forward to the API server, and
+//! has a public health endpoint.
 //!
-//! All other paths require the API server's client certificate; users and programs
-//! connect through the API server, which authorizes them. There are two exceptions:
-//! other nodes fetch images and volumes with their node certificates, and clients with a
-//! bearer token can read metrics if the API server allows it ([`token_access`]).
+//! All paths except the health endpoint require the API server's client certificate. Users and
+//! other clients connect through the API server, which authorizes them. There are two exceptions.
+//! Other nodes fetch images and volumes with their node certificates. Clients with a bearer token
+//! can read metrics if the API server allows it ([`token_access`]).
 //!
-//! [`backend`] provides the node's functions. `exec` runs commands over any transport;
+//! [`backend`] gives the server access to the node. `exec` runs commands over any transport, and
 //! `websocket` and [`spdy`] are the transports.
 
 mod anonymous;
@@ -65,28 +65,30 @@ pub use certificate::Issuer;
 use certificate::{CertificateSigner, keep_certificate_renewed, load_or_request_certificate};
 use token_access::{ApiReviewer, Verdict};
 
-/// Time-out of the TLS handshake.
+/// The longest time that a client may take for the TLS handshake, and for sending a request's
+/// headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for open streams to end after the agent was stopped.
+/// The time that open connections get to finish after the agent is told to stop.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 type SharedBackend = Arc<dyn Backend>;
 
-/// Configuration of the server.
+/// The configuration of the agent's HTTPS server.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The cluster's CA as PEM, which authenticates clients.
+    /// The cluster's CA certificate in PEM format. Client certificates are verified against it.
     pub ca_pem: String,
     /// The node name in the server's certificate.
     pub node_name: String,
-    /// Directory where the certificate is stored.
+    /// The data directory, below which the serving certificate is stored.
     pub data_dir: PathBuf,
-    /// The node's addresses, for the certificate.
+    /// The node's IP addresses, which the serving certificate should contain.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Obtains a serving certificate, serves on `listener` until cancelled, and renews the
-/// certificate before it expires. `client` authenticates as the node.
+/// Runs the agent's HTTPS server on `listener` until it is cancelled. First obtains a serving
+/// certificate, and later renews the certificate before it expires. `client` must authenticate to
+/// the API server as this node.
 pub async fn run(
     listener: TcpListener,
     settings: Settings,
@@ -98,7 +100,8 @@ pub async fn run(
     run_with_options(listener.into(), settings, client, None, backend, space, cancel).await
 }
 
-/// Like [`run`], with the node's own eviction thresholds.
+/// Runs the server like [`run`], but with more options. `issuer` can issue the serving certificate
+/// without the API, and `space` contains the node's own eviction thresholds.
 pub(crate) async fn run_with_options(
     listener: Listeners,
     settings: Settings,
@@ -142,7 +145,7 @@ pub(crate) async fn run_with_options(
     Ok(())
 }
 
-/// Serves on `listener` until cancelled.
+/// Serves the agent's routes on `listener` with a ready TLS configuration, until it is cancelled.
 pub async fn serve(
     listener: TcpListener,
     tls: Arc<rustls::ServerConfig>,
@@ -168,7 +171,8 @@ async fn serve_routes(
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    // Usually out of file descriptors: wait until others close.
+                    // The usual cause is a lack of file descriptors, so wait for other connections
+                    // to close.
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
@@ -200,7 +204,7 @@ async fn serve_tls_connection(
     acceptor: TlsAcceptor,
     router: Router,
 ) {
-    // Small terminal frames must not be delayed.
+    // Turn off Nagle's algorithm, so that the small messages of a terminal are sent without delay.
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "the client left at once");
         return;
@@ -212,7 +216,8 @@ async fn serve_tls_connection(
         Err(_) => return tracing::debug!("TLS handshake took too long"),
     };
     let caller = Caller::new(stream.get_ref().1.peer_certificates());
-    // Authenticated clients do not count towards the limit.
+    // If the client has a certificate, release its slot now, because only anonymous connections
+    // count towards the limit.
     let _slot = (caller == Caller::Anonymous).then_some(slot);
     let local = stream.get_ref().0.local_addr().ok().map(|local| local.ip().to_canonical());
     let router = router.layer(Extension(service_traffic::NodeAddress(local)));
@@ -231,7 +236,8 @@ async fn serve_tls_connection(
 }
 
 fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) -> Router {
-    // WebSocket clients GET, SPDY clients POST.
+    // The streaming routes accept two methods, because WebSocket clients use GET and SPDY clients
+    // use POST.
     let api_server_routes = Router::new()
         .route("/containerLogs/{namespace}/{pod}/{container}", get(logs::serve_container_log))
         .route("/exec/{namespace}/{pod}/{container}", get(exec::serve_exec).post(exec::serve_exec))

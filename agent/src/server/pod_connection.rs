@@ -1,11 +1,11 @@
-//! Raw connection to a pod's port. The API server's proxy uses it on machines without a
-//! route to the pod network.
+//! Gives the API server a raw TCP connection to a pod's port. The API server's proxy uses this
+//! route if its own machine has no route to the pod network.
 //!
-//! Unlike port-forward, it connects to the pod's address, and only to pods of this
-//! node.
+//! Unlike port-forward, this route connects to the pod's IP address instead of its loopback
+//! address. It connects only to pods on this node.
 //!
-//! The address comes from the node's pool, because the one in a pod's status may by now belong to
-//! another pod. A `hostNetwork` pod has the node's address until it has finished.
+//! The IP address comes from the node's address pool, because the address in a pod's status may now
+//! belong to another pod. A `hostNetwork` pod has the node's address until the pod has finished.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use super::SharedBackend;
 use super::upgrade::spawn_connection;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Buffer size per direction.
+/// The size of the copy buffer for each direction, in bytes.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// The protocol after the upgrade.
+/// The value of the `Upgrade` header. After the upgrade, the connection carries raw TCP data.
 const UPGRADE_PROTOCOL: HeaderValue = HeaderValue::from_static("tcp");
 
 pub(super) async fn serve_pod_connection(

@@ -1,6 +1,8 @@
-//! Serves `/podFacts?uids=A,B`: the listening sockets of pods, and the ids of their images.
+//! Serves `/podFacts?uids=A,B`, which reports the listening sockets of pods and the ids of their
+//! images.
 //!
-//! Everything is read on request, and no packet is sent. `skiff_observability::facts` is the reader.
+//! All data is read when it is requested, and no packet is sent to a pod. The client of this route
+//! is `skiff_observability::facts`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -22,7 +24,8 @@ use crate::images::access::Access;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Container, State, labels};
 
-/// Greatest number of other tags that are reported for a missing image.
+/// If an image is missing, other tags of the same repository are reported. This is their maximum
+/// number.
 const MAX_OTHER_TAGS: usize = 5;
 
 #[derive(Deserialize)]
@@ -30,7 +33,8 @@ pub(super) struct Options {
     uids: String,
 }
 
-/// The id of an image name on this node, or else the other tags of its repository.
+/// The result of looking up an image name on this node. It has the image's id if the image exists,
+/// and otherwise the other local tags of the same repository.
 type ImageLookup = (Option<String>, Vec<String>);
 
 pub(super) async fn serve_pod_facts(
@@ -106,7 +110,8 @@ async fn listening_sockets_of_pod(
         read.map_err(|error| StepError::during("the node cannot list its sockets".into(), error))?;
     sockets.of_node = pod["spec"]["hostNetwork"] == true;
     if conditions::find(conditions::of(&pod["status"]), mesh::CONDITION).is_some() {
-        // The mesh listens inside its members, always on a single address.
+        // Leave out the sockets that the mesh proxy opens inside a member pod. They use the mesh's
+        // ports, and are always bound to one specific address.
         let ports = skiff_mesh_capture::LISTENER_PORTS;
         sockets
             .tcp
@@ -115,7 +120,8 @@ async fn listening_sockets_of_pod(
     Ok(sockets)
 }
 
-/// Leaves out the names for which the runtime gives no answer.
+/// Looks up each image name in the container runtime. A name is left out of the result if its
+/// look-up fails.
 async fn look_up_images<'a>(
     node: &SharedBackend,
     names: BTreeSet<&'a str>,

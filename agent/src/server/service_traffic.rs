@@ -1,5 +1,5 @@
-//! Serves `/serviceTraffic`: the state of the service rules, counted packets, and the
-//! requests that the node's gateway has served.
+//! Serves `/serviceTraffic`, which reports the state of the node's Service rules, the counted
+//! packets, and the requests that the node's gateway has served.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,22 +10,27 @@ use serde_json::{Value, json};
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_hostnet::{packet_counts, passes};
 
-/// Time that a request waits for the proxy, and for the gateway. A trace takes a second at most.
+/// The longest time that a request waits for the Service proxy, and again for the gateway. It is
+/// short because `skiffctl trace` should take at most a second.
 const COMPONENT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Greatest length of the gateway's counters in bytes, and number of reported routes.
+/// The maximum size in bytes of the gateway's response with its counters.
 const MAX_COUNTERS_BYTES: usize = 8 << 20;
+/// The maximum number of the gateway's routes that are reported.
 const MAX_ROUTES: usize = 4096;
 
-/// The address at which a client has reached the node.
+/// The node's own IP address to which the client has connected.
 #[derive(Clone, Copy)]
 pub(super) struct NodeAddress(pub(super) Option<IpAddr>);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
-    /// Revisions to wait for, so that the caller need not ask twice.
+    /// The revision of Services that the proxy should have applied before the response is sent.
+    /// Waiting for it here saves the caller a second request.
     services: u64,
+    /// The revision of EndpointSlices that the proxy should have applied before the response is
+    /// sent.
     slices: u64,
     /// Whether to count packets.
     packets: bool,
@@ -36,7 +41,7 @@ pub(super) async fn serve_service_traffic(
     node: Option<Extension<NodeAddress>>,
 ) -> Json<Value> {
     let Options { services, slices, packets } = options;
-    // After a time-out the report shows that the rules are behind.
+    // A timeout is not an error here. The report then shows that the rules are out of date.
     let _ = tokio::time::timeout(
         COMPONENT_TIMEOUT,
         passes::reached(passes::Revisions { services, slices }),
@@ -49,7 +54,7 @@ pub(super) async fn serve_service_traffic(
     }
     let mut routes = Vec::new();
     if let Some(Extension(NodeAddress(Some(address)))) = node.filter(|_| packets) {
-        // Most nodes have no gateway.
+        // Most nodes run no gateway, so a failed request only gives an empty list.
         let served =
             tokio::time::timeout(COMPONENT_TIMEOUT, fetch_gateway_route_counters(address)).await;
         routes = served.ok().flatten().unwrap_or_default();
@@ -58,7 +63,8 @@ pub(super) async fn serve_service_traffic(
     Json(json!({"passes": passes, "failed": failed, "flows": flows, "routes": routes}))
 }
 
-/// Asks the gateway, whose connections to pods pass no service rule.
+/// Requests the counters of each route from the node's gateway. They are needed because the gateway
+/// connects to pods directly, without passing through a Service rule.
 async fn fetch_gateway_route_counters(address: IpAddr) -> Option<Vec<Value>> {
     let stream = tokio::net::TcpStream::connect((address, ADMIN_PORT)).await.ok()?;
     let request = http::Request::get("/routes").header("host", "gateway").body(Body::empty());

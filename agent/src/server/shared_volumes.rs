@@ -1,4 +1,4 @@
-//! Routes for the controllers' requests about volumes of the class `shared`.
+//! The routes on which the controllers send requests about volumes of the storage class `shared`.
 
 use std::sync::Arc;
 
@@ -18,11 +18,13 @@ type ErrorResponse = (StatusCode, String);
 
 #[derive(Deserialize)]
 pub(super) struct Origin {
-    /// Missing in the requests of earlier releases, which may lead during an upgrade.
+    /// The id of the controller that sent the request. It is missing if the controller belongs to
+    /// an earlier Skiff release, which may be the leader during an upgrade.
     sender: Option<String>,
 }
 
-/// `PUT /sharedVolumes?sender=ID`
+/// Handles `PUT /sharedVolumes?sender=ID`, which tells this node its assignment of shared volumes.
+/// Responds with the node's report.
 pub(super) async fn assign_shared_volumes(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<VolumeRequestVerifier>>,
@@ -38,7 +40,8 @@ pub(super) async fn assign_shared_volumes(
     report.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
 }
 
-/// `PUT /nasDirectories`
+/// Handles `PUT /nasDirectories`, which creates or deletes a volume's directory on a NAS (network
+/// storage server).
 pub(super) async fn ensure_nas_directory(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<VolumeRequestVerifier>>,
@@ -46,7 +49,8 @@ pub(super) async fn ensure_nas_directory(
 ) -> Result<(), ErrorResponse> {
     let mut desired: NasDirectory = decode_body(&body)?;
     let data_dir = node.volumes_dir().parent().ok_or((StatusCode::NOT_FOUND, String::new()))?;
-    // A new directory precedes its object, and harms nothing.
+    // Only a deletion must be confirmed with the master. A new directory is harmless, and is
+    // created before its PersistentVolume exists.
     if let Some(master) = master.filter(|_| !desired.exists) {
         let name = desired.volume.name_any();
         desired.volume = master.confirm_deletion(&name).await.map_err(forbidden_response)?;
@@ -59,7 +63,8 @@ fn forbidden_response(error: std::io::Error) -> ErrorResponse {
     (StatusCode::FORBIDDEN, error.to_string())
 }
 
-/// `Json<T>` would compile a second parser for `T` and for every type within it.
+/// Decodes the JSON body into `T`. The extractor `Json<T>` is not used, because it would compile a
+/// second parser for `T` and for every type within `T`.
 fn decode_body<T: DeserializeOwned>(body: &Value) -> Result<T, ErrorResponse> {
     skiff_codec::decode(body)
         .map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, format!("invalid body: {error}")))

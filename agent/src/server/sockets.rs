@@ -1,4 +1,5 @@
-//! Lists the listening sockets in a process's network namespace, as `ss -lntu` does there.
+//! Lists the listening sockets in a process's network namespace, as the command `ss -lntu` would do
+//! inside that namespace.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -11,13 +12,16 @@ use nix::sched::{CloneFlags, setns};
 use rtnetlink::packet_core::{NetlinkBuffer, NlasIterator};
 use serde::Serialize;
 
-/// States in the kernel's tables. A UDP socket without a peer is "closed".
+/// The number with which the kernel's socket tables mark a listening TCP socket.
 const TCP_LISTEN: u8 = 10;
+/// The state of a UDP socket that has no peer. The kernel calls this state "closed".
 const UDP_UNCONNECTED: u8 = 7;
-/// Greatest number of sockets in one table. A part of a table would mislead.
+/// The maximum number of sockets to read from one table. More sockets cause an error, because an
+/// incomplete list would be misleading.
 const MAX_SOCKETS: usize = 1024;
 
-/// From `linux/sock_diag.h` and `linux/inet_diag.h`.
+/// This constant and the next three come from the kernel headers `linux/sock_diag.h` and
+/// `linux/inet_diag.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
 const REQUEST_BYTES: u32 = 72;
@@ -28,40 +32,43 @@ const RESPONSE_HEAD_BYTES: usize = 72;
 pub(super) struct Sockets {
     pub(super) tcp: BTreeSet<SocketAddr>,
     udp: BTreeSet<SocketAddr>,
-    /// The TCP ports whose IPv6 socket refuses IPv4.
+    /// The TCP ports whose IPv6 socket does not accept IPv4 connections.
     ipv6_only: BTreeSet<u16>,
-    /// Whether the namespace is the node's.
+    /// Whether these sockets are in the node's own network namespace, as for a `hostNetwork` pod.
     pub(super) of_node: bool,
 }
 
-/// The TCP part of [`Sockets`].
+/// The listening TCP sockets of a network namespace, which become a part of [`Sockets`].
 #[derive(Default)]
 struct TcpListeners {
     tcp: BTreeSet<SocketAddr>,
     ipv6_only: BTreeSet<u16>,
 }
 
-/// Blocks while the kernel walks its tables.
+/// Lists the listening TCP and UDP sockets in the network namespace of the process `pid`. This
+/// function blocks while the kernel searches its socket tables.
 pub(super) fn read_listening_sockets(pid: i32) -> io::Result<Sockets> {
     let read_ipv4_and_ipv6 = |protocol: &str, state| {
         let open = |suffix| File::open(format!("/proc/{pid}/net/{protocol}{suffix}"));
         let mut found = parse_socket_table(BufReader::new(open("")?), state)?;
         match open("6") {
-            // A kernel without IPv6.
+            // The IPv6 table does not exist if the kernel has no IPv6 support.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             file => found.extend(parse_socket_table(BufReader::new(file?), state)?),
         }
         io::Result::Ok(found)
     };
-    // `/proc` walks the machine's table of all TCP connections, which takes 50 times as long as
-    // sock_diag. That needs its own thread: it enters the namespace and stays there.
+    // For TCP, prefer the kernel's sock_diag interface. Reading `/proc` searches all TCP
+    // connections of the machine, which takes 50 times as long. The query needs a separate thread,
+    // because the thread enters the network namespace and never leaves it.
     let thread = std::thread::Builder::new().spawn(move || {
         setns(File::open(format!("/proc/{pid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?;
         query_tcp_listeners()
     })?;
     let TcpListeners { tcp, ipv6_only } = match thread.join() {
         Ok(Ok(listeners)) => listeners,
-        // Without the module `tcp_diag`, assume the kernel's default: both families.
+        // sock_diag fails without the kernel module `tcp_diag`. Then read `/proc`, and assume the
+        // kernel's default that IPv6 sockets also accept IPv4.
         _ => {
             TcpListeners { tcp: read_ipv4_and_ipv6("tcp", TCP_LISTEN)?, ipv6_only: BTreeSet::new() }
         }
@@ -79,7 +86,8 @@ fn parse_socket_table(table: impl BufRead, wanted_state: u8) -> io::Result<BTree
         if state.is_some_and(|state| u8::from_str_radix(state, 16) == Ok(wanted_state)) {
             sockets.extend(local.and_then(parse_proc_address));
         } else if wanted_state == TCP_LISTEN {
-            // Listeners come first, and there may be a million connections.
+            // The table lists all listening sockets first. Stop here, because a million connections
+            // may follow.
             break;
         }
         if sockets.len() > MAX_SOCKETS {
@@ -89,7 +97,8 @@ fn parse_socket_table(table: impl BufRead, wanted_state: u8) -> io::Result<BTree
     Ok(sockets)
 }
 
-/// Parses `0100007F:1F90`. The address is printed as 32-bit words in the machine's byte order.
+/// Parses a socket address from `/proc`, such as `0100007F:1F90`. The IP address is written as
+/// hexadecimal 32-bit words in the machine's byte order.
 fn parse_proc_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
@@ -101,7 +110,8 @@ fn parse_proc_address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Asks sock_diag(7), which also shows the option `IPV6_V6ONLY`.
+/// Lists the listening TCP sockets through the kernel's sock_diag(7) interface. Unlike `/proc`, it
+/// also reports the socket option `IPV6_V6ONLY`.
 fn query_tcp_listeners() -> io::Result<TcpListeners> {
     let socket = rtnetlink::sys::Socket::new(libc::NETLINK_SOCK_DIAG as isize)?;
     let mut listeners = TcpListeners::default();
@@ -111,7 +121,8 @@ fn query_tcp_listeners() -> io::Result<TcpListeners> {
         request.set_message_type(SOCK_DIAG_BY_FAMILY);
         request.set_flags((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16);
         let mut request = request.into_inner();
-        // After the header: family, protocol, two unused bytes, and a mask of states.
+        // The 16-byte netlink header is followed by the address family, the protocol, two unused
+        // bytes, and a bit mask of the socket states to list.
         request[16..18].copy_from_slice(&[family as u8, libc::IPPROTO_TCP as u8]);
         request[20..24].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
         socket.send(&request, 0)?;
@@ -121,20 +132,23 @@ fn query_tcp_listeners() -> io::Result<TcpListeners> {
 }
 
 impl TcpListeners {
-    /// Adds the sockets in one datagram of an answer, and breaks after the last one.
+    /// Adds the sockets from one datagram of a sock_diag response. Returns `Break` if this was the
+    /// end of the response.
     fn add_from_datagram(&mut self, mut datagram: &[u8]) -> io::Result<ControlFlow<()>> {
         while !datagram.is_empty() {
             let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
             let parts = message.payload().split_at_checked(RESPONSE_HEAD_BYTES);
             let describes_socket = message.message_type() == SOCK_DIAG_BY_FAMILY;
             let Some((head, attributes)) = parts.filter(|_| describes_socket) else {
-                // The last message begins with an error number.
+                // This is the last message of the response. It begins with an error number, which
+                // is zero on success.
                 return match message.payload() {
                     [0, 0, 0, 0, ..] => Ok(ControlFlow::Break(())),
                     _ => Err(io::Error::other("sock_diag does not list TCP sockets")),
                 };
             };
-            // The family is at 0, the port at 4, and the address at 8.
+            // The address family is at byte offset 0, the port at offset 4, and the IP address at
+            // offset 8.
             let port = u16::from_be_bytes([head[4], head[5]]);
             let ip = match i32::from(head[0]) {
                 libc::AF_INET => <[u8; 4]>::try_from(&head[8..12]).map(IpAddr::from),
@@ -191,7 +205,8 @@ mod tests {
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let [bound, connected] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         connected.connect(bound.local_addr().unwrap()).unwrap();
-        // A table that other tests change meanwhile may lack a line.
+        // Try up to ten times, because the kernel's table may lack a line if other tests change it
+        // while it is read.
         let is_right = |Sockets { tcp, udp, .. }| {
             tcp.contains(&listener.local_addr().unwrap())
                 && !tcp.contains(&client.local_addr().unwrap())

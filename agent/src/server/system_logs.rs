@@ -1,7 +1,7 @@
-//! Serves `/logs/`: the machine's log files and directory listings.
+//! Serves `/logs/`, which gives access to the machine's log files and lists their directories.
 //!
-//! Does not follow symbolic links out of the directory: pods that can write there could
-//! otherwise read every file of the machine.
+//! Symbolic links that lead out of the log directory are not followed. Otherwise a pod that can
+//! write to that directory could read every file on the machine.
 
 use std::{fs, io, os::fd::AsRawFd, path::Path as FilePath, sync::Arc};
 
@@ -16,12 +16,12 @@ use tokio_util::io::ReaderStream;
 use super::backend::Backend;
 use crate::volume;
 
-/// `GET /logs/`.
+/// Handles `GET /logs/`, which lists the machine's log directory.
 pub(super) async fn list_log_dir(State(node): State<Arc<dyn Backend>>) -> Response {
     log_response_or_error(node.log_dir(), "").await
 }
 
-/// `GET /logs/PATH`.
+/// Handles `GET /logs/PATH`, which returns a log file or lists a subdirectory.
 pub(super) async fn serve_log_path(
     State(node): State<Arc<dyn Backend>>,
     Path(path): Path<String>,
@@ -51,7 +51,8 @@ async fn file_or_listing_response(dir: &FilePath, path: &str) -> io::Result<Resp
         let text = [(header::CONTENT_TYPE, "text/plain; charset=utf-8")];
         return Ok((text, Body::from_stream(ReaderStream::new(file))).into_response());
     }
-    // Relative links in the listing need the trailing slash.
+    // Redirect to the same path with a trailing slash, because the relative links in the listing
+    // need that slash.
     if !path.is_empty() && !path.ends_with('/') {
         let name = path.rsplit('/').next().unwrap_or_default();
         let location = [(header::LOCATION, format!("{}/", escape_for_url(name)))];
@@ -79,7 +80,7 @@ async fn file_or_listing_response(dir: &FilePath, path: &str) -> io::Result<Resp
     Ok(Html(page).into_response())
 }
 
-/// Escapes a name for use in a URL.
+/// Percent-encodes a file name for use in a URL.
 fn escape_for_url(name: &str) -> String {
     let mut url = String::new();
     for byte in name.bytes() {

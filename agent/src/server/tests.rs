@@ -1,5 +1,5 @@
-//! Tests of the server's streams with a WebSocket client, in every subprotocol, on the
-//! fake runtime.
+//! Tests of the agent's HTTP server on the fake runtime. The streams are tested with a WebSocket
+//! client, in every subprotocol.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
@@ -29,7 +29,8 @@ use crate::usage::Meter;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node whose pods all listen on one local port. Port 81 refuses connections.
+/// A backend that forwards every pod port to the same local test port. Only port 81 refuses
+/// connections.
 struct TestBackend {
     inner: RealNode,
     pod_port: u16,
@@ -92,7 +93,8 @@ impl Backend for TestBackend {
     }
 }
 
-/// A server with the pod `ns/p`, whose container `c` has logged a line.
+/// Starts a server with the pod `ns/p`, whose container `c` has logged one line. Returns the
+/// server's port.
 async fn start_server() -> u16 {
     start_server_with_runtime(Arc::new(FakeRuntime::new())).await
 }
@@ -101,7 +103,8 @@ async fn start_server_with_runtime(runtime: Arc<FakeRuntime>) -> u16 {
     start_server_for_caller(Caller::ApiServer, runtime).await
 }
 
-/// Allows `reader` to read metrics, and `other` nothing.
+/// A fake token reviewer. The token `reader` may read `nodes/metrics`, and the token `other` may
+/// read only `nodes/proxy`.
 struct FakeTokenReviewer;
 
 #[async_trait]
@@ -153,8 +156,8 @@ async fn start_server_for_caller(caller: Caller, runtime: Arc<FakeRuntime>) -> u
     port
 }
 
-/// Connects with `protocol`, if any, sends `to_send`, and returns all messages until the
-/// end.
+/// Opens a WebSocket with the subprotocol `protocol`, if one is given, and sends the messages in
+/// `to_send`. Returns all messages that arrive until the server closes the connection.
 async fn exchange_websocket_messages(
     port: u16,
     path: &str,
@@ -231,7 +234,8 @@ async fn commands_are_killed_when_the_client_disconnects() {
     let (client, _) = client_async(url, stream).await.unwrap();
     drop(client);
     let ended = async {
-        // The fake runtime numbers all its objects.
+        // The fake runtime uses one counter for all ids. Two containers were created and started
+        // before, so the exec session has the number 5.
         while runtime.exec_exit_code("exec-5").await.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -290,7 +294,7 @@ async fn ports_are_forwarded_over_numbered_channels() {
     }
 }
 
-/// The complete response to a GET request.
+/// Sends a GET request, and returns the whole response, including its status line and headers.
 async fn http_get(port: u16, path: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let request = format!("GET {path} HTTP/1.0\r\nHost: n\r\n\r\n");

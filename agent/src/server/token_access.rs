@@ -1,10 +1,12 @@
-//! Authorizes bearer tokens for a node's metrics and pods, as monitoring uses them.
+//! Decides whether a bearer token may read a node's metrics and pods. Monitoring tools use such
+//! tokens.
 //!
-//! The API server authenticates the token (TokenReview) and authorizes its user to
-//! `get` the node's subresource (SubjectAccessReview), such as `nodes/metrics`. Results
+//! The API server authenticates the token with a TokenReview. A SubjectAccessReview then checks
+//! whether the token's user may `get` the node's subresource, such as `nodes/metrics`. The results
 //! are cached for a minute.
 //!
-//! Left out: all other paths, which are available only through the API server.
+//! Tokens are not accepted for any other path of the agent. Those paths are available only through
+//! the API server.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,34 +24,34 @@ use sha2::{Digest, Sha256};
 use skiff_client::Api;
 use tokio::time::Instant;
 
-/// Lifetime of a cached result.
+/// The time for which the result of a token review is cached.
 const CACHE_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of cached results.
+/// The maximum number of token review results in the cache.
 const MAX_CACHED_VERDICTS: usize = 256;
 
-/// Result of a review.
+/// The result of checking a bearer token with the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The user may read this.
+    /// The token's user may read the requested subresource of the node.
     Allowed,
-    /// The user may not read this.
+    /// The token is valid, but its user may not read the requested subresource of the node.
     Forbidden,
     /// The token is invalid.
     Unknown,
 }
 
-/// Reviews tokens.
+/// Checks whether a bearer token gives access to a subresource of this node.
 #[async_trait]
 pub trait Reviewer: Send + Sync + 'static {
-    /// Whether the owner of `token` may read the node's `subresource`. An error means
-    /// that the API server is unavailable.
+    /// Decides whether the user of `token` may read the node's `subresource`. An error means that
+    /// the API server is unavailable.
     async fn review(&self, token: &str, subresource: &str) -> Result<Verdict, kube::Error>;
 }
 
-/// Digest of token and subresource.
+/// The key of a cached review result. It is the SHA-256 hash of the subresource and the token.
 type CacheKey = [u8; 32];
 
-/// Sends reviews to the API server, authenticated as the node.
+/// A `Reviewer` that sends the reviews to the API server, using the node's own credentials.
 pub struct ApiReviewer {
     client: kube::Client,
     node: String,
@@ -57,7 +59,8 @@ pub struct ApiReviewer {
 }
 
 impl ApiReviewer {
-    /// Reviews access to `node` with its client.
+    /// Creates a reviewer for access to the node called `node`. `client` must authenticate as that
+    /// node.
     pub fn new(client: kube::Client, node: &str) -> Self {
         Self { client, node: node.to_owned(), cache: Mutex::default() }
     }
@@ -106,8 +109,8 @@ impl Reviewer for ApiReviewer {
         if cache.len() >= MAX_CACHED_VERDICTS {
             cache.retain(|_, (cached_at, _)| cached_at.elapsed() < CACHE_TTL);
         }
-        // Many different tokens within a minute are probably guesses; they are not
-        // cached.
+        // If the cache is still full, do not cache this result. So many different tokens within a
+        // minute are probably attempts to guess a token.
         if cache.len() < MAX_CACHED_VERDICTS {
             cache.insert(cache_key, (Instant::now(), verdict));
         }
@@ -134,7 +137,8 @@ fn access_review_spec(user: UserInfo, node: &str, subresource: &str) -> SubjectA
     }
 }
 
-/// The Node subresource for a path, as in the kubelet.
+/// Returns the subresource of the Node that a client must be allowed to read for this URL path. The
+/// mapping is the same as in the kubelet.
 pub(super) fn subresource_for_path(path: &str) -> &'static str {
     match path {
         "/pods" | "/pods/" => "pods",
@@ -143,7 +147,8 @@ pub(super) fn subresource_for_path(path: &str) -> &'static str {
     }
 }
 
-/// Reviews a token. As in the kubelet, `nodes/proxy` includes `nodes/pods`.
+/// Checks whether `token` gives access to `subresource`. As in the kubelet, permission for
+/// `nodes/proxy` also gives access to `nodes/pods`.
 pub(super) async fn authorize_token(
     reviewer: &SharedReviewer,
     token: &str,
@@ -155,11 +160,11 @@ pub(super) async fn authorize_token(
     }
 }
 
-/// The bearer token of a request.
+/// Returns the bearer token from a request's `Authorization` header.
 pub(super) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token.trim())
 }
 
-/// The reviewer in the request's extensions.
+/// A token reviewer that all request handlers share.
 pub(super) type SharedReviewer = Arc<dyn Reviewer>;

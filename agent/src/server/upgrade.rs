@@ -1,4 +1,5 @@
-//! Selects the transport, WebSocket or SPDY, and the version of the subprotocol.
+//! Upgrades an HTTP request to a streaming connection. Selects the transport, which is WebSocket or
+//! SPDY, and the version of the subprotocol.
 
 use axum::{
     extract::Request,
@@ -11,23 +12,24 @@ use hyper_util::rt::TokioIo;
 use skiff_panics::{Work, guard};
 use skiff_websocket::{Socket, Upgrade, is_websocket, tokens};
 
-/// Maximum size of a WebSocket message, as in Kubernetes. Some programs send a whole
-/// file as one message.
+/// The maximum size of a WebSocket message, which is the same as in Kubernetes. It is large because
+/// some clients send a whole file as one message.
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
 pub(super) const STREAM_VERSION_HEADER: &str = "x-stream-protocol-version";
 
-/// An upgrade requested by a client.
+/// A client's request to upgrade the connection, with the subprotocol that the server has chosen.
 pub(super) enum RequestedUpgrade {
-    /// WebSocket with this subprotocol.
+    /// An upgrade to WebSocket, with the chosen subprotocol.
     WebSocket(Upgrade, &'static str),
-    /// SPDY; resolves to the connection after the response is sent.
+    /// An upgrade to SPDY, with the chosen subprotocol. The future yields the connection after the
+    /// response has been sent.
     Spdy(hyper::upgrade::OnUpgrade, &'static str),
 }
 
-/// Response to a request that cannot be upgraded.
+/// The error response for a request that cannot be upgraded.
 pub(super) type UpgradeRejection = Box<Response>;
 
-/// A mistake in the query of exec, attach or port-forward.
+/// An error in the query parameters of an exec, attach or port-forward request.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum InvalidQuery {
     #[error("you must specify at least 1 of stdin, stdout, stderr")]
@@ -40,8 +42,9 @@ pub(super) enum InvalidQuery {
     TooManyPorts(usize),
 }
 
-/// Parses the upgrade request. `web` and `spdy` are the supported subprotocols,
-/// preferred first; an empty name matches a client that names none.
+/// Parses an upgrade request, and chooses its subprotocol. `web` and `spdy` list the supported
+/// subprotocols for WebSocket and SPDY, in order of preference. An empty name matches a client that
+/// requests no subprotocol.
 pub(super) fn negotiate_upgrade(
     request: Request,
     web: &[&'static str],
@@ -79,8 +82,8 @@ fn negotiate_websocket(
     Ok(RequestedUpgrade::WebSocket(Upgrade::requested(parts).ok_or_else(invalid)?, protocol))
 }
 
-/// Serves an upgraded connection in a guarded task. It ends with the connection, which the server
-/// closes. `object` names it in the log.
+/// Serves an upgraded connection in a new task that catches panics. The task finishes when the
+/// server closes the connection. `object` describes the connection in the log.
 pub(super) fn spawn_connection(
     object: &'static str,
     serve: impl Future<Output = ()> + Send + 'static,
@@ -92,7 +95,8 @@ type WebSocketHandler = Box<dyn FnOnce(Socket, &'static str) -> BoxFuture<'stati
 type SpdyHandler = Box<dyn FnOnce(TokioIo<Upgraded>) -> BoxFuture<'static, ()> + Send>;
 
 impl RequestedUpgrade {
-    /// Responds with status 101 and runs one of the two handlers on the connection.
+    /// Responds with status 101 (Switching Protocols). Then runs the handler `web` on a WebSocket
+    /// connection, or the handler `spdy` on a SPDY connection.
     pub(super) fn accept_with_handlers<W, S, WF, SF>(self, web: W, spdy: S) -> Response
     where
         W: FnOnce(Socket, &'static str) -> WF + Send + 'static,
@@ -129,7 +133,7 @@ impl RequestedUpgrade {
     }
 }
 
-/// The first of `supported` that the client offers.
+/// Returns the first of the `supported` subprotocols that the client offers in the header `name`.
 fn choose_subprotocol(
     headers: &HeaderMap,
     name: &str,
@@ -143,7 +147,7 @@ fn choose_subprotocol(
     })
 }
 
-/// The named subprotocols, for a message.
+/// Joins the non-empty subprotocol names into a list for an error message.
 fn format_subprotocol_list(supported: &[&str]) -> String {
     let names: Vec<&str> = supported.iter().copied().filter(|name| !name.is_empty()).collect();
     names.join(", ")
@@ -153,7 +157,8 @@ fn bad_request(message: &str) -> UpgradeRejection {
     Box::new((StatusCode::BAD_REQUEST, message.to_owned()).into_response())
 }
 
-/// 403 with the supported subprotocols, so that clients can fall back.
+/// Builds a 403 response that lists the supported subprotocols, so that the client can try again
+/// with one of them.
 fn unsupported_subprotocol_response(supported: &[&'static str]) -> UpgradeRejection {
     let mut response = (
         StatusCode::FORBIDDEN,

@@ -1,4 +1,5 @@
-//! Serves `/stats/summary`, `/metrics` and the pages below it.
+//! Serves the node's resource usage and metrics: `/stats/summary`, `/metrics`, and the paths below
+//! `/metrics`.
 
 use std::sync::Arc;
 

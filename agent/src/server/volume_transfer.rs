@@ -1,7 +1,9 @@
-//! Routes for the data of local and shared volumes, below `/localVolumes/NAME`.
+//! The routes below `/localVolumes/NAME`, which measure and transfer the data of local and shared
+//! volumes.
 //!
-//! The API server waits only briefly for the start of an answer. So long work is answered at once,
-//! with a [`Report`] on each line, and ends when the caller leaves.
+//! The API server waits only briefly for the start of a response. So for long-running work, the
+//! response starts immediately and has one [`Report`] on each line. The work is cancelled if the
+//! caller disconnects.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -27,19 +29,20 @@ use super::upgrade::spawn_connection;
 use crate::tls::{Caller, CallingNode};
 use crate::volume::transfer::{ReceivedBytes, VolumeTransfers};
 
-/// Pause between two reports of progress.
+/// The interval between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Time for the sender of an archive to read the last report and leave.
+/// The time that the sender of an archive gets to read the last report and disconnect.
 const CLOSE_DELAY: Duration = Duration::from_secs(5);
 
 type TransfersState = State<Arc<VolumeTransfers>>;
 
+/// The query parameters of a request to transfer a volume's data.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Asked {
-    /// The volume's annotation, as the caller has set it.
+    /// The value that the caller has written into the volume's transfer annotation.
     transfer: String,
-    /// The volume that another node wants to fill.
+    /// The name of the volume into which another node wants to copy the data.
     target: String,
     overwrite: bool,
 }
@@ -61,13 +64,14 @@ pub(super) fn volume_transfer_router(transfers: Arc<VolumeTransfers>) -> Router 
         .with_state(transfers)
 }
 
-/// Answers with the names as a JSON array.
+/// Responds with the names of this node's volumes, as a JSON array.
 async fn list_volumes(State(volumes): TransfersState) -> impl IntoResponse {
     let names = volumes.list_volumes_on_disk().await;
     names.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-/// Answers with the free bytes at which pods are evicted, by directory.
+/// Responds with the eviction threshold for the disk of each directory. The threshold is the number
+/// of free bytes below which pods are evicted.
 async fn disk_eviction_thresholds(State(volumes): TransfersState) -> impl IntoResponse {
     let disks = volumes.space.disk_thresholds().await.into_iter();
     Json(serde_json::Value::from_iter(
@@ -75,7 +79,7 @@ async fn disk_eviction_thresholds(State(volumes): TransfersState) -> impl IntoRe
     ))
 }
 
-/// Answers with the bytes that new content of the volume may take.
+/// Responds with the number of bytes that are available for new content of the volume.
 async fn available_space(
     State(volumes): TransfersState,
     Path(name): Path<String>,
@@ -90,7 +94,7 @@ async fn measure_volume_usage(State(volumes): TransfersState, Path(name): Path<S
     })
 }
 
-/// Answers with 1 or 0.
+/// Reports 1 if the volume contains any files, and 0 otherwise.
 async fn volume_has_files(State(volumes): TransfersState, Path(name): Path<String>) -> Body {
     let work = async move { volumes.has_files(&name).await.map(u64::from).map(Report::Done) };
     progress_report_body(ReceivedBytes::default(), work)
@@ -112,7 +116,8 @@ async fn remove_volume_copy(State(volumes): TransfersState, Path(name): Path<Str
     progress_report_body(ReceivedBytes::default(), work)
 }
 
-/// The volume's archive, for the API server or the node to which it goes.
+/// Responds with a tar archive of the volume. Only the API server and the node to which the data is
+/// being transferred may request it.
 async fn export_volume(
     State(volumes): TransfersState,
     Path(name): Path<String>,
@@ -128,7 +133,8 @@ async fn export_volume(
     archive.map(Body::from_stream).map_err(|error| (StatusCode::CONFLICT, format!("{error:#}")))
 }
 
-/// Takes an archive on an upgraded connection, because `kube` cannot stream a request's body.
+/// Imports an archive into a volume. The archive arrives on an upgraded connection, because the
+/// client library `kube` cannot stream a request body.
 async fn import_volume(
     State(volumes): TransfersState,
     Path(name): Path<String>,
@@ -167,7 +173,8 @@ async fn receive_archive(
             return;
         }
     }
-    // Closing with unread data resets the connection, which may discard the report.
+    // Wait before closing. Closing a connection that has unread data resets it, and the client
+    // could then lose the last report.
     tokio::time::sleep(CLOSE_DELAY).await;
 }
 
@@ -178,7 +185,8 @@ fn progress_report_body(
     Body::from_stream(progress_report_lines(progress, work).map(Ok::<_, Infallible>))
 }
 
-/// Runs `work` while the lines of its progress and result are read.
+/// Returns a stream of JSON lines: regular progress reports, and then the result of `work`. The
+/// work advances only while the stream is being read.
 fn progress_report_lines(
     progress: ReceivedBytes,
     work: impl Future<Output = anyhow::Result<Report>> + Send + 'static,

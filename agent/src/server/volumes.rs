@@ -1,4 +1,5 @@
-//! Sizes and removes local volumes at the request of the controllers, if the node's master agrees.
+//! The routes with which the controllers resize and remove local volumes. The agent first confirms
+//! each request with its own master.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -14,8 +15,10 @@ use super::master::VolumeRequestVerifier;
 use crate::volume::local::StoredVolume;
 use crate::volume::{persistent, run_blocking};
 
-/// `PUT /localVolumes/NAME/size/BYTES` creates or expands the volume. A failure is a `Status`;
-/// 409 means that the file system grows when no pod uses it.
+/// Handles `PUT /localVolumes/NAME/size/BYTES`, which creates or expands a volume.
+///
+/// A failure is returned as a `Status` object. The code 409 means that the file system can grow
+/// only when no pod uses the volume.
 pub(super) async fn set_volume_size(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<VolumeRequestVerifier>>,
@@ -34,7 +37,8 @@ pub(super) async fn set_volume_size(
     result_to_response(reserve.await)
 }
 
-/// `DELETE /localVolumes/NAME`. Succeeds for a missing volume.
+/// Handles `DELETE /localVolumes/NAME`, which removes a volume's files. It also succeeds if the
+/// volume does not exist.
 pub(super) async fn remove_volume(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<VolumeRequestVerifier>>,
@@ -45,6 +49,8 @@ pub(super) async fn remove_volume(
         if let Some(master) = master
             && let Err(refusal) = master.confirm_deletion(&name).await
         {
+            // A deletion that the master does not confirm is an error only if the volume still
+            // exists on this node.
             return run_blocking(move || volume.find_and_mount())
                 .await?
                 .map_or(Ok(()), |_| Err(refusal));

@@ -1,13 +1,13 @@
-//! WebSocket transports: numbered channels for exec and attach, and a byte stream that
-//! tunnels another protocol.
+//! The WebSocket transports. One carries exec and attach on numbered channels. The other turns a
+//! WebSocket into a byte stream that tunnels another protocol.
 //!
 //! ```text
-//! client → server   0 stdin    4 resize   255 close of a channel (v5)
-//! server → client   1 stdout   2 stderr   3 error: how it ended
+//! client → server   0 stdin    4 resize   255 closes a channel (v5)
+//! server → client   1 stdout   2 stderr   3 error: the final status
 //! ```
 //!
-//! Subprotocols differ in the encoding of frames and in the last message on the error
-//! channel. Kubernetes' `remotecommand` constants list them.
+//! The subprotocols differ in how they encode frames, and in the last message on the error channel.
+//! The constants in Kubernetes' package `remotecommand` list the subprotocols.
 
 use std::future::ready;
 
@@ -31,25 +31,26 @@ const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 pub(super) const CLOSE: u8 = 255;
 
-/// Buffer for each direction of a byte stream.
+/// The size in bytes of the buffer for each direction of a byte stream.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// Encoding of channel number and data.
+/// The way in which a WebSocket message encodes its channel number and its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ChannelEncoding {
-    /// Binary message: the number as one byte, then the data.
+    /// A binary message that has the channel number as its first byte, followed by the data.
     Binary,
-    /// Text message, for old browsers: the number as a digit, then the data in base64.
+    /// A text message that has the channel number as a digit, followed by the data in base64. Old
+    /// browsers need this form.
     Base64,
 }
 
 impl ChannelEncoding {
-    /// The framing of a subprotocol.
+    /// Returns the encoding that the subprotocol `protocol` uses.
     pub(super) fn for_subprotocol(protocol: &str) -> Self {
         if protocol.contains("base64.") { Self::Base64 } else { Self::Binary }
     }
 
-    /// The message that carries `payload` on `channel`.
+    /// Builds the WebSocket message that carries `payload` on `channel`.
     pub(super) fn encode_message(self, channel: u8, payload: &[u8]) -> Message {
         match self {
             Self::Binary => {
@@ -66,8 +67,8 @@ impl ChannelEncoding {
         }
     }
 
-    /// Decodes a message; `None` if it has neither channel nor data. Old clients open
-    /// the channels with an empty message.
+    /// Decodes a WebSocket message into its channel number and its data. Returns `None` for an
+    /// empty message, which old clients send to open the channels.
     pub(super) fn decode_message(
         self,
         bytes: Bytes,
@@ -84,23 +85,23 @@ impl ChannelEncoding {
     }
 }
 
-/// The reason in the close frame after a message that [`Framing::read`] refuses.
+/// The reason in the WebSocket close frame if a client's message is not valid base64.
 pub(super) const NOT_BASE64: &str = "a message is not base64";
 
-/// A protocol version of exec and attach.
+/// One version of the WebSocket subprotocol for exec and attach.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ExecSubprotocol {
     framing: ChannelEncoding,
     /// Whether the client can close a single channel.
     can_close: bool,
-    /// Whether the error channel reports a `Status`. The oldest versions report only
-    /// the message of an error.
+    /// Whether the error channel carries a whole `Status` object. In the oldest versions, it
+    /// carries only the error's message.
     sends_status: bool,
 }
 
 impl ExecSubprotocol {
-    /// Subprotocol names, preferred first. The last one stands for a client that names
-    /// none.
+    /// The names of the supported subprotocols, in order of preference. The empty name at the end
+    /// matches a client that requests no subprotocol.
     pub(super) const NAMES: [&str; 6] = [
         "v5.channel.k8s.io",
         "v4.channel.k8s.io",
@@ -110,7 +111,7 @@ impl ExecSubprotocol {
         "",
     ];
 
-    /// The version for one of [`Channels::NAMES`].
+    /// Returns the subprotocol version for `name`, which is one of [`Self::NAMES`].
     pub(super) fn from_name(name: &str) -> Self {
         Self {
             framing: ChannelEncoding::for_subprotocol(name),
@@ -135,12 +136,14 @@ impl ExecSubprotocol {
                 [STDOUT | STDERR | ERROR | RESIZE] => ClientMessageAction::Ignore,
                 _ => ClientMessageAction::CloseWithError("the close signal names no channel"),
             },
-            // Some clients keep the connection alive with such messages.
+            // Ignore messages on other channels, because some clients send them to keep the
+            // connection alive.
             _ => ClientMessageAction::Ignore,
         }
     }
 
-    /// Encodes `piece`, if this version supports it.
+    /// Encodes an outgoing message. Returns `None` for a successful status in an old protocol
+    /// version, which reports only errors.
     fn encode_outgoing(self, piece: Outgoing) -> Option<Message> {
         let (channel, payload) = match piece {
             Outgoing::Stdout(bytes) => (STDOUT, bytes),
@@ -155,7 +158,8 @@ impl ExecSubprotocol {
         Some(self.framing.encode_message(channel, &payload))
     }
 
-    /// Runs the channels until the process has ended or the client disconnects.
+    /// Copies messages between the WebSocket and the session's queues, until the process has exited
+    /// or the client disconnects.
     pub(super) async fn run_transport(
         self,
         socket: Socket,
@@ -164,7 +168,8 @@ impl ExecSubprotocol {
     ) {
         let incoming = sink::unfold(incoming, move |incoming, message| async move {
             match self.interpret_client_message(message) {
-                // Fails if the process has ended, but its output is still being sent.
+                // Sending fails if the process has exited. Ignore that error, because the process's
+                // output may still have to be sent.
                 ClientMessageAction::Forward(piece) => _ = incoming.send(piece).await,
                 ClientMessageAction::Ignore => {}
                 ClientMessageAction::CloseWithError(why) => return Err(why),
@@ -177,7 +182,7 @@ impl ExecSubprotocol {
     }
 }
 
-/// A decoded client message.
+/// What the server must do with a message that it has received from the client.
 #[derive(Debug, PartialEq, Eq)]
 enum ClientMessageAction {
     Forward(Incoming),
@@ -185,7 +190,7 @@ enum ClientMessageAction {
     CloseWithError(&'static str),
 }
 
-/// Sends a byte stream, such as a log, in whole messages without channels.
+/// Sends a byte stream, such as a log, as WebSocket messages without channel numbers.
 pub(super) async fn send_byte_stream<E: std::fmt::Display>(
     socket: Socket,
     framing: ChannelEncoding,
@@ -201,14 +206,15 @@ pub(super) async fn send_byte_stream<E: std::fmt::Display>(
     socket.send_all(messages.boxed()).await;
 }
 
-/// A WebSocket as a stream of concatenated messages, and the future that moves them.
+/// Turns a WebSocket into a plain byte stream. Returns the stream, and a future that copies the
+/// data between the stream and the WebSocket. The caller must keep polling that future.
 pub(super) fn websocket_to_byte_stream(
     socket: Socket,
 ) -> (impl skiff_http::Stream, impl Future<Output = ()>) {
     let (incoming, reader) = duplex(PIPE_BYTES);
     let (outgoing, writer) = duplex(PIPE_BYTES);
     let incoming = sink::unfold(incoming, |mut incoming, bytes: Bytes| async move {
-        // Fails if the reader has ended.
+        // Writing fails if the stream's reader was dropped. The data is then discarded.
         let _ = incoming.write_all(&bytes).await;
         Ok(incoming)
     });

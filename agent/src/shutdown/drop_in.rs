@@ -1,21 +1,23 @@
-//! Drop-in file that sets how long logind may delay a shutdown. It is named after the
-//! installation, and removed with it.
+//! Manages the drop-in configuration file that sets how long logind may delay a shutdown. The
+//! file's name contains the installation's ID, and the file is removed together with the
+//! installation.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A file of logind's settings.
+/// Skiff's drop-in file in logind's configuration directory.
 pub struct DropIn {
     path: PathBuf,
-    /// The file of early versions, which sorts before that of unattended-upgrades and
-    /// so has no effect.
+    /// The path that early versions of Skiff used. A file there has no effect, because the file of
+    /// unattended-upgrades sorts after it and overrides it.
     old_path: PathBuf,
 }
 
 impl DropIn {
-    /// The installation's file in `dir`. logind uses the last file by name.
+    /// Returns the drop-in file of the installation `instance` in `dir`. The name starts with `zz`,
+    /// because the file that sorts last overrides the others.
     pub fn new(dir: &Path, instance: &str) -> Self {
         Self {
             path: dir.join(format!("zz-skiff-{instance}.conf")),
@@ -23,12 +25,13 @@ impl DropIn {
         }
     }
 
-    /// Whether it is there.
+    /// Returns whether the drop-in file exists, under its current or its old name.
     pub fn exists(&self) -> bool {
         self.path.exists() || self.old_path.exists()
     }
 
-    /// Writes the file. Returns whether that changed anything.
+    /// Writes the drop-in file, so that logind allows a shutdown to be delayed by `delay`. Returns
+    /// whether anything changed on disk.
     pub fn write(&self, delay: Duration) -> io::Result<bool> {
         let text = format!(
             "# Made by Skiff for --shutdown-grace-period; `skiff down` removes it.\n\
@@ -46,8 +49,8 @@ impl DropIn {
         Ok(true)
     }
 
-    /// Removes the file, and its directory if it is empty. Returns whether the file
-    /// existed.
+    /// Removes the drop-in file, and also its directory if that is then empty. Returns whether the
+    /// file existed.
     pub fn remove(&self) -> io::Result<bool> {
         let removed = [remove_file_if_exists(&self.old_path)?, remove_file_if_exists(&self.path)?];
         if removed == [false, false] {

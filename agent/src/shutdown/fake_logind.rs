@@ -1,5 +1,5 @@
-//! Fake logind for tests, on its own bus with a `dbus-daemon` that ends with it. It
-//! counts delay locks, and sends shutdown signals on request.
+//! A fake logind for tests, which runs on a private `dbus-daemon`. It counts delay locks, and sends
+//! shutdown signals when a test requests them.
 
 #![expect(missing_docs, reason = "zbus makes a trait of the signals that has none")]
 
@@ -18,9 +18,9 @@ use crate::dbus::testing::Bus;
 
 const PATH: &str = "/org/freedesktop/login1";
 
-/// The bus with the fake service.
+/// A private D-Bus on which the fake logind service runs.
 pub struct FakeLogind {
-    /// The bus address.
+    /// The address at which clients connect to the fake's bus.
     pub address: String,
     _daemon: Bus,
     bus: Connection,
@@ -28,17 +28,18 @@ pub struct FakeLogind {
 }
 
 struct State {
-    /// Our ends of the locks' pipes.
+    /// For each delay lock, the end of the pipe that the fake keeps. The lock is released when the
+    /// client closes the other end.
     locks: Vec<OwnedFd>,
     delay: Duration,
-    /// Directory of its settings.
+    /// The directory from which the fake logind reads its settings.
     conf_dir: PathBuf,
     begun: bool,
 }
 
 impl FakeLogind {
-    /// Starts a logind with this maximum delay, unless a file in `conf_dir` sets
-    /// another. The bus socket is in `dir`.
+    /// Starts a fake logind whose maximum delay is `delay`, until a reload finds another value in
+    /// `conf_dir`. The socket of its bus is created in `dir`.
     pub async fn start(dir: &Path, conf_dir: &Path, delay: Duration) -> Self {
         let daemon = Bus::start(dir);
         let address = daemon.address.clone();
@@ -55,21 +56,21 @@ impl FakeLogind {
         Self { address, _daemon: daemon, bus, state }
     }
 
-    /// Signals the start of a shutdown, or its cancellation.
+    /// Signals the start of a shutdown if `begins` is true, and otherwise its cancellation.
     pub async fn prepare_for_shutdown(&self, begins: bool) {
         self.state.lock().begun = begins;
         let emitter = SignalEmitter::new(&self.bus, PATH).unwrap();
         Manager::prepare_for_shutdown(&emitter, begins).await.unwrap();
     }
 
-    /// Number of held locks.
+    /// Returns the number of delay locks that clients currently hold.
     pub fn locks(&self) -> usize {
         let mut state = self.state.lock();
         state.locks.retain(|end| !is_closed(end));
         state.locks.len()
     }
 
-    /// Waits until this number of locks is held.
+    /// Waits until clients hold exactly `count` delay locks.
     pub async fn until_locks(&self, count: usize) {
         let wait = async {
             while self.locks() != count {
@@ -80,7 +81,7 @@ impl FakeLogind {
         assert!(waited.is_ok(), "{} locks are held, not {count}", self.locks());
     }
 
-    /// The current maximum delay of a shutdown.
+    /// Returns the maximum time by which the fake currently lets a shutdown be delayed.
     pub fn delay(&self) -> Duration {
         self.state.lock().delay
     }
@@ -117,7 +118,7 @@ impl Manager {
         self.0.lock().begun
     }
 
-    /// A shutdown starts or is cancelled.
+    /// The D-Bus signal that announces the start or the cancellation of a shutdown.
     #[zbus(signal)]
     async fn prepare_for_shutdown(emitter: &SignalEmitter<'_>, begins: bool) -> zbus::Result<()>;
 }
@@ -126,7 +127,7 @@ struct Systemd(Arc<Mutex<State>>);
 
 #[zbus::interface(name = "org.freedesktop.systemd1.Manager")]
 impl Systemd {
-    /// The signal makes logind reload its settings.
+    /// Simulates sending SIGHUP to logind, which makes logind reload its settings.
     fn kill_unit(&self, name: &str, whom: &str, signal: i32) {
         assert_eq!((name, whom, signal), ("systemd-logind.service", "all", 1));
         let mut state = self.0.lock();

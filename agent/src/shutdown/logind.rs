@@ -1,5 +1,5 @@
-//! Client of systemd-logind over D-Bus: maximum delay, delay lock, and shutdown
-//! signals. Thin.
+//! A thin D-Bus client for systemd-logind. It reads the maximum delay of a shutdown, takes a delay
+//! lock, and receives shutdown signals.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub struct Logind {
 pub struct Notices(SignalStream<'static>);
 
 impl Logind {
-    /// Connects to the bus at `address`, or to the system bus.
+    /// Connects to the bus at `address`, or to the system bus if `address` is `None`.
     pub async fn connect(address: Option<&str>) -> anyhow::Result<Self> {
         let bus = dbus::connect(address).await?;
         let manager = Proxy::new(
@@ -35,7 +35,7 @@ impl Logind {
         Ok(Self { bus, manager })
     }
 
-    /// The maximum delay of a shutdown.
+    /// Returns the maximum time by which logind lets a lock delay a shutdown.
     pub async fn longest_delay(&self) -> anyhow::Result<Duration> {
         let micros: u64 = self.read_property("InhibitDelayMaxUSec").await?;
         Ok(Duration::from_micros(micros))
@@ -46,7 +46,8 @@ impl Logind {
         self.read_property("PreparingForShutdown").await
     }
 
-    /// Not cached, because logind does not signal changes of all properties.
+    /// Reads a D-Bus property of logind. This bypasses the proxy's cache, because logind does not
+    /// signal a change for every property.
     async fn read_property<T>(&self, name: &str) -> anyhow::Result<T>
     where
         T: TryFrom<zbus::zvariant::OwnedValue>,
@@ -71,13 +72,14 @@ impl Logind {
         Ok(Notices(signals.context("cannot subscribe to shutdown signals")?))
     }
 
-    /// Delays shutdowns until the lock is closed.
+    /// Takes a delay lock. Logind then delays a shutdown until the returned file descriptor is
+    /// closed.
     pub async fn delay_shutdowns(&self) -> anyhow::Result<OwnedFd> {
         let what = ("shutdown", "skiff", "Pods have to end in order", "delay");
         self.manager.call("Inhibit", &what).await.context("cannot delay shutdowns")
     }
 
-    /// Makes logind reload its settings, by a signal through systemd.
+    /// Makes logind reload its settings, by having systemd send it SIGHUP.
     pub async fn reload(&self) -> anyhow::Result<()> {
         let systemd = Proxy::new(
             &self.bus,
@@ -92,8 +94,8 @@ impl Logind {
 }
 
 impl Notices {
-    /// Waits for the next signal: true when a shutdown starts, false when it is
-    /// cancelled. `None` when the bus is closed.
+    /// Waits for the next signal from logind. The value is true if a shutdown starts, and false if
+    /// it is cancelled. Returns `None` if the bus is closed.
     pub async fn next(&mut self) -> Option<anyhow::Result<bool>> {
         let message = self.0.next().await?;
         Some(message.body().deserialize().context("logind sent an invalid signal"))

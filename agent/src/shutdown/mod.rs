@@ -1,16 +1,18 @@
-//! Graceful node shutdown: ends pods in order of priority before the machine turns off.
+//! Graceful node shutdown, which stops pods in order of priority before the machine powers off.
 //!
-//! systemd-logind announces a shutdown and waits while a program holds a delay lock:
-//! [`logind`] is its client. [`plan`] assigns pods to turns and is pure; [`drop_in`]
-//! extends logind's maximum delay to the grace periods. The pods' workers end the pods,
-//! as in an eviction.
+//! systemd-logind announces a shutdown, and delays it while a process holds a delay lock.
+//! [`logind`] is the client for this. [`plan`] divides the pods into groups by priority.
+//! [`drop_in`] extends logind's maximum delay, so that it covers the grace periods. The pod workers
+//! stop the pods, in the same way as for an eviction.
 //!
-//! From the announcement on, the node is not ready and rejects pods. A stop of the
-//! agent is not a shutdown: it releases the lock, and pods keep running.
+//! Once a shutdown is announced, the node is not ready and rejects new pods. Stopping only the
+//! agent is not a shutdown: the agent releases the lock, and the pods keep running.
 //!
-//! Left out: machines without logind, where Docker ends the pods; and restarting static
-//! pods that ended before a shutdown was cancelled, which happens at the next start of
-//! the agent.
+//! Left out:
+//!
+//! - Machines without logind. There, Docker stops the pods.
+//! - Restarting static pods that were stopped before a shutdown was cancelled. They restart at the
+//!   next start of the agent.
 
 pub mod drop_in;
 #[cfg(test)]
@@ -40,17 +42,18 @@ use crate::events::{Recorder, Severity};
 use crate::pod::model::Disruption;
 use crate::pod::workers::PodWorkers;
 
-/// Delay beyond the grace periods, for killing the last pods and reporting their
-/// status.
+/// Time by which a shutdown is delayed in addition to the grace periods. It is needed to kill the
+/// last pods and to report their status.
 const EXTRA_DELAY: Duration = Duration::from_secs(2);
-/// Number of checks whether logind has reloaded its settings, and the wait between
-/// them. logind handles the signal asynchronously.
+/// Maximum number of checks whether logind has reloaded its settings. Several checks are needed,
+/// because logind handles the reload signal asynchronously.
 const MAX_RELOAD_CHECKS: u32 = 20;
+/// Time between two checks whether logind has reloaded its settings.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Reason of the shutdown event; as in the kubelet.
+/// The reason of the Event that reports a shutdown. The kubelet uses the same reason.
 const EVENT_REASON: &str = reasons::NODE_SHUTDOWN;
 
-/// Ends the pods of one node when its machine shuts down.
+/// Stops the pods of one node gracefully when its machine shuts down.
 pub struct Shutdown {
     node_name: String,
     periods: GracePeriods,
@@ -58,14 +61,14 @@ pub struct Shutdown {
     bus: Option<String>,
     workers: Arc<PodWorkers>,
     recorder: Recorder,
-    /// Whether the machine is shutting down, for the node's condition and for pod
-    /// admission.
+    /// Publishes whether the machine is shutting down. The node's `Ready` condition and the
+    /// admission of pods depend on this.
     begun_tx: watch::Sender<bool>,
 }
 
 impl Shutdown {
-    /// Creates the handler for the pods of these workers. `begun_tx` changes when a
-    /// shutdown starts or is cancelled.
+    /// Creates the shutdown handler for the pods that `workers` run. The handler sends true to
+    /// `begun_tx` when a shutdown starts, and false when it is cancelled.
     pub fn new(
         config: &Config,
         workers: Arc<PodWorkers>,
@@ -89,7 +92,8 @@ impl Shutdown {
         Self { bus: Some(address.to_owned()), ..self }
     }
 
-    /// Runs until cancelled. Without logind it returns, and Docker ends the pods.
+    /// Handles shutdowns of the machine until `cancel` fires. If logind is not available, this only
+    /// logs a warning, and Docker stops the pods at a shutdown.
     pub async fn run(self, cancel: CancellationToken) {
         let work = async {
             if self.periods.is_off() {
@@ -110,7 +114,7 @@ impl Shutdown {
         cancel.cancelled().await;
     }
 
-    /// Removes the settings of an earlier start with grace periods.
+    /// Removes the logind settings that an earlier agent wrote while graceful shutdown was enabled.
     async fn remove_logind_settings(&self) {
         match self.drop_in.remove() {
             Ok(false) => {}
@@ -123,7 +127,8 @@ impl Shutdown {
         let logind = Logind::connect(self.bus.as_deref()).await?;
         let mut notices = logind.notices().await?;
         let periods = self.ensure_logind_delay(&logind).await?;
-        // A shutdown may have started before the subscription.
+        // Read the current state too, because a shutdown may have started before the subscription
+        // to logind's signals.
         let mut begun = logind.is_shutting_down().await?;
         let mut lock = None;
         loop {
@@ -149,8 +154,8 @@ impl Shutdown {
         }
     }
 
-    /// Extends logind's maximum delay to the grace periods. If logind grants less, the
-    /// periods are shortened.
+    /// Extends logind's maximum delay, so that it covers the grace periods. Returns the grace
+    /// periods to use, which are shortened if logind allows less time.
     async fn ensure_logind_delay(&self, logind: &Logind) -> anyhow::Result<GracePeriods> {
         let wanted = self.periods.total().saturating_add(EXTRA_DELAY);
         let mut granted = logind.longest_delay().await?;
@@ -181,8 +186,8 @@ impl Shutdown {
         Ok(self.periods.shortened_to(granted.saturating_sub(EXTRA_DELAY)))
     }
 
-    /// Ends the pods, one rank after the other. The last rank's time also applies to
-    /// pods of earlier ranks that are still running.
+    /// Stops the pods in groups, starting with the lowest priority. While it waits for the last
+    /// group, it also waits for pods of earlier groups that are still running.
     async fn stop_pods_by_priority(&self, periods: &GracePeriods) {
         let pods = self.workers.pods();
         let groups = plan::group_by_priority(periods, &pods);
@@ -215,7 +220,8 @@ impl Shutdown {
     }
 }
 
-/// Waits until the shutdown state differs from `begun`.
+/// Waits until logind signals a shutdown state that differs from `begun`, that is, until a shutdown
+/// starts or is cancelled.
 async fn wait_for_state_change(notices: &mut Notices, begun: bool) -> anyhow::Result<()> {
     loop {
         if notices.next().await.context("the system bus is gone")?? != begun {
@@ -224,7 +230,7 @@ async fn wait_for_state_change(notices: &mut Notices, begun: bool) -> anyhow::Re
     }
 }
 
-/// Removes the installation's settings for logind.
+/// Removes the logind settings that the installation `instance` has written.
 pub(crate) async fn teardown(conf_dir: PathBuf, instance: &str) -> std::io::Result<()> {
     if DropIn::new(&conf_dir, instance).remove()? {
         reload_logind(None).await;
@@ -236,7 +242,7 @@ pub(crate) async fn teardown(conf_dir: PathBuf, instance: &str) -> std::io::Resu
 async fn reload_logind(bus: Option<&str>) {
     let reloaded = async { Logind::connect(bus).await?.reload().await };
     if let Err(error) = reloaded.await {
-        // It reloads them at its next start.
+        // This is not a problem, because logind reads its settings again at its next start.
         info!(error = format!("{error:#}"), "logind has not reloaded its settings");
     }
 }

@@ -1,4 +1,5 @@
-//! Groups pods by priority for a machine shutdown. Pure.
+//! Groups pods by priority, to decide in which order they are stopped when the machine shuts down.
+//! This module does no I/O.
 
 use std::time::Duration;
 
@@ -7,17 +8,18 @@ use skiff_api::pod::{is_terminal, spec};
 
 use crate::config::grace_periods::GracePeriods;
 
-/// Pods that end at the same time.
+/// A group of pods that are stopped at the same time during a shutdown.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Turn<'a> {
-    /// Their largest grace period; a shorter one in a pod's spec applies.
+    /// The longest grace period that a pod of this group gets. If a pod's spec has a shorter grace
+    /// period, that one applies.
     pub grace: Duration,
-    /// The pods.
+    /// The pods in this group.
     pub pods: Vec<&'a Pod>,
 }
 
-/// The turns of `pods`, lowest priority first. Skips ranks without pods and terminal
-/// pods.
+/// Divides `pods` into the groups in which they are stopped, with the lowest priority first.
+/// Finished pods and empty groups are left out.
 pub(super) fn group_by_priority<'a, P: AsRef<Pod>>(
     periods: &GracePeriods,
     pods: &'a [P],
@@ -57,7 +59,7 @@ mod tests {
         }))
     }
 
-    /// Each turn as seconds and pod names.
+    /// Returns each shutdown group as its grace period in seconds and the names of its pods.
     fn summary(periods: &GracePeriods, pods: &[Box<Pod>]) -> Vec<(u64, String)> {
         let names = |turn: &Turn<'_>| {
             let names = turn.pods.iter().filter_map(|pod| pod.metadata.name.clone());

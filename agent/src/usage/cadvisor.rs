@@ -1,11 +1,11 @@
-//! `/metrics/cadvisor`: metrics for Kubernetes dashboards, with cAdvisor's names and
-//! labels.
+//! Serves `/metrics/cadvisor`, which has the metrics that Kubernetes dashboards use, with
+//! cAdvisor's names and labels.
 //!
-//! Container metrics have the labels `container`, `pod`, `namespace`, `image`, `name`
-//! (the container's id) and `id`. Network counters belong to the pod's sandbox, whose
+//! Container metrics have the labels `container`, `pod`, `namespace`, `image`, `name` (the
+//! container's ID) and `id`. Network counters belong to the pod's sandbox, for which the label
 //! `container` is empty. Metrics of the whole machine have `id="/"`.
 //!
-//! Left out: sockets, and all cgroups but those of containers.
+//! Left out: metrics about sockets, and about cgroups that do not belong to a container.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -20,7 +20,7 @@ use super::{MAX_CONCURRENT_READS, Meter, NodeUsage};
 use crate::images::garbage_collection::Disk;
 use crate::runtime::{Container, Details, Result, State, Stats, labels};
 
-/// Usage of one container.
+/// One running container, with all the measurements from which its metrics are computed.
 #[derive(Debug, Clone)]
 struct MeasuredContainer {
     container: Container,
@@ -30,12 +30,14 @@ struct MeasuredContainer {
 }
 
 impl Meter {
-    /// Renders `/metrics/cadvisor`; disk usage is that of the file system of `dir`.
+    /// Returns the content of `/metrics/cadvisor`. The disk usage is measured on the file system
+    /// that contains `dir`.
     pub async fn cadvisor(&self, dir: &Path) -> Result<String> {
         let mut running = self.runtime.running(&self.container_selector).await?;
         let pods = self.workers.pods();
         for container in &mut running {
-            // Containers are created from the image's id.
+            // Docker knows only the image's ID, because containers are created from the ID. Take
+            // the image's name from the pod's spec.
             let pod = pods.iter().find(|pod| uid(pod) == container.label(labels::POD_UID));
             let spec = pod.and_then(|pod| container_named(pod, container.label(labels::CONTAINER)));
             if let Some(name) = spec.and_then(|spec| spec.image.clone()) {
@@ -55,7 +57,8 @@ impl Meter {
         Ok(render(&used, &traffic, NodeUsage::read(), Disk::of(dir)))
     }
 
-    /// `None` for a sandbox, and for a container that ended meanwhile.
+    /// Reads the detailed usage of one container. Returns `None` for a sandbox, and for a container
+    /// that has exited in the meantime.
     async fn measure_in_detail(&self, container: Container) -> Option<MeasuredContainer> {
         let State::Running { started, .. } = container.state else { return None };
         if container.label(labels::CONTAINER) == labels::SANDBOX {
@@ -69,7 +72,8 @@ impl Meter {
 
 const WHOLE_MACHINE: Labels<'_> = &[("id", "/")];
 
-/// Adds a sample with the labels of a container, and one more.
+/// Adds a sample with cAdvisor's labels for `container` to `family`. `extra_label` is an optional
+/// additional label.
 fn add_container_sample(
     family: &mut Family,
     container: &Container,
@@ -90,7 +94,8 @@ fn add_container_sample(
     family.add(&sample_labels, value);
 }
 
-/// The name, the description, and the value for a container.
+/// One metric of containers: its name, its help text, and the function that returns its value for a
+/// container.
 type ContainerMetric = (&'static str, &'static str, fn(&MeasuredContainer) -> Option<f64>);
 
 const CONTAINER_METRICS: [ContainerMetric; 17] = [
@@ -182,12 +187,14 @@ const NETWORK_METRICS: [NetworkMetric; 8] = [
     ),
 ];
 
-/// A value that only containers with a CPU limit have.
+/// Returns `value` if the container has a CPU limit. Otherwise returns `None`, so that the metric
+/// is left out.
 fn value_if_cpu_limited(usage: &MeasuredContainer, value: u64) -> Option<f64> {
     usage.container.limits.cpu_quota_us.map(|_| value as f64)
 }
 
-/// Reads and writes by block device. `partitions` is the text of `/proc/partitions`.
+/// Returns the metrics about each container's reads and writes on each block device. `partitions`
+/// is the text of `/proc/partitions`, which provides the device names.
 fn block_io_metrics(used: &[MeasuredContainer], partitions: &str) -> [Family; 4] {
     let named = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
         [major, minor, _, name] => Some((format!("{major}:{minor}"), format!("/dev/{name}"))),

@@ -1,10 +1,10 @@
-//! Measures resource usage of the node and its pods on request.
+//! Measures the resource usage of the node and its pods when a client requests it.
 //!
-//! CPU usage is the difference of two readings. The earlier one comes from a recent
-//! request; without one the request waits a second. Without requests nothing is
-//! measured.
+//! The CPU usage is computed from the difference between two readings. The earlier reading comes
+//! from a recent request. If there is no such reading, the request takes one and waits for a
+//! second. Nothing is measured while there are no requests.
 //!
-//! Formats are the kubelet's: `/stats/summary` (kubelet/pkg/apis/stats) and
+//! The formats are the same as the kubelet's: `/stats/summary` (kubelet/pkg/apis/stats) and
 //! `/metrics/resource` (KEP-727).
 
 mod cadvisor;
@@ -30,12 +30,12 @@ use tokio::sync::Mutex;
 use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, State, Stats, labels, processes};
 
-/// Minimum time between two readings for a rate.
+/// Minimum time between the two readings from which the CPU usage is computed.
 const MIN_WINDOW: Duration = Duration::from_secs(1);
-/// Time between two readings for a rate, if there are readings that far back: long
-/// enough for autoscalers not to follow every peak.
+/// The preferred time between the two readings from which the CPU usage is computed. It is long
+/// enough that autoscalers do not react to every short peak.
 const PREFERRED_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum age of the earlier reading.
+/// A reading that is older than this is no longer used to compute the CPU usage.
 const MAX_READING_AGE: Duration = Duration::from_secs(60);
 /// Number of cgroups that are read at the same time.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -46,27 +46,27 @@ pub struct Meter {
     container_selector: BTreeMap<String, String>,
     node: String,
     workers: Arc<PodWorkers>,
-    /// `DATA/pods`.
+    /// The directory `pods` in the data directory, which contains the pods' volumes.
     pods_dir: PathBuf,
     /// Recent readings, the oldest first.
     recent: Mutex<Vec<Reading>>,
-    /// By pod UID.
+    /// The accumulated CPU time of each pod, by pod UID.
     pod_cpu: parking_lot::Mutex<HashMap<String, pod_cpu::PodCpu>>,
 }
 
-/// A reading of all counters.
+/// The usage counters of the node and of all its containers at one point in time.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Reading {
     at: Timestamp,
     node: NodeUsage,
     containers: Vec<ContainerUsage>,
-    /// CPU time by pod UID, with that of ended containers.
+    /// The CPU time of each pod by UID, including the time of its containers that have exited.
     pod_cpu_nanos: HashMap<String, u64>,
     /// Whether every running container was measured.
     is_complete: bool,
 }
 
-/// The machine's counters.
+/// The CPU time and the memory of the whole machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct NodeUsage {
     cpu_nanos: u64,
@@ -74,7 +74,7 @@ struct NodeUsage {
     memory_available: u64,
 }
 
-/// One container's counters.
+/// The identity and the usage counters of one running container.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ContainerUsage {
     namespace: String,
@@ -86,7 +86,7 @@ pub(crate) struct ContainerUsage {
 }
 
 impl Meter {
-    /// A meter for the containers of `node` of `instance`.
+    /// Creates a meter for the containers of the node `node` in the installation `instance`.
     pub fn new(runtime: Arc<dyn Runtime>, instance: &str, node: &str) -> Self {
         Self {
             runtime,
@@ -99,14 +99,16 @@ impl Meter {
         }
     }
 
-    /// Adds the node's pods, for their volumes, probes and the names of their images.
+    /// Gives the meter access to the node's pods. It needs them to report volumes, probes and image
+    /// names.
     pub(crate) fn with_pods(self, workers: Arc<PodWorkers>, data_dir: &Path) -> Self {
         Self { workers, pods_dir: data_dir.join("pods"), ..self }
     }
 
     async fn take_reading(&self) -> Result<Reading> {
         let mut running = self.runtime.running(&self.container_selector).await?;
-        // The sandbox keeps a pod's total while its containers restart.
+        // Forget the CPU time of a pod only when even its sandbox has stopped, so that the total
+        // survives restarts of its containers.
         self.pod_cpu.lock().retain(|uid, _| {
             running.iter().any(|container| container.label(labels::POD_UID) == uid)
         });
@@ -131,12 +133,13 @@ impl Meter {
         Ok(reading)
     }
 
-    /// Counters of running containers.
+    /// Returns the current usage counters of all running containers.
     pub(crate) async fn container_usages(&self) -> Result<Vec<ContainerUsage>> {
         Ok(self.take_reading().await?.containers)
     }
 
-    /// `None` for a container that ended meanwhile.
+    /// Reads the usage counters of one container. Returns `None` if the container has exited in the
+    /// meantime.
     async fn measure(&self, container: Container) -> Option<Result<ContainerUsage>> {
         let State::Running { pid, started } = container.state else { return None };
         let stats = match self.runtime.stats(&container.id).await {
@@ -154,7 +157,8 @@ impl Meter {
         }))
     }
 
-    /// Earlier readings, the preferred one first, and one of now.
+    /// Returns the readings from which the CPU usage is computed: a list of earlier readings with
+    /// the preferred one first, and a new reading.
     async fn earlier_and_current_readings(&self) -> Result<(Vec<Reading>, Reading)> {
         let mut recent = self.recent.lock().await;
         let now = Timestamp::now();
@@ -165,7 +169,7 @@ impl Meter {
             tokio::time::sleep(MIN_WINDOW).await;
         }
         let now = self.take_reading().await?;
-        // Frequent requests do not need a reading each.
+        // If requests are frequent, store only some of the readings.
         let is_apart = |last: &Reading| elapsed(last.at, now.at) >= PREFERRED_WINDOW / 2;
         if recent.last().is_none_or(is_apart) {
             recent.push(now.clone());
@@ -173,7 +177,8 @@ impl Meter {
         Ok((earlier, now))
     }
 
-    /// Renders `/stats/summary`; disk usage is that of the file system of `dir`.
+    /// Returns the content of `/stats/summary`. The node's disk usage is measured on the file
+    /// system that contains `dir`.
     pub async fn summary(&self, dir: &Path) -> Result<Value> {
         let pods = self.workers.pods();
         let volumes = futures::future::join_all(pods.iter().map(|pod| self.volume_summary(pod)));
@@ -200,18 +205,19 @@ impl Meter {
         Ok(summary)
     }
 
-    /// Renders `/metrics/probes`.
+    /// Returns the content of `/metrics/probes`.
     pub(crate) fn probe_metrics(&self) -> String {
         crate::metrics::probes::render(&self.workers.pods())
     }
 
-    /// The summary without volumes and network.
+    /// Returns the content of `/stats/summary` without the statistics of volumes and of the
+    /// network.
     pub(crate) async fn short_summary(&self, dir: &Path) -> Result<Value> {
         let (earlier, now) = self.earlier_and_current_readings().await?;
         Ok(build_summary(&self.node, &earlier, &now, file_system_stats(dir)))
     }
 
-    /// Renders `/metrics/resource`.
+    /// Returns the content of `/metrics/resource`.
     pub async fn resources(&self) -> Result<String> {
         Ok(render_resource_metrics(
             &self.take_reading().await.unwrap_or_else(|_| Reading::without_containers()),
@@ -220,7 +226,8 @@ impl Meter {
 }
 
 impl Reading {
-    /// An incomplete reading, without containers.
+    /// Takes a reading of only the node's counters. It has no containers, and is marked as
+    /// incomplete.
     fn without_containers() -> Self {
         Self { at: Timestamp::now(), node: NodeUsage::read(), ..Self::default() }
     }
@@ -230,8 +237,11 @@ impl Reading {
     }
 }
 
-/// The newest reading of the usual age, or else the oldest one; and the later ones, for
-/// containers that it lacks.
+/// Selects the earlier readings against which the CPU usage is computed.
+///
+/// The first is the newest reading that is at least `PREFERRED_WINDOW` old, or else the oldest
+/// reading. The later readings follow, for containers that the first reading lacks. Readings that
+/// are newer than `MIN_WINDOW` are left out.
 fn select_earlier_readings(recent: &[Reading], now: Timestamp) -> &[Reading] {
     let is_before = |age: Duration| move |reading: &Reading| elapsed(reading.at, now) >= age;
     let usual = recent.partition_point(is_before(PREFERRED_WINDOW)).saturating_sub(1);
@@ -239,7 +249,7 @@ fn select_earlier_readings(recent: &[Reading], now: Timestamp) -> &[Reading] {
 }
 
 impl NodeUsage {
-    /// Reads `/proc`; unreadable values are zero.
+    /// Reads the machine's counters from `/proc`. A value that cannot be read is zero.
     fn read() -> Self {
         let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         let memory = crate::node::memory::read_meminfo().unwrap_or_default();
@@ -247,8 +257,9 @@ impl NodeUsage {
     }
 
     fn parse(stat: &str, memory: &str) -> Self {
-        // Fields: user nice system idle iowait irq softirq steal, in hundredths of a
-        // second. The time of virtual machines is part of user.
+        // The fields are user, nice, system, idle, iowait, irq, softirq and steal, in hundredths of
+        // a second. The time of virtual machines is already included in user. All fields except
+        // idle and iowait count as usage.
         let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1).take(8);
         let ticks: Vec<u64> = fields.filter_map(|field| field.parse().ok()).collect();
         let busy = ticks.iter().enumerate().filter(|(field, _)| !matches!(field, 3 | 4));
@@ -265,7 +276,8 @@ impl NodeUsage {
     }
 }
 
-/// Number of processes and threads, and their maximum.
+/// Returns the summary's field `rlimit`, with the current and the maximum number of processes and
+/// threads.
 fn pid_stats(at: Timestamp) -> Value {
     let Some(read) = crate::node::measure_pids() else { return Value::Null };
     json!({"time": at, "maxpid": read.all, "curproc": read.all.saturating_sub(read.left)})
@@ -285,7 +297,7 @@ fn file_system_stats(dir: &Path) -> Value {
     })
 }
 
-/// CPU usage in billionths of a core between two readings.
+/// Returns the average CPU usage between two readings of the CPU time, in billionths of a core.
 fn nano_cores(before: u64, after: u64, from: Timestamp, to: Timestamp) -> u64 {
     let nanos = to.duration_since(from).as_nanos();
     if nanos <= 0 {
@@ -298,12 +310,13 @@ fn nano_cores(before: u64, after: u64, from: Timestamp, to: Timestamp) -> u64 {
 fn build_summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value {
     let cpu = |at: Timestamp, rate: u64, total: u64| json!({"time": at, "usageNanoCores": rate, "usageCoreNanoSeconds": total});
     let memory = |at: Timestamp, bytes: u64| json!({"time": at, "usageBytes": bytes, "workingSetBytes": bytes});
-    // Go's format of a duration. The kubelet's summary does not have this field.
+    // The field `window` is a duration in Go's format. The kubelet's summary does not have this
+    // field.
     let window =
         |from: Timestamp, to: Timestamp| format!("{:.3}s", elapsed(from, to).as_secs_f64());
     let mut pods: BTreeMap<&str, Vec<(&ContainerUsage, u64, Timestamp)>> = BTreeMap::new();
     for container in &now.containers {
-        // Usage of a container that started meanwhile counts from its start.
+        // If no earlier reading has this container, its usage is averaged since its start.
         let before = earlier.iter().flat_map(|reading| &reading.containers).find(|known| {
             (known.uid.as_str(), &known.name, known.started)
                 == (container.uid.as_str(), &container.name, container.started)

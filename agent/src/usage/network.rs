@@ -9,7 +9,7 @@ use skiff_api::untyped::Place as _;
 
 use crate::runtime::{Container, State, labels};
 
-/// Counters of one interface.
+/// The traffic counters of one network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct InterfaceTraffic {
     pub(super) interface: String,
@@ -17,7 +17,7 @@ pub(super) struct InterfaceTraffic {
     pub(super) sent: Counters,
 }
 
-/// Counters of one direction.
+/// The counters for either the received or the sent traffic of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Counters {
     pub(super) bytes: u64,
@@ -26,7 +26,8 @@ pub(super) struct Counters {
     pub(super) drops: u64,
 }
 
-/// The counters of a pod, if the container is its sandbox and has a network of its own.
+/// Returns the traffic of each network interface of a pod. The list is empty unless `sandbox` is a
+/// running sandbox that has its own network namespace.
 pub(super) fn pod_traffic(sandbox: &Container) -> Vec<InterfaceTraffic> {
     let State::Running { pid, .. } = &sandbox.state else { return Vec::new() };
     if sandbox.label(labels::CONTAINER) != labels::SANDBOX {
@@ -41,7 +42,8 @@ pub(super) fn pod_traffic(sandbox: &Container) -> Vec<InterfaceTraffic> {
     parse_net_dev(&read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default())
 }
 
-/// The counters of the node, without its ends of containers' veth pairs.
+/// Returns the traffic of each network interface of the node. The node's ends of the pods' veth
+/// pairs are left out.
 pub(super) fn node_traffic(containers: &[Container]) -> Vec<InterfaceTraffic> {
     let uids = containers.iter().map(|container| container.label(labels::POD_UID));
     let pod_interfaces: Vec<_> = uids.map(skiff_pod_network::interface_name).collect();
@@ -50,7 +52,8 @@ pub(super) fn node_traffic(containers: &[Container]) -> Vec<InterfaceTraffic> {
     all
 }
 
-/// Skips loopback and Docker's interfaces, as cAdvisor does. A pod may run a Docker too.
+/// Parses the text of `/proc/net/dev`. Like cAdvisor, this skips the loopback interface and
+/// Docker's interfaces. These can also occur in a pod, if the pod runs its own Docker.
 pub(super) fn parse_net_dev(dev: &str) -> Vec<InterfaceTraffic> {
     let lines = dev.lines().filter_map(|line| line.split_once(':'));
     let interfaces = lines.filter_map(|(interface, numbers)| {
@@ -70,8 +73,9 @@ pub(super) fn parse_net_dev(dev: &str) -> Vec<InterfaceTraffic> {
     interfaces.filter(|traffic| !is_inner(&traffic.interface)).collect()
 }
 
-/// The field `network` of the summary. Its own counters are those of `eth0`, or else of the
-/// busiest interface.
+/// Returns the field `network` of `/stats/summary`, or `None` if there are no interfaces. The
+/// top-level counters are those of `eth0`, or else of the interface that has received the most
+/// bytes.
 pub(super) fn summary(all: &[InterfaceTraffic]) -> Option<Value> {
     let fields = |traffic: &InterfaceTraffic| {
         json!({

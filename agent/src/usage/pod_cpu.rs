@@ -1,7 +1,9 @@
-//! Keeps a pod's CPU time from falling when one of its containers ends.
+//! Accumulates a pod's CPU time, so that the total does not decrease when one of the pod's
+//! containers exits.
 //!
-//! Most pods have no cgroup of their own, and a container's cgroup goes with it. So the total
-//! grows by the difference between readings. It lacks a container's time after its last reading.
+//! Most pods have no cgroup of their own, and a container's cgroup is removed when the container
+//! exits. Therefore each reading adds its difference from the previous reading to the pod's total.
+//! The time that a container uses after its last reading is not counted.
 
 use std::collections::HashMap;
 
@@ -13,12 +15,13 @@ use super::ContainerUsage;
 #[derive(Default)]
 pub(super) struct PodCpu {
     pub(super) total_nanos: u64,
-    /// Start time and last reading, by container name.
+    /// For each container name, the container's start time and its CPU time at the last reading.
     last: HashMap<String, (Timestamp, u64)>,
 }
 
 impl PodCpu {
-    /// Takes in a reading. Those of concurrent requests may come out of order.
+    /// Adds a container's new CPU time to the pod's total. Readings of concurrent requests may
+    /// arrive out of order, so an older reading adds nothing.
     pub(super) fn add_reading(&mut self, usage: &ContainerUsage) {
         let (started, counted) = self.last.entry(usage.name.clone()).or_default();
         if usage.started < *started {

@@ -1,6 +1,6 @@
-//! Volume statistics, for `/metrics` and `/stats/summary`.
+//! Measures the usage of volumes for `/metrics` and `/stats/summary`.
 //!
-//! A volume that does not answer in time has no figures, and the page comes without it.
+//! If a volume cannot be measured in time, it is left out of the response.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,15 +21,16 @@ use crate::tree_size::TreeSize;
 use crate::volume::driver::StorageUsage;
 use crate::volume::{mounts, volume_path};
 
-/// Well below the ten seconds for which Prometheus waits.
+/// Timeout for measuring volumes. It is well below Prometheus' scrape timeout of ten seconds.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Meter {
-    /// Renders the series about volumes in `/metrics`.
+    /// Returns the metrics about volumes for `/metrics`, in Prometheus' text format.
     pub(crate) async fn volume_metrics(&self) -> String {
         let pods = self.workers.pods();
         let measured = join_all(pods.iter().map(|pod| self.driver_volume_usage(pod))).await;
-        // Pods may share a claim, and Prometheus refuses a series twice.
+        // Report each claim only once. Several pods may share a claim, and Prometheus rejects
+        // duplicate series.
         let mut claims = BTreeMap::new();
         for (pod, volumes) in pods.iter().zip(measured) {
             let of_claim =
@@ -73,7 +74,7 @@ impl Meter {
         skiff_metrics::page(families.into_iter().filter(Family::has_samples).chain([total]))
     }
 
-    /// The field `volume` of a pod in the summary.
+    /// Returns the entries for a pod's field `volume` in `/stats/summary`.
     pub(super) async fn volume_summary(&self, pod: &Pod) -> Vec<Value> {
         let (driver_volumes, empty_dirs) =
             tokio::join!(self.driver_volume_usage(pod), self.empty_dir_usage(pod));
@@ -103,7 +104,7 @@ impl Meter {
             .unwrap_or_default()
     }
 
-    /// Counts the files of the pod's `emptyDir`s.
+    /// Measures the usage of each of the pod's `emptyDir` volumes by walking its files.
     async fn empty_dir_usage(&self, pod: &Pod) -> Vec<(String, StorageUsage)> {
         let mut usages = Vec::new();
         let pod_dir = self.pods_dir.join(uid(pod));
@@ -128,7 +129,8 @@ async fn measure_directory(dir: &Path) -> std::io::Result<StorageUsage> {
     Ok(StorageUsage { used_bytes: tree.bytes, inodes_used: tree.files, ..disk })
 }
 
-/// Namespace and name of the claim behind a pod's volume.
+/// Returns the namespace and the name of the claim that the pod's `volume` uses, or `None` if the
+/// volume has no claim.
 fn claim_of_volume<'a>(pod: &'a Pod, volume: &str) -> Option<(&'a str, String)> {
     let volume = spec(pod).volumes.iter().flatten().find(|candidate| candidate.name == volume)?;
     Some((pod.metadata.namespace.as_deref()?, claim_name(pod.metadata.name.as_deref()?, volume)?))

@@ -1,5 +1,6 @@
-//! A container's access to the volumes of drivers: the check before its start, raw block
-//! devices, and supplementary groups.
+//! Gives a container access to the volumes that drivers have set up. This file checks the volumes
+//! before the container starts, and adds raw block devices and supplementary groups to the
+//! container.
 
 use std::path::Path;
 
@@ -14,8 +15,11 @@ use crate::runtime::{ContainerSpec, DeviceRequest, Mount};
 pub(crate) struct DriverVolumeAccess(Vec<(String, Ready)>);
 
 impl DriverVolumeAccess {
-    /// Checks the container's volumes. Docker would start it on the empty directory below a
-    /// lost mount, and would hang on one without a server.
+    /// Checks that the container's volumes are usable, and returns all volumes that drivers have
+    /// set up for the pod.
+    ///
+    /// If a mount is lost, Docker would start the container on the empty mount point. If the server
+    /// of a mount does not respond, Docker would hang.
     pub(crate) async fn check_volumes(
         container: &Container,
         pod_dir: &Path,
@@ -48,7 +52,8 @@ impl DriverVolumeAccess {
         Ok(all)
     }
 
-    /// Adds the volumes' groups and the container's `volumeDevices` to its parameters.
+    /// Adds the supplementary groups of the volumes and the container's `volumeDevices` to `spec`,
+    /// from which the runtime creates the container.
     pub(crate) fn add_groups_and_devices(&self, container: &Container, spec: &mut ContainerSpec) {
         for (name, ready) in &self.0 {
             let group = ready.group.map(i64::from).filter(|group| !spec.groups.contains(group));
@@ -60,8 +65,8 @@ impl DriverVolumeAccess {
                 let target = normalize_mount_path(&device.device_path);
                 let read_only = ready.read_only;
                 if spec.privileged {
-                    // It gets all devices of the host, whose own `/dev/xvda` would win over a
-                    // device of that name, but not over a mount.
+                    // A privileged container gets all devices of the host. The host's `/dev/xvda`
+                    // would replace a device with the same name, but it does not replace a mount.
                     spec.mounts.push(Mount::without_propagation(&ready.path, target, read_only));
                 } else {
                     let permissions = if read_only { "r" } else { "rwm" };

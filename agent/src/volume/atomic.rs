@@ -1,8 +1,8 @@
-//! Atomic updates of the files in a volume.
+//! Updates the files in a volume atomically.
 //!
-//! The files are in a versioned directory, `..data` is a link to it, and the pod sees
-//! links through `..data`. An update writes a new directory and replaces that one link,
-//! so a reader sees either all old or all new files.
+//! The files are in a version directory, and `..data` is a symbolic link to that directory. The pod
+//! sees links that lead through `..data`. An update writes a new version directory and then
+//! replaces the link `..data`. So a reader sees either all old files or all new files.
 //!
 //! ```text
 //! key      -> ..data/key
@@ -24,32 +24,38 @@ use super::payload::Files;
 use super::subpath::MOUNT_POINT_MODE_BIT;
 use crate::error::ignore_error_kind;
 
+/// The symbolic link to the directory of the current version.
 const DATA_LINK: &str = "..data";
+/// The temporary name of the new link, which is then renamed to `..data`.
 const NEW_DATA_LINK: &str = "..data_tmp";
 
-/// Whether `dir` has been written.
+/// Returns whether `dir` already contains a complete version of the volume's files.
 pub(super) fn has_current_version(dir: &Path) -> bool {
     dir.join(DATA_LINK).exists()
 }
 
-/// Updates `dir` to contain exactly `files`. Does nothing if they are unchanged.
+/// Updates `dir` so that it contains exactly `files`. Writes no new version if the files are
+/// unchanged.
 pub(super) fn write_atomically(dir: &Path, files: &Files, group: Option<i64>) -> io::Result<()> {
     let mut cleaned = Files::new();
     for (path, file) in files {
         cleaned.insert(normalize_item_path(path)?, file.clone());
     }
     let files = &cleaned;
-    // A pod's set-up and a refresh may overlap, and each would remove the other's version.
+    // A pod's set-up and a refresh of its volumes may run at the same time. Without this lock, each
+    // would remove the version that the other is writing.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock();
     let old_version = fs::read_link(dir.join(DATA_LINK)).ok();
-    // Otherwise every failed attempt would leave a version behind.
+    // Remove unfinished versions first, so that failed attempts do not accumulate.
     remove_other_versions(dir, &old_version.clone().unwrap_or_default().to_string_lossy())?;
     if old_version.as_ref().is_some_and(|old| contains_exactly(&dir.join(old), files)) {
-        // An earlier update may have stopped after it replaced the link.
+        // An earlier update may have been interrupted after it replaced `..data`, so the links that
+        // the pod sees may still be outdated.
         return update_visible_links(dir, files);
     }
-    // The kubelet's pattern, by which programs skip these directories.
+    // The directory is named as the kubelet names it, because applications recognize and skip such
+    // directories by their name.
     let now = jiff::Timestamp::now();
     let version = format!("..{}.{:09}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond());
     let version_dir = dir.join(&version);
@@ -76,10 +82,11 @@ pub(super) fn write_atomically(dir: &Path, files: &Files, group: Option<i64>) ->
     remove_other_versions(dir, &version)
 }
 
-/// The path without `.` and redundant slashes.
+/// Returns the path without `.` and redundant slashes. Fails if the path is not allowed in a
+/// volume.
 fn normalize_item_path(path: &str) -> io::Result<String> {
     let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
-    // `..` would leave the volume or collide with internal names.
+    // A path with `..` could leave the volume, or collide with an internal name such as `..data`.
     let is_reserved = parts.first().is_none_or(|first| first.starts_with(".."));
     if is_reserved || path.starts_with('/') || parts.contains(&"..") {
         return Err(io::Error::other(format!("invalid path in volume: {path}")));
@@ -87,7 +94,7 @@ fn normalize_item_path(path: &str) -> io::Result<String> {
     Ok(parts.join("/"))
 }
 
-/// Removes all other versions, including incomplete ones.
+/// Removes all version directories except `version`, including incomplete ones.
 fn remove_other_versions(dir: &Path, version: &str) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -100,7 +107,8 @@ fn remove_other_versions(dir: &Path, version: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a link for the first part of every path, and removes outdated links.
+/// Creates the links that the pod sees, one for the first component of each path in `files`.
+/// Removes the links of files that no longer exist.
 fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
     let wanted: BTreeSet<_> = files.keys().filter_map(|path| path.split('/').next()).collect();
     for name in &wanted {
@@ -113,7 +121,7 @@ fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        // Anything but a link is a mount point or a subPath.
+        // Remove only symbolic links. Any other entry is a mount point or a `subPath` directory.
         if entry.file_type()?.is_symlink()
             && !name.starts_with("..")
             && !wanted.contains(name.as_ref())
@@ -124,12 +132,12 @@ fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the directory has exactly these files.
+/// Returns whether `dir` contains exactly `files`, with their content, mode and owner.
 fn contains_exactly(dir: &Path, files: &Files) -> bool {
     let all_files_match = files.iter().all(|(path, file)| {
         let file_path = dir.join(path);
         let has_mode_and_owner = fs::metadata(&file_path).is_ok_and(|meta| {
-            // `fsGroup` may have added permissions.
+            // Additional permission bits are accepted, because `fsGroup` may have added them.
             let wanted = file.mode & 0o777;
             meta.permissions().mode() & wanted == wanted
                 && file.user.is_none_or(|user| meta.uid() == user)
@@ -139,7 +147,8 @@ fn contains_exactly(dir: &Path, files: &Files) -> bool {
     all_files_match && count_files(dir).is_ok_and(|count| count == files.len())
 }
 
-/// Counts files without mount points, which are no reason for a new version.
+/// Counts the files in `dir` and its subdirectories. Files that only serve as mount points are not
+/// counted, because they must not cause a new version.
 fn count_files(dir: &Path) -> io::Result<usize> {
     let mut total = 0;
     for entry in fs::read_dir(dir)? {
@@ -215,7 +224,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let wanted = files_from_texts(&[("a", "1"), ("b", "2")]);
         write_atomically(dir.path(), &wanted, None).unwrap();
-        // Stopped after the link was replaced, and before.
+        // Simulate an update that was interrupted after it replaced the link `..data`. The next
+        // case simulates an interruption before that step.
         fs::remove_file(dir.path().join("b")).unwrap();
         write_atomically(dir.path(), &wanted, None).unwrap();
         assert_eq!(fs::read_to_string(dir.path().join("b")).unwrap(), "2");

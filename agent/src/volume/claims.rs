@@ -1,4 +1,5 @@
-//! Names of the claims whose volumes lie on this node, for a purge that has no API to ask.
+//! Stores on disk which claim belongs to each volume of this node. A purge of the data directory
+//! shows these names to the user, and it cannot ask the API server for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,11 +11,13 @@ use tokio::sync::Notify;
 
 use super::{local, mounts, persistent, run_blocking};
 
-/// The claims by volume. Every release purges this directory whole.
+/// The directory of the file that maps volume names to claims. Every release of Skiff erases this
+/// whole directory in a purge.
 const CLAIMS_DIR: &str = "agent/shared";
 const CLAIMS_FILE: &str = "claims.json";
 
-/// The volumes that a purge of `data_dir` erases, as `NAMESPACE/CLAIM` or else `pv/NAME`.
+/// Lists the volumes that a purge of `data_dir` would erase. Each volume is shown as
+/// `NAMESPACE/CLAIM`, or as `pv/NAME` if its claim is unknown.
 pub fn on_disk(data_dir: &Path) -> Vec<String> {
     let dir = persistent::volumes_dir(data_dir);
     let claims = read_claims_file(data_dir);
@@ -27,7 +30,8 @@ pub fn on_disk(data_dir: &Path) -> Vec<String> {
     Vec::from_iter(names.map(display_name).collect::<BTreeSet<_>>())
 }
 
-/// Notes the claims of all volumes, and then those of new ones whenever `changed` is notified.
+/// Records the claims of all volumes on disk. Then, whenever `changed` is notified, records the
+/// claims of new volumes. Never returns.
 pub(super) async fn keep_claims_file_updated(
     client: &kube::Client,
     data_dir: &Path,
@@ -43,12 +47,14 @@ pub(super) async fn keep_claims_file_updated(
     }
 }
 
-/// The volume's claim as `NAMESPACE/CLAIM`.
+/// Returns the volume's claim as `NAMESPACE/CLAIM`, or `None` if the volume has no claim.
 pub(super) fn claim_name_of(volume: &PersistentVolume) -> Option<String> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?))
 }
 
+/// Updates the file that maps volume names to claims. `requested_volumes` contains the volumes that
+/// were already requested from the API server, so that a known claim is not requested again.
 async fn ensure_claims_file(
     api: &Api<PersistentVolume>,
     data_dir: &Path,

@@ -10,7 +10,7 @@ use super::{NoMount, Prepared, Volumes, mounts, run_blocking, subpath};
 use crate::env::{EnvError, expand, variable_value};
 use crate::runtime::{Mount, Propagation};
 
-/// The mounts of one container, in the order of its spec.
+/// Prepares the mounts of one container, and returns them in the order of the container's spec.
 pub async fn container_mounts(
     container: &Container,
     volumes: &Volumes,
@@ -37,7 +37,8 @@ pub async fn container_mounts(
         let subject = if sub_path.is_some() { "subPath for volumeMount" } else { "volumeMount" };
         let bind_dir = pod_dir.join("subpaths").join(&mount.name).join(&container.name);
         let target = normalize_mount_path(&mount.mount_path);
-        // ConfigMaps, Secrets and the like are read-only for containers, not for the agent.
+        // A projected volume, such as a ConfigMap or Secret, is read-only for containers. The agent
+        // can still create directories in it.
         let is_projection =
             volume.read_only && !volume.of_image && volume.path.starts_with(pod_dir);
         if is_projection {
@@ -63,7 +64,8 @@ pub async fn container_mounts(
             let reason = if volume.of_image { "CreateContainerError" } else { failed.reason };
             NoMount { reason, ..failed }
         })?;
-        // `/a` and `/a/` pass validation, but Docker refuses the pair.
+        // The mount paths `/a` and `/a/` together pass validation, but Docker rejects them as
+        // duplicates. So keep only the later mount.
         resolved_mounts.retain(|earlier| earlier.target != target);
         resolved_mounts.push(Mount {
             source: path.to_string_lossy().into_owned(),
@@ -86,7 +88,7 @@ pub async fn container_mounts(
     Ok(resolved_mounts)
 }
 
-/// A path in a container, absolute and without redundant slashes.
+/// Normalizes a path in a container, so that it is absolute and has no redundant slashes.
 pub(crate) fn normalize_mount_path(path: &str) -> String {
     let path: PathBuf = Path::new("/").join(path).components().collect();
     path.to_string_lossy().into_owned()
@@ -101,8 +103,9 @@ struct NestedMount {
     source: PathBuf,
 }
 
-/// Mounts directly inside one of the `projections`, where the runtime cannot create their
-/// mount points.
+/// Finds the mounts whose mount point is directly inside a projected volume. Such a volume is
+/// read-only, so the runtime cannot create these mount points. `projections` maps the path of each
+/// projected volume in the container to its directory on the host.
 fn find_nested_mounts(
     mounts: &[Mount],
     projections: &BTreeMap<String, PathBuf>,
@@ -118,8 +121,8 @@ fn find_nested_mounts(
     mounts.iter().filter_map(as_nested_mount).collect()
 }
 
-/// Expands a `subPathExpr`. Every variable must have a value: an empty one would mount the
-/// parent directory, with the files of other pods.
+/// Expands the variables in a `subPathExpr`. Fails if a variable is missing or empty. With an empty
+/// value, the container would mount the parent directory, which contains the files of other pods.
 fn expand_sub_path_expr(expression: &str, env: &[(String, String)]) -> Result<String, EnvError> {
     let missing = RefCell::new(None);
     let path = expand(expression, |name| {
@@ -135,8 +138,9 @@ fn expand_sub_path_expr(expression: &str, env: &[(String, String)]) -> Result<St
     }
 }
 
-/// The path that Docker mounts: the volume itself or, in `bind_target`, a part of it or a
-/// recursively read-only copy.
+/// Returns the host path that Docker mounts into the container. Usually this is the volume's path.
+/// For a `subPath` or a recursively read-only mount, this function creates a bind mount at
+/// `bind_target` and returns that path.
 async fn prepare_mount_source(
     volume: &Prepared,
     sub: Option<String>,
@@ -161,8 +165,8 @@ async fn prepare_mount_source(
     .await
 }
 
-/// Whether submounts must be read-only as well. Docker before version 25 does not
-/// support this.
+/// Returns whether the mounts inside this mount must be read-only too. Docker supports such
+/// recursively read-only mounts only since version 25.
 pub(crate) fn is_recursive_read_only(mount: &VolumeMount) -> bool {
     mount.read_only == Some(true)
         && matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"))

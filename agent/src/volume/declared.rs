@@ -1,10 +1,13 @@
-//! Finds and binds the directory on a claim for a `VOLUME` that an image declares.
+//! Keeps the files of an image's `VOLUME` on a claim, if the `VOLUME` is below the claim's mount
+//! point. This file finds the matching directory on the claim, and bind-mounts it.
 //!
-//! Docker mounts an anonymous volume at each such path, unless the container has a mount exactly
-//! there. Below a claim's mount point, that volume would take the pod's files and be deleted with
-//! the container. So the container gets one more mount, like a `subPath` of the claim.
+//! Docker mounts an anonymous volume at each `VOLUME` path, unless the container has a mount at
+//! exactly that path. Below a claim's mount point, the anonymous volume would receive the pod's
+//! files, and it would be deleted with the container. So the container gets one more mount, which
+//! works like a `subPath` of the claim.
 //!
-//! A `VOLUME` that reaches the claim only through a link in the image is found after the start.
+//! If a `VOLUME` leads to the claim only through a symbolic link in the image, Skiff notices this
+//! only after the container has started.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -20,31 +23,34 @@ use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 use super::{first_copy, hidden_files, image, subpath};
 use crate::runtime::Mount;
 
-/// The mounts of a container by path, each with the name of its volume if that is a claim.
+/// The mounts of a container, by their path in the container. If a mount belongs to a claim, its
+/// entry also has the name of the pod's volume.
 #[derive(Clone)]
 pub(crate) struct ContainerMountTable(BTreeMap<PathBuf, (Mount, Option<String>)>);
 
-/// A directory on a claim. It need not exist.
+/// A directory on a claim's volume. The directory may not exist yet.
 #[derive(Clone)]
 pub(crate) struct ClaimDirectory {
-    /// The claim's name among the pod's volumes.
+    /// The name of the entry in the pod's `volumes` that refers to the claim.
     pub(crate) volume: String,
+    /// The container's mount of the claim.
     claim_mount: Mount,
-    /// Its path within `outer`.
+    /// The directory's path, relative to the container's mount of the claim.
     sub_path: PathBuf,
 }
 
-/// A path in a container, absolute and without `..` or redundant slashes.
+/// Normalizes a path in a container, so that it is absolute and has no `..` or redundant slashes.
 pub(crate) fn normalize_container_path(path: &str) -> PathBuf {
     Path::new("/").join(image::normalize_path(Path::new(path)))
 }
 
-/// Whether a volume is a claim. An `nfs` volume counts as one.
+/// Returns whether the volume refers to a claim. An inline `nfs` volume is treated like a claim.
 fn is_claim(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.nfs.is_some()
 }
 
-/// The container's innermost mount at or above `path`, if it is that of a claim.
+/// Finds the container's innermost mount at or above `path`. Returns the mount only if it belongs
+/// to a claim.
 pub(crate) fn claim_mount_at<'a>(
     pod: &Pod,
     container: &'a Container,
@@ -60,13 +66,16 @@ pub(crate) fn claim_mount_at<'a>(
     is_claim_mount.then_some(mount)
 }
 
-/// Whether a volume's files are meant to outlast the container, and are not the agent's own.
+/// Returns whether the volume stores the user's files beyond the life of a container. This is true
+/// for claims and for `nfs`, `hostPath` and CSI volumes, but not for volumes that the agent
+/// manages.
 pub(crate) fn is_persistent_storage(volume: &Volume) -> bool {
     is_claim(volume) || volume.host_path.is_some() || volume.csi.is_some()
 }
 
-/// The volume of the innermost mount at or above `path`, following the links in the file system
-/// `root` of a running container.
+/// Returns the name of the volume that the container has mounted at or most closely above `path`.
+/// If `root` is given, it is the root file system of the running container, and symbolic links in
+/// it are followed.
 pub(crate) async fn volume_name_at(
     container: &Container,
     root: Option<&Path>,
@@ -93,7 +102,7 @@ pub(crate) async fn volume_name_at(
 }
 
 impl ContainerMountTable {
-    /// `None` for a container without claims.
+    /// Builds the table of a container's mounts. Returns `None` if the container mounts no claim.
     pub(crate) fn for_container(
         pod: &Pod,
         container: &Container,
@@ -115,7 +124,8 @@ impl ContainerMountTable {
         !self.0.contains_key(path) && self.claim_directory_at(path).is_some()
     }
 
-    /// The directory that the container reaches at `path`; `None` if a link leads off its claims.
+    /// Follows symbolic links, and returns the directory on a claim that the container reaches at
+    /// `path`. Returns `None` if the path or a link leads outside the container's claims.
     pub(crate) async fn resolve_claim_directory(
         &self,
         path: &Path,
@@ -139,7 +149,8 @@ impl ContainerMountTable {
         .await
     }
 
-    /// The directory at `path`, if the innermost mount there is a claim.
+    /// Returns the directory at `path` without following links. Returns `None` unless the innermost
+    /// mount at or above `path` belongs to a claim.
     fn claim_directory_at(&self, path: &Path) -> Option<ClaimDirectory> {
         let path = Path::new("/").join(path);
         let (point, (claim_mount, claim)) =
@@ -150,7 +161,7 @@ impl ContainerMountTable {
 }
 
 impl ClaimDirectory {
-    /// Whether it has yet to get its first files.
+    /// Returns whether this directory still needs the first copy of the image's files.
     pub(crate) async fn needs_first_copy(&self) -> io::Result<bool> {
         let sub = self.sub_path.clone();
         let may_write = !self.is_read_only();
@@ -160,7 +171,8 @@ impl ClaimDirectory {
         .await
     }
 
-    /// Whether it is known to have got its first files from `source`.
+    /// Returns whether this directory is known to have received its first files from the host
+    /// directory `source`.
     pub(crate) async fn is_copied_from(&self, source: &Path) -> bool {
         let sub = self.sub_path.clone();
         let source = source.to_owned();
@@ -168,7 +180,8 @@ impl ClaimDirectory {
         run_with_hang_timeout(self.claim_root(), RESPONSE_TIMEOUT, check).await.unwrap_or(false)
     }
 
-    /// Whether it is known to have got its first files from this image.
+    /// Returns whether this directory is known to have received its first files from the image
+    /// `image_id`.
     pub(crate) async fn is_from_image(&self, image_id: &str) -> bool {
         let sub = self.sub_path.clone();
         let image_id = image_id.to_owned();
@@ -176,7 +189,8 @@ impl ClaimDirectory {
         run_with_hang_timeout(self.claim_root(), RESPONSE_TIMEOUT, check).await.unwrap_or(false)
     }
 
-    /// A file of `image_dir` that this directory hides. See [`hidden_files::find`].
+    /// Searches for a file in `image_dir` that the container cannot see, because this directory is
+    /// mounted over it. See [`hidden_files::find_hidden_file`].
     pub(crate) async fn find_hidden_file(
         &self,
         image_dir: PathBuf,
@@ -191,7 +205,8 @@ impl ClaimDirectory {
                 &mounted,
             )
         };
-        // Other calls for the volume do not wait for the turn of this path.
+        // Calls with the same path run one at a time. Pass the subdirectory's path, so that the
+        // search does not block other calls for the volume.
         run_with_hang_timeout(
             &self.claim_root().join(&self.sub_path),
             hidden_files::SEARCH_TIMEOUT * 2,
@@ -204,13 +219,15 @@ impl ClaimDirectory {
         self.claim_mount.read_only
     }
 
-    /// Gives it the files and the owner of `source`, which must stay until this ends or is dropped.
+    /// Copies the files and the owner of `source` to this directory. `source` must exist until this
+    /// future completes or is dropped.
     pub(crate) async fn fill_from(
         &self,
         source: CopySource,
         fs_group: Option<i64>,
     ) -> io::Result<()> {
         let this = self.clone();
+        // The copying thread notices through the weak reference that this future was dropped.
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let copy = move |_: &Path| {
@@ -222,11 +239,14 @@ impl ClaimDirectory {
                 &|| waiting.strong_count() > 0,
             )
         };
-        // The size has no bound. Other calls for the volume do not wait for the turn of this path.
+        // There is no timeout, because the files may have any size. Calls with the same path run
+        // one at a time, so pass the subdirectory's path. Then the copy does not block other calls
+        // for the volume.
         run_with_hang_timeout(&self.claim_root().join(&self.sub_path), Duration::MAX, copy).await
     }
 
-    /// Binds it to `host_path` on the host, and returns the mount of that at `target`.
+    /// Bind-mounts this directory at the host path `host_path`. Returns a mount that shows
+    /// `host_path` at `target` in the container.
     pub(crate) async fn bind_for_container(
         self,
         host_path: &Path,
@@ -284,7 +304,7 @@ mod tests {
                 "{path}"
             );
         }
-        // The same directory as a container's root.
+        // Now use the same temporary directory as the root file system of a container.
         for (path, volume) in [("/absolute/x", Some("v")), ("/db/e/x", Some("e")), ("/near", None)]
         {
             let volume_name =

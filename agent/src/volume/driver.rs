@@ -1,7 +1,8 @@
-//! The interface of volume drivers: local directories, NFS, the class `shared` and CSI.
+//! The interface of the volume drivers for local directories, NFS, the class `shared` and CSI.
 //!
-//! A driver makes one volume available to one pod, and takes it away again. Everything
-//! that all drivers need is in `drivers`: claims, retries, records on disk, `fsGroup`.
+//! A driver makes one volume available to one pod, and later undoes that. The module `drivers` does
+//! the work that all drivers have in common: it resolves claims, retries, writes records to disk
+//! and applies `fsGroup`.
 
 use std::path::{Path, PathBuf};
 
@@ -12,32 +13,39 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, Pod, Vo
 use super::{Lookup, mounts};
 use crate::error::StepError;
 
-/// One kind of storage. Errors become Events of the pod, and the call is repeated.
+/// Sets up and tears down the volumes of one kind of storage. If a call fails, the error becomes an
+/// Event of the pod, and the call is retried.
 #[async_trait]
 pub(crate) trait Driver: Send + Sync {
-    /// The driver's unique directory name, such as `kubernetes.io~nfs`.
+    /// Returns the driver's unique name, such as `kubernetes.io~nfs`. It is used as a directory
+    /// name.
     fn plugin_name(&self) -> &'static str;
 
-    /// Whether the volume is of this kind.
+    /// Returns whether this driver is responsible for the volume.
     fn handles(&self, source: VolumeSource<'_>) -> bool;
 
-    /// Makes the volume available. Must be repeatable: it is called again after a restart of
-    /// agent or machine, at `renew_at`, and if the mount is lost. The pod's end drops the call.
+    /// Makes the volume available to the pod.
+    ///
+    /// This call must be safe to repeat. It is repeated after a restart of the agent or the
+    /// machine, at the time `renew_at`, and if the mount is lost. If the pod terminates during the
+    /// call, the future is dropped.
     async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError>;
 
-    /// Undoes every `set_up` that began, even a failed one, without the Pod object. No
-    /// container uses the volume. Afterwards the caller unmounts and removes `place.dir`.
+    /// Undoes every `set_up` call that has started, even if the call failed. This must work without
+    /// the Pod object. No container uses the volume any more. Afterwards, the caller unmounts and
+    /// removes `place.dir`.
     async fn tear_down(&self, _place: &VolumeLocation) -> Result<(), StepError> {
         Ok(())
     }
 
-    /// The usage of the volume that `set_up` put at `path`; `None` if it has no figures.
+    /// Measures the usage of the volume that `set_up` has put at `path`. Returns `None` if the
+    /// volume has no usage statistics.
     async fn usage(
         &self,
         _place: &VolumeLocation,
         path: &Path,
     ) -> Result<Option<StorageUsage>, StepError> {
-        // `statfs` of a device would describe `/dev`.
+        // For a block device, `statfs` would describe the file system `/dev`, not the volume.
         if super::on_node::is_block_device(path).await? {
             return Ok(None);
         }
@@ -45,17 +53,17 @@ pub(crate) trait Driver: Send + Sync {
     }
 }
 
-/// The description of a volume.
+/// The API object that describes a volume.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum VolumeSource<'a> {
-    /// The pod describes it.
+    /// The pod's spec describes the volume directly.
     Inline(&'a Volume),
-    /// The pod has a claim that is bound to it.
+    /// The pod refers to a claim, which is bound to this PersistentVolume.
     Persistent(&'a PersistentVolume),
 }
 
 impl<'a> VolumeSource<'a> {
-    /// The spec of a PersistentVolume.
+    /// Returns the spec of the PersistentVolume, or `None` for an inline volume.
     pub(crate) fn spec(self) -> Option<&'a PersistentVolumeSpec> {
         match self {
             Self::Inline(_) => None,
@@ -63,55 +71,58 @@ impl<'a> VolumeSource<'a> {
         }
     }
 
-    /// Whether containers get a raw block device.
+    /// Returns whether containers get the volume as a raw block device.
     pub(crate) fn is_block(self) -> bool {
         self.spec().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
     }
 
-    /// The `mountOptions` of a PersistentVolume.
+    /// Returns the `mountOptions` of the PersistentVolume. An inline volume has none.
     pub(crate) fn mount_options(self) -> &'a [String] {
         self.spec().and_then(|spec| spec.mount_options.as_deref()).unwrap_or_default()
     }
 }
 
-/// The place of one volume of one pod.
+/// Identifies one volume of one pod, and the directory in which its driver sets it up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VolumeLocation {
     pub(crate) pod_uid: String,
     /// The name of the PersistentVolume, or of an inline volume.
     pub(crate) name: String,
-    /// `KUBELET/pods/UID/volumes/PLUGIN/NAME`. The driver creates it.
+    /// The directory `KUBELET/pods/UID/volumes/PLUGIN/NAME`, where `KUBELET` is the kubelet's
+    /// directory. The driver creates this directory.
     pub(crate) dir: PathBuf,
 }
 
-/// A pod's request for a volume.
+/// Everything that a driver needs to set up one volume for one pod.
 pub(crate) struct SetUpRequest<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) source: VolumeSource<'a>,
     pub(crate) place: &'a VolumeLocation,
-    /// Whether the pod asks for its claim read-only. The source may have its own flag.
+    /// Whether the pod mounts the claim read-only. The volume's source may have a separate
+    /// `readOnly` field.
     pub(crate) read_only: bool,
     pub(crate) data_dir: &'a Path,
-    /// Secrets and tokens of the pod.
+    /// Provides the pod's Secrets and service account tokens.
     pub(crate) lookup: &'a dyn Lookup,
 }
 
-/// A volume that is set up.
+/// A volume that a driver has set up, and the work that is left for the driver's caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MountedVolume {
-    /// The directory or block device, in the machine's mount namespace.
+    /// The volume's directory or block device, in the host's mount namespace.
     pub(crate) path: PathBuf,
-    /// Whether containers may only read it, whatever the pod asks.
+    /// Whether the volume is read-only for containers, even if the pod requests write access.
     pub(crate) read_only: bool,
-    /// Whether the caller applies the pod's `fsGroup`.
+    /// Whether the driver's caller must apply the pod's `fsGroup` to the volume's files.
     pub(crate) needs_fs_group: bool,
-    /// Whether the caller gives the files SELinux labels, where containers need them.
+    /// Whether the driver's caller must give the files SELinux labels, if containers on this node
+    /// need labels.
     pub(crate) relabel: bool,
-    /// Time of the next `set_up`.
+    /// The time at which `set_up` must be called again, if the driver needs that.
     pub(crate) renew_at: Option<Timestamp>,
 }
 
-/// Space and inodes of a volume.
+/// The total, free and used space and inodes of a volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct StorageUsage {
     pub(crate) capacity_bytes: u64,
@@ -123,7 +134,8 @@ pub(crate) struct StorageUsage {
 }
 
 impl StorageUsage {
-    /// Asks the file system of `path`. That always reaches the server of a network mount.
+    /// Measures the file system that contains `path`. For a network mount, this always sends a
+    /// request to the server.
     pub(crate) async fn of_file_system(path: &Path) -> std::io::Result<Self> {
         let read_stats = |path: &Path| Ok(rustix::fs::statvfs(path)?);
         let stats =

@@ -1,8 +1,9 @@
 //! Sets volumes up and tears them down through their [`Driver`].
 //!
-//! A volume that is intact never waits for its driver or the API: after a restart of the agent
-//! its pod is adopted from the [`Record`], and the driver is asked afterwards. After a reboot
-//! no volume is intact.
+//! A volume is *intact* if it is still at the path where its driver has set it up. A pod never
+//! waits for the driver or the API server if its volume is intact. After a restart of the agent,
+//! the pod is adopted with the volume's [`Record`] on disk, and the driver is called afterwards.
+//! After a reboot, no volume is intact.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -29,10 +30,12 @@ use crate::error::StepError;
 use crate::metrics::operations::record_storage_call;
 use crate::selinux;
 
-/// Annotation of a PersistentVolume: a group that its pods get.
+/// The annotation of a PersistentVolume that specifies a supplementary group for the pods that use
+/// the volume.
 const GROUP_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
 
-/// Times of the next set-up by pod UID and volume. A volume without an entry is due.
+/// The time of each volume's next set-up, by pod UID and volume name. A volume without an entry
+/// must be set up now.
 type NextSetUpTimes = HashMap<(String, String), Timestamp>;
 
 /// The volume drivers of a node.
@@ -48,7 +51,7 @@ impl Default for Drivers {
     }
 }
 
-/// One volume of a pod.
+/// A volume that a pod needs, together with the pod's data that is required to prepare it.
 #[derive(Clone, Copy)]
 pub(super) struct WantedVolume<'a> {
     pub(super) pod: &'a Pod,
@@ -58,18 +61,21 @@ pub(super) struct WantedVolume<'a> {
 }
 
 impl Drivers {
-    /// Adds a driver, ahead of the earlier ones.
+    /// Adds a driver. It takes precedence over the drivers that were added earlier.
     pub(crate) fn register(&self, driver: Arc<dyn Driver>) {
         self.registered.lock().insert(0, driver);
     }
 
-    /// Makes the pod's volumes due for another set-up.
+    /// Forgets the planned set-up times of the pod's volumes, so that the next pass sets these
+    /// volumes up again.
     pub(crate) fn mark_volumes_outdated(&self, uid: &str) {
         self.next_set_ups.lock().retain(|(pod, _), _| pod != uid);
     }
 
-    /// Sets the volume up if that is due. Notes in `volumes` the next time, or the failure of
-    /// a volume that stays usable. `is_known` says that the pod's worker has it already.
+    /// Sets the volume up if its set-up is due, and stores the time of the next set-up in
+    /// `volumes`. If the set-up fails but the volume is still usable, the error is stored in
+    /// `volumes` instead of being returned. `is_known` is true if the pod worker has prepared the
+    /// volume before.
     pub(super) async fn prepare(
         &self,
         wanted: WantedVolume<'_>,
@@ -91,9 +97,10 @@ impl Drivers {
                 ready.is_intact().await.then(|| ready.to_prepared())
             }
             Some(_) => None,
-            // Older agents wrote only the mark.
+            // Older versions of the agent wrote only the set-up marker, and no record.
             None => match super::find_previously_prepared(wanted.volume, wanted.pod_dir) {
-                // Not one of theirs: the record is lost, and the path may be a bare mount point.
+                // Older agents did not use paths in the kubelet's directory. So the record was
+                // lost, and the path may be a mount point without a mount.
                 Some(earlier)
                     if earlier.path.starts_with(record::kubelet_pod_dir(wanted.pod_dir)) =>
                 {
@@ -115,7 +122,8 @@ impl Drivers {
         }
         match self.set_up_with_driver(wanted, &records, intact_volume.is_some()).await {
             Ok((prepared, next_set_up)) => {
-                // An entry that was outdated meanwhile stays away.
+                // If the volume was marked as outdated during the set-up, its entry is missing. Do
+                // not insert it again, because the volume needs another set-up.
                 self.next_set_ups.lock().entry(key).and_modify(|due| *due = next_set_up);
                 volumes.renew_no_later_than(next_set_up);
                 Ok(prepared)
@@ -129,7 +137,8 @@ impl Drivers {
         }
     }
 
-    /// Calls the driver. Returns the volume and the time of the next call.
+    /// Calls the volume's driver. Returns the prepared volume, and the time at which the driver
+    /// must be called again.
     async fn set_up_with_driver(
         &self,
         wanted: WantedVolume<'_>,
@@ -166,7 +175,8 @@ impl Drivers {
             boot_id: boot_id(),
         };
         verify_driver_result(&ready, record.ready.as_ref()).await?;
-        // The driver of an inline volume may have written new files, such as a certificate.
+        // When the driver renews an inline volume, it may write new files, such as a certificate.
+        // These files need the pod's group and labels too.
         let is_renewed = mounted.renew_at.is_some() && claimed.is_none();
         if !ready.is_block && (!is_intact || is_renewed) {
             let is_read_only = read_only || mounted.read_only;
@@ -178,14 +188,15 @@ impl Drivers {
         Ok((prepared, mounted.renew_at.unwrap_or(Timestamp::MAX)))
     }
 
-    /// Tears down the volumes of a pod whose containers have ended. Carries on past failures
-    /// and returns them all.
+    /// Tears down the volumes of a pod whose containers have exited. If one volume fails, the other
+    /// volumes are still torn down, and the error lists all failures.
     pub(crate) async fn tear_down(&self, pod_dir: &Path) -> Result<(), StepError> {
         self.mark_volumes_outdated(record::pod_uid_of(pod_dir));
         if !super::has_driver_records(pod_dir) {
             return Ok(());
         }
-        // A subPath keeps its volume's file system in use.
+        // Unmount the `subPath` mounts first, because they keep the file system of their volume in
+        // use.
         mounts::detach_and_remove_tree(&pod_dir.join("subpaths")).await?;
         let mut failures = Vec::new();
         for record in Record::read_all(pod_dir)? {
@@ -209,13 +220,14 @@ impl Drivers {
         record_storage_call("volume_unmount", driver.plugin_name(), driver.tear_down(&place))
             .await?;
         mounts::detach_and_remove_tree(&place.dir).await?;
-        // A mark without a record would count as an older agent's.
+        // Remove the set-up marker first. A marker without a record would be mistaken for a volume
+        // that an older version of the agent has set up.
         skiff_files::remove_tree(&marks::set_up_marker_path(pod_dir, &record.volume))?;
         Ok(skiff_files::remove_tree(&record.file_path(pod_dir))?)
     }
 
-    /// The usage of a pod's volumes, by their names in the pod. Leaves out those that do not
-    /// answer in time.
+    /// Measures the usage of a pod's volumes, and returns it with each volume's name in the pod.
+    /// Volumes that do not respond in time are left out.
     pub(crate) async fn measure_usage(&self, pod_dir: &Path) -> Vec<(String, StorageUsage)> {
         let measure = |record: Record| async move {
             let driver = self.find_driver(|driver| driver.plugin_name() == record.plugin)?;
@@ -237,10 +249,12 @@ impl Drivers {
     }
 }
 
-/// Time for a volume's figures, well within the ten seconds of a scrape.
+/// The timeout for measuring a volume's usage. It is much shorter than the ten seconds that a
+/// metrics scrape may take.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Forgets the set-up of a volume whose files are missing. Those that come back need `fsGroup`.
+/// If the directory of a provisioned volume is missing, forgets that the volume was set up. When
+/// the files are restored, the next set-up then applies `fsGroup` to them.
 async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std::io::Result<()> {
     let volumes_dir = super::persistent::volumes_dir(data_dir_of(pod_dir));
     let lost =
@@ -252,7 +266,9 @@ async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std
     Ok(())
 }
 
-/// The record to write before a set-up. Refuses one that would take the place of another.
+/// Returns the record to write before the volume is set up. Fails if the volume would use the same
+/// directory as another volume of the pod, or if the volume's source has changed since an earlier
+/// set-up.
 fn plan_record(
     records: &[Record],
     volume: &str,
@@ -283,7 +299,8 @@ fn plan_record(
     }
 }
 
-/// Checks a driver's result: a container on a bare mount point would write to the node's disk.
+/// Checks that the driver has really provided the mount or the block device. If a container used a
+/// mount point without a mount, it would write to the node's disk.
 async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> Result<(), StepError> {
     let path = ready.path.display();
     let was_mount = before.is_some_and(|before| before.is_mount && before.path == ready.path);
@@ -296,7 +313,8 @@ async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> Result<(
     Ok(())
 }
 
-/// Gives the volume's files the pod's `fsGroup` and SELinux labels, and marks it as set up.
+/// Applies the pod's `fsGroup` and the SELinux labels to the volume's files. Then writes the marker
+/// that shows that the volume is set up.
 async fn apply_fs_group_and_labels(
     wanted: WantedVolume<'_>,
     mounted: &MountedVolume,
@@ -306,7 +324,8 @@ async fn apply_fs_group_and_labels(
     let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
     let group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let is_persistent = persistent.is_some();
-    // Once, and not while a pod uses the volume: databases and ssh insist on their modes.
+    // Apply `fsGroup` to a PersistentVolume only once for each pod, and never while a pod uses the
+    // volume. It changes file modes, and databases and ssh reject unexpected modes.
     let is_already_applied =
         is_persistent && marks::set_up_marker_path(pod_dir, &volume.name).is_symlink();
     let group = group.filter(|_| mounted.needs_fs_group && !read_only && !is_already_applied);
@@ -318,7 +337,9 @@ async fn apply_fs_group_and_labels(
     let apply_to_files = move |path: &Path| {
         let mut conflicting_group = None;
         if let Some(group) = group {
-            // Each pod has its own path to a disk or a CSI volume. Older agents wrote only marks.
+            // Each pod has a different path to a disk or a CSI volume, so search the records for
+            // the volume's name. Search the set-up markers too, because older versions of the agent
+            // wrote no records.
             let is_mounted = persistent
                 .is_some_and(|name| record::is_mounted_for_any_pod(&name, &active_pod_dirs));
             if is_mounted || super::is_set_up_for_any_pod(path, &active_pod_dirs) {
@@ -328,13 +349,14 @@ async fn apply_fs_group_and_labels(
                 apply_fs_group_by_policy(path, group, change_policy)?;
             }
         }
-        // For each new pod, since a policy may give files the level of their creator.
+        // Relabel the files for each new pod, because an SELinux policy may give a file the level
+        // of the process that created it.
         if relabel && !(is_already_applied && selinux::has_container_file_type(path)) {
             selinux::relabel(path, selinux::level::SHARED);
         }
         Ok(conflicting_group)
     };
-    // Millions of files take their time.
+    // There is no timeout, because a volume may contain millions of files.
     let applied = mounts::run_with_hang_timeout(&mounted.path, Duration::MAX, apply_to_files).await;
     if let Some(other_group) = applied? {
         let message = format!(
@@ -350,7 +372,8 @@ fn claim_name_of(pod: &Pod, volume: &Volume) -> Option<String> {
     claim_name(pod.metadata.name.as_deref().unwrap_or_default(), volume)
 }
 
-/// Whether no volume of the pod writes to this one's claim. They share one mount.
+/// Returns whether all volumes of the pod that refer to the same claim as `volume` are read-only.
+/// These volumes share one mount, so the mount can be read-only only in that case.
 fn is_claim_only_read(pod: &Pod, volume: &Volume) -> bool {
     let all = spec(pod).volumes.iter().flatten();
     all.filter(|other| claim_name_of(pod, other) == claim_name_of(pod, volume))
@@ -361,7 +384,8 @@ fn supplementary_group_of(volume: &PersistentVolume) -> Option<u32> {
     volume.metadata.annotations.as_ref()?.get(GROUP_ANNOTATION)?.parse().ok()
 }
 
-/// Names the kind of a volume without a driver, and says what to do.
+/// Builds the error message for a volume that no driver handles. The message gives the kind of the
+/// volume, and tells the user what to use instead.
 fn unsupported_volume_message(source: VolumeSource<'_>) -> String {
     let fields = match source {
         VolumeSource::Inline(volume) => serde_json::to_value(volume),

@@ -1,7 +1,7 @@
-//! `emptyDir` volumes on the disk, in memory or in huge pages.
+//! Creates `emptyDir` volumes on the disk, in memory or in huge pages.
 //!
-//! The directory is created with its mode and group in one step, so an interrupted
-//! agent leaves no incomplete one. Later changes by the pod are kept.
+//! The directory appears with its final mode and group in one step, so an interrupted agent leaves
+//! no incomplete directory. If the pod changes the mode or group later, these changes are kept.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,20 +14,20 @@ use skiff_api::pod::{memory_limit, parse_quantity, spec};
 use super::mounts;
 use crate::error::StepError;
 
-/// Storage of the volume, with its limits.
+/// The storage medium of an `emptyDir` volume, with its size limit or page size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Medium {
-    /// The disk. Eviction enforces the size limit.
+    /// The node's disk. The size limit is enforced by evicting the pod.
     Disk,
     Memory {
         size_bytes: Option<i64>,
     },
-    /// Huge pages of this size in bytes.
+    /// Huge pages. The value is the size of one page in bytes.
     HugePages(i64),
 }
 
-/// The medium for `source`. The size in memory is limited by the pod's memory limit and
-/// by the node's allocatable memory.
+/// Determines the storage medium of an `emptyDir` volume. The size of a volume in memory is limited
+/// by its `sizeLimit`, by the pod's memory limit and by the node's allocatable memory.
 pub(super) fn resolve_medium(
     pod: &Pod,
     source: &EmptyDirVolumeSource,
@@ -59,7 +59,8 @@ pub(super) fn resolve_medium(
     }
 }
 
-/// The only huge page size that the pod's containers request.
+/// Returns the size in bytes of the huge pages that the pod's containers request. Fails unless they
+/// request exactly one page size.
 fn requested_huge_page_size(pod: &Pod) -> Result<i64, StepError> {
     let spec = spec(pod);
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
@@ -79,11 +80,12 @@ fn requested_huge_page_size(pod: &Pod) -> Result<i64, StepError> {
     }
 }
 
-/// Creates the directory, for `group` if there is one.
+/// Creates the volume's directory, and mounts the medium on it if necessary. If `group` is given,
+/// the directory belongs to that group.
 pub(super) fn ensure_empty_dir(dir: &Path, medium: &Medium, group: Option<u32>) -> io::Result<()> {
     mounts::ensure_dir_with_group(dir, mode_with_group_access(0o777, group), group)?;
-    // Like /tmp, memory-backed directories are writable for all with the sticky bit:
-    // users cannot remove each other's files.
+    // Like `/tmp`, a directory in memory is writable for all users and has the sticky bit. With
+    // that bit, users cannot remove each other's files.
     let options = |mode| {
         let mut options = format!("mode={mode:o}");
         if let Some(group) = group {
@@ -108,7 +110,8 @@ pub(super) fn ensure_empty_dir(dir: &Path, medium: &Medium, group: Option<u32>) 
     }
 }
 
-/// The setgid bit passes a directory's group on to new files.
+/// If there is a group, adds the group's permissions and the setgid bit to `mode`. With that bit,
+/// new files inherit the directory's group.
 fn mode_with_group_access(mode: u32, group: Option<u32>) -> u32 {
     if group.is_some() { mode | 0o2770 } else { mode }
 }
@@ -157,7 +160,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("v");
         let group = nix::unistd::getegid().as_raw();
-        // Left over from an interrupted attempt.
+        // Simulate a temporary directory that an interrupted attempt has left behind.
         fs::create_dir(parent.path().join(".skiff-new-directory")).unwrap();
         ensure_empty_dir(&dir, &Medium::Disk, Some(group)).unwrap();
         let metadata = fs::metadata(&dir).unwrap();

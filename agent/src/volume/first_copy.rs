@@ -1,16 +1,20 @@
-//! Gives a new directory on a claim its first files, once. Blocks.
+//! Makes the *first copy*: fills a new directory on a claim with the files that an image has at its
+//! `VOLUME` path. This happens once for each directory. All functions here block.
 //!
-//! The files are copied to `.skiff-copy-NAME` beside the directory, and then moved in unless their
-//! name is taken. The directory itself is never replaced: that would detach the mount that a
-//! running container has on it.
+//! The files are first copied to `.skiff-copy-NAME` beside the directory. Then each file is moved
+//! into the directory, unless a file with its name already exists there. The directory itself is
+//! never replaced, because that would detach the mount that a running container has on it.
 //!
-//! The file `.skiff-lock-NAME` exists meanwhile. Its lock makes other pods wait, on any node. It has
-//! a length while files are moved in, so the next start completes a move that a crash interrupted.
+//! The lock file `.skiff-lock-NAME` exists during the copy. Other pods wait for its lock, even on
+//! other nodes. The lock file is not empty while files are being moved. So if a crash interrupts
+//! the move, the next start of a container notices that and completes the move.
 //!
-//! The copy is made after the init containers of other images, so that one of them can fill the
-//! directory instead. Directories and empty files do not fill it: mounts and `mkdir` leave those.
+//! The copy is made after the init containers with other images have run, so that such an init
+//! container can fill the directory instead. Subdirectories and empty files do not count as
+//! content, because mounts and `mkdir` leave them behind.
 //!
-//! Pods may change the claim at any time, so all paths start at open directories.
+//! Pods may change the claim's files at any time, so all paths start at directories that are
+//! already open.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -33,28 +37,34 @@ use super::ownership::{apply_group_recursively, ignore_refused_change};
 use super::subpath::{descriptor_path, open_beneath};
 use crate::error::ignore_error_kind;
 
-/// Extended attribute that tells an emptied directory from a new one. It names the source.
+/// The extended attribute that marks a directory as filled, so that a directory that a pod has
+/// emptied is not mistaken for a new directory. Its value is the path of the copy's source.
 const FILLED_ATTRIBUTE: &str = "user.skiff.filled";
-/// Extended attribute with the [`Record`]: nanoseconds since 1970, a space, and the image's id.
+/// The extended attribute that stores the [`FirstCopyRecord`]. Its value consists of the
+/// nanoseconds since 1970, a space, and the image's ID.
 pub(super) const RECORD_ATTRIBUTE: &str = "user.skiff.first-copy";
-/// Root, and the user that an NFS server turns root into.
+/// The user IDs of root and of `nobody`, to which an NFS server with `root_squash` maps root.
 const ROOT_USER_IDS: [u32; 2] = [0, 65534];
-/// Pods that may take the lock first, before a start fails and is retried.
+/// The maximum number of attempts to take the lock while other pods take it first. After that, the
+/// container's start fails and is retried.
 const MAX_LOCK_ATTEMPTS: usize = 100;
-/// A directory with deeper subdirectories than this counts as used.
+/// The maximum depth to which subdirectories are examined. A directory with deeper subdirectories
+/// is treated as used.
 const MAX_DEPTH: usize = 16;
 
-/// The files for a first copy.
+/// The files that are copied into a new directory on a claim.
 pub(crate) struct CopySource {
-    /// Their directory on the host.
+    /// The directory on the host that contains the files.
     pub(crate) dir: PathBuf,
-    /// The image that they come from. `None` if a container may have changed them.
+    /// The ID of the image that the files come from. It is `None` if a container may have changed
+    /// the files.
     pub(crate) image_id: Option<String>,
 }
 
-/// When a directory got the files of an image, and which image that was.
+/// Records when a directory received the files of an image, and which image that was.
 pub(super) struct FirstCopyRecord {
-    /// By the clock of the claim's file system, so that it is comparable with the times of files.
+    /// The time of the copy. It comes from the clock of the claim's file system, so that it can be
+    /// compared with the modification times of files.
     pub(super) filled_at: SystemTime,
     image_id: String,
 }
@@ -75,8 +85,9 @@ impl FirstCopyRecord {
     }
 }
 
-/// Whether `root`/`sub` is new, or its copy is incomplete. `may_write` is false for a container
-/// that mounts the claim read-only.
+/// Returns whether the directory `root`/`sub` needs the first copy, because it is new or because an
+/// earlier copy is incomplete. `may_write` is false for a container that mounts the claim
+/// read-only.
 pub(super) fn needs_first_copy(root: &Path, sub: &Path, may_write: bool) -> io::Result<bool> {
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(false) };
     let parent = match open_beneath(root, parent, false) {
@@ -84,11 +95,13 @@ pub(super) fn needs_first_copy(root: &Path, sub: &Path, may_write: bool) -> io::
         parent => parent?,
     };
     let dir = descriptor_path(&parent).join(name);
-    // In this order, because a copy has its lock before it changes the directory.
+    // Check the directory before the lock file. A concurrent copy creates its lock file before it
+    // changes the directory, so this order cannot miss that copy.
     Ok(is_new_directory(&dir, may_write)? || sibling_path(&dir, "lock").symlink_metadata().is_ok())
 }
 
-/// Whether `root`/`sub` is marked as a copy of `source`.
+/// Returns whether the extended attribute of `root`/`sub` says that its files were copied from
+/// `source`.
 pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Result<bool> {
     let dir = open_beneath(root, sub, false)?;
     let mut attribute = [0; libc::PATH_MAX as usize];
@@ -96,13 +109,15 @@ pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Resu
     Ok(attribute[..length] == *source.as_os_str().as_bytes())
 }
 
-/// Whether `root`/`sub` is known to have got its first files from this image.
+/// Returns whether `root`/`sub` is known to have received its first files from the image
+/// `image_id`.
 pub(super) fn is_from_image(root: &Path, sub: &Path, image_id: &str) -> io::Result<bool> {
     let dir = File::from(open_beneath(root, sub, false)?);
     Ok(FirstCopyRecord::read(&dir).is_some_and(|record| record.image_id == image_id))
 }
 
-/// Copies `source` to `root`/`sub` if that is due. `is_source_intact` confirms that the source has stayed.
+/// Copies `source` to `root`/`sub` if that directory needs the first copy. Before the files are
+/// moved into the directory, `is_source_intact` must confirm that the source still exists.
 pub(super) fn ensure_first_copy(
     root: &Path,
     sub: &Path,
@@ -119,14 +134,16 @@ pub(super) fn ensure_first_copy(
     remove_tree(&staging)?;
     let was_interrupted = lock.metadata()?.len() > 0;
     if was_interrupted || is_new_directory(&dir, true)? {
-        // The volume's root shows whether its driver applies `fsGroup`.
+        // Apply `fsGroup` only if the volume's root has that group. The group shows that `fsGroup`
+        // applies to this kind of volume.
         let root_metadata = root.metadata()?;
         let group = fs_group.filter(|group| *group == i64::from(root_metadata.gid()));
         let filled = copy_to_staging_dir(&source.dir, &staging, group).and_then(|staged| {
             if !is_source_intact() {
                 return Err(ErrorKind::Interrupted.into());
             }
-            // A directory that cannot have its owner is as open as the volume, like a `subPath`.
+            // If the copy could not get the source's owner, use the owner and mode of the volume's
+            // root. The directory is then as accessible as a new `subPath` directory.
             let copied = staged.metadata()?;
             let has_owner = copied.uid() == source.dir.metadata()?.uid();
             lock.set_len(1)?;
@@ -135,11 +152,12 @@ pub(super) fn ensure_first_copy(
             move_staged_files(&staged, &dir, source, model)
         });
         filled.and(remove_tree(&staging))?;
-        // An NFS client may still see the file after its removal.
+        // Empty the lock file, because an NFS client may still see the file after its removal.
         lock.set_len(0)?;
     }
     ignore_error_kind(ErrorKind::NotFound, fs::remove_file(lock_path))?;
-    // Otherwise a power cut could bring the lock back, and with it files that the pod has deleted.
+    // Sync the removal of the lock file. Otherwise a power cut could bring the lock file back, and
+    // a second copy would restore files that the pod has deleted.
     ignore_refused_change(File::open(descriptor_path(&parent)).and_then(|parent| parent.sync_all()))
 }
 
@@ -153,7 +171,8 @@ fn copy_to_staging_dir(source: &Path, staging: &Path, group: Option<i64>) -> io:
     Ok(staged)
 }
 
-/// Moves the files, and gives a missing or bare `dir` the owner and mode of `model`.
+/// Moves the staged files into `dir`. If `dir` is missing or has the default owner and mode, it
+/// gets the owner and mode of `model`.
 fn move_staged_files(
     staged: &File,
     dir: &Path,
@@ -165,7 +184,8 @@ fn move_staged_files(
     let dir = &create_and_open_dir(dir)?;
     let has_files = fs::read_dir(descriptor_path(staged))?.next().is_some();
     move_entries(staged, dir, MAX_DEPTH)?;
-    // An image that gives neither files nor an owner leaves the directory to the next one.
+    // If the image provides neither files nor a special owner or mode, do not mark the directory as
+    // filled. Then the next image can still fill it.
     if has_files || !has_default_owner_and_mode(model) {
         let source_path = source.dir.as_os_str().as_bytes();
         ignore_refused_change(
@@ -182,8 +202,9 @@ fn move_staged_files(
     ignore_refused_change(dir.sync_all())
 }
 
-/// Moves the entries of `staged` into `dir`, and replaces nothing. If both have a subdirectory of
-/// the same name, its entries are moved in the same way.
+/// Moves the entries of `staged` into `dir`, without replacing any existing entry. If both
+/// directories have a subdirectory with the same name, the entries of that subdirectory are moved
+/// in the same way.
 fn move_entries(staged: &File, dir: &File, depth: usize) -> io::Result<()> {
     let entries = fs::read_dir(descriptor_path(staged))?.collect::<io::Result<Vec<_>>>()?;
     for entry in entries {
@@ -193,7 +214,7 @@ fn move_entries(staged: &File, dir: &File, depth: usize) -> io::Result<()> {
             continue;
         }
         let Ok(existing) = to.symlink_metadata() else {
-            // NFS lacks the flag.
+            // NFS does not support `RENAME_NOREPLACE`. The name is free, so use a plain rename.
             fs::rename(from, to)?;
             continue;
         };
@@ -204,7 +225,8 @@ fn move_entries(staged: &File, dir: &File, depth: usize) -> io::Result<()> {
             if has_default_owner_and_mode(&existing) {
                 copy_owner_and_mode(&model, &subdirectory)?;
             }
-            // The move is not a change by a pod, so the directory gets the image's time.
+            // The move must not look like a change by a pod, so the subdirectory gets the
+            // modification time that it has in the image.
             ignore_refused_change(subdirectory.set_modified(model.modified()?))?;
             ignore_refused_change(subdirectory.sync_all())?;
         }
@@ -217,7 +239,7 @@ fn copy_owner_and_mode(model: &fs::Metadata, dir: &File) -> io::Result<()> {
     ignore_refused_change(dir.set_permissions(model.permissions()))
 }
 
-/// Whether `dir` is missing, or has no data and was never filled.
+/// Returns whether `dir` is missing, or contains no data and was never filled.
 fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
     let dir = match open_no_follow(dir, OFlags::DIRECTORY) {
         Ok(dir) => dir,
@@ -227,7 +249,8 @@ fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
         Ok(_) => return Ok(false),
         Err(error) => error == rustix::io::Errno::NODATA,
     };
-    // An NFS server may refuse root, and a copy that cannot succeed would block the container.
+    // Check for write access, because an NFS server may deny it to root. A copy that can never
+    // succeed would keep the container from starting.
     let write_access =
         [".", ".."].map(|name| access(descriptor_path(&dir).join(name), Access::WRITE_OK));
     let is_denied = write_access.contains(&Err(rustix::io::Errno::ACCESS));
@@ -239,23 +262,26 @@ fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
     let is_owned_by_root = |entry: &fs::Metadata| ROOT_USER_IDS.contains(&entry.uid());
     let is_leftover = |entry: &fs::Metadata| {
         if is_denied || is_read_only {
-            // A new directory that cannot be filled is hidden by Docker's volume, whose files are
-            // deleted with the container. So any sign that somebody uses the directory counts.
+            // If the directory counts as new but cannot be filled, Docker's anonymous volume hides
+            // it, and that volume is deleted with the container. So treat the directory as used if
+            // there is any sign that somebody uses it.
             if entry.is_dir() { is_owned_by_root(entry) } else { has_default_owner_and_mode(entry) }
         } else if is_known_unfilled {
-            // The mode of a mount point depends on runc's version, and an init container may run
-            // `chown -R`, so neither tells anything.
+            // Ignore the entry's mode and owner. The mode of a mount point depends on runc's
+            // version, and an init container may have run `chown -R`.
             true
         } else {
-            // This file system cannot store the mark. An owner is the only sign that a pod has used
-            // the directory, and has deleted the image's files on purpose.
+            // This file system cannot store the attribute that marks a directory as filled. An
+            // owner other than root is then the only sign that a pod has used the directory, and
+            // has deleted the image's files on purpose.
             is_owned_by_root(entry)
         }
     };
     Ok(contains_only_leftovers(&dir, MAX_DEPTH, &is_leftover))
 }
 
-/// Whether `dir` holds only directories and empty files, which all pass `is_leftover`.
+/// Returns whether `dir` contains only directories and empty files, and `is_leftover` accepts all
+/// of them.
 fn contains_only_leftovers(
     dir: &File,
     depth: usize,
@@ -274,21 +300,23 @@ fn contains_only_leftovers(
         .is_ok_and(|mut entries| entries.all(|entry| has_no_data(entry).unwrap_or(false)))
 }
 
-/// Whether a directory has the owner and mode that runc or a plain `mkdir` gives it, so that
-/// nobody has chosen them. `fsGroup` turns that mode into 775.
+/// Returns whether a directory has the owner and mode that runc or a plain `mkdir` gives it, which
+/// means that nobody has chosen them on purpose. The mode is 755, or 775 after `fsGroup` was
+/// applied.
 fn has_default_owner_and_mode(dir: &fs::Metadata) -> bool {
     ROOT_USER_IDS.contains(&dir.uid()) && matches!(dir.mode() & 0o777, 0o755 | 0o775)
 }
 
-/// Creates and locks the file. Unlike `flock`, this kind of lock also holds between an NFS server
-/// and its clients.
+/// Creates the lock file and waits for its lock. This is an `fcntl` lock. Unlike `flock`, it also
+/// works between an NFS server and its clients.
 fn acquire_lock_file(path: &Path) -> io::Result<File> {
     let whole_file_lock =
         libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
     for _ in 0..MAX_LOCK_ATTEMPTS {
         ignore_error_kind(ErrorKind::AlreadyExists, File::create_new(path).map(drop))?;
         let attempt = || {
-            // Opening a device or pipe in its place could block or have side effects.
+            // Check the file's type first. A pod may have replaced the lock file with a device or a
+            // pipe, and opening such a file could block or have side effects.
             let handle = open_no_follow(path, OFlags::PATH)?;
             if !handle.metadata()?.is_file() {
                 return Err(io::Error::other(format!(
@@ -298,11 +326,11 @@ fn acquire_lock_file(path: &Path) -> io::Result<File> {
             }
             let file = File::options().write(true).open(descriptor_path(&handle))?;
             match fcntl(&file, FcntlArg::F_OFD_SETLKW(&whole_file_lock)) {
-                // A file system without locks still gets its files.
+                // If the file system does not support locks, make the copy without a lock.
                 Ok(_) | Err(Errno::ENOLCK | Errno::ENOSYS | Errno::EOPNOTSUPP) => {}
                 Err(error) => return Err(error.into()),
             }
-            // The previous holder may have removed it.
+            // The previous holder of the lock may have removed the file while this thread waited.
             let is_current = path.symlink_metadata()?.ino() == file.metadata()?.ino();
             if is_current { Ok(file) } else { Err(ErrorKind::NotFound.into()) }
         };
@@ -318,6 +346,7 @@ fn acquire_lock_file(path: &Path) -> io::Result<File> {
     Err(ErrorKind::ResourceBusy.into())
 }
 
+/// Returns the path `.skiff-PURPOSE-NAME` beside the directory `dir`, whose name is `NAME`.
 fn sibling_path(dir: &Path, purpose: &str) -> PathBuf {
     dir.with_file_name(format!(
         ".skiff-{purpose}-{}",
@@ -342,7 +371,7 @@ mod tests {
 
     use super::*;
 
-    /// An image's directory with the files `a` and `b`, and an empty claim.
+    /// Two test directories: an image's directory with the files `a` and `b`, and an empty claim.
     struct Fixture([tempfile::TempDir; 2]);
 
     impl Fixture {
@@ -475,7 +504,8 @@ mod tests {
 
     #[test]
     fn mount_points_and_prepared_directories_do_not_stop_the_copy() {
-        // The first two are left by an old and a current runc, and the third by `chown -R`.
+        // The first two cases are mount points that an old and a current runc leave behind. The
+        // third case is the result of `chown -R`.
         for (mode, owner) in [(0o755, 0), (0o644, 0), (0o644, 5)] {
             let Some(claim) = Fixture::new(999) else { return };
             let image_conf = claim.0[0].path().join("conf");
@@ -491,7 +521,8 @@ mod tests {
             let mount_point = File::create(claim.path_on_claim("data/conf/mounted")).unwrap();
             mount_point.set_permissions(fs::Permissions::from_mode(mode)).unwrap();
             fchown(&mount_point, Some(owner), None).unwrap();
-            // Without extended attributes, a chosen owner is the only sign of an earlier copy.
+            // Without extended attributes, an owner other than root is the only sign of an earlier
+            // copy.
             let has_attributes = rustix::fs::setxattr(
                 claim.path_on_claim(""),
                 FILLED_ATTRIBUTE,

@@ -1,7 +1,8 @@
-//! Mounts that add-ons depend on: mount propagation, and the targets of the links to logs.
+//! Creates the mounts that add-ons depend on. Add-ons need shared mounts for mount propagation, and
+//! log collectors need the directories to which the log links point.
 //!
-//! Docker refuses propagation for a path on a private mount. systemd makes all mounts shared;
-//! without it they are private.
+//! Docker refuses mount propagation for a path on a private mount. systemd makes all mounts shared,
+//! but on a host without systemd the mounts are private.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -20,18 +21,20 @@ use crate::error::StepError;
 use crate::layout::Layout;
 use crate::runtime::{Mount, Propagation};
 
-/// File in the kubelet's directory: Skiff has bound that to itself.
+/// The name of a marker file in the kubelet's directory. The file shows that Skiff has bind-mounted
+/// that directory onto itself.
 const SELF_BIND_MARKER: &str = ".skiff-bound";
 
-/// The place where log collectors' charts expect Docker's logs.
+/// The directory in which the Helm charts of log collectors expect Docker's logs.
 const DOCKER_LOGS: &str = "/var/lib/docker/containers";
 
-/// The kubelet's directory while an agent runs. An agent without pods leaves no mount behind.
+/// Keeps the kubelet's directory on a shared mount while the agent runs. If the node has no pods
+/// when this value is dropped, Skiff's mount is removed.
 pub(crate) struct KubeletDir(Layout);
 
 impl KubeletDir {
-    /// Creates the directories on a shared mount. Most pods run without them, so a failure
-    /// is only logged.
+    /// Creates the kubelet's directories and puts them on a shared mount. A failure is only logged,
+    /// because most pods do not need these directories.
     pub(crate) fn open(data_dir: &Path) -> Self {
         let share =
             |layout: Layout| in_host_namespace(|| ensure_on_shared_mount(&layout.kubelet_dir()));
@@ -41,8 +44,9 @@ impl KubeletDir {
         Self(Layout::of(data_dir))
     }
 
-    /// Unmounts staged volumes and removes the directories of a node without containers. They
-    /// stay if a driver or a user has mounted something else in them.
+    /// Unmounts the staged volumes and removes the kubelet's directories. The node must have no
+    /// containers. The directories are kept if a driver or a user has mounted something else in
+    /// them.
     pub(crate) async fn remove(data_dir: &Path) -> io::Result<()> {
         let layout = Layout::of(data_dir);
         for uid in layout.stray_pods(data_dir) {
@@ -81,13 +85,15 @@ impl Drop for KubeletDir {
     }
 }
 
-/// Puts `dir` on a shared mount, if possible one of its own, so that `/` stays as it is.
+/// Makes sure that `dir` is on a shared mount. If possible, `dir` is bind-mounted onto itself
+/// first, so that the propagation of `/` does not change.
 fn ensure_on_shared_mount(dir: &Path) -> io::Result<()> {
     let dir = dir.canonicalize()?;
     if is_on_shared_mount(&dir)? {
         return Ok(());
     }
-    // A mount on top would hide those in it.
+    // Bind-mount the directory only if it contains no mounts, because the new mount would hide
+    // them.
     if mounts_below(&dir)?.is_empty() {
         fs::write(dir.join(SELF_BIND_MARKER), "")?;
         mount(Some(&dir), &dir, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
@@ -95,7 +101,8 @@ fn ensure_on_shared_mount(dir: &Path) -> io::Result<()> {
     make_mount_shared(&dir)
 }
 
-/// Undoes [`bind_shared`]. Returns false, and does nothing, if `dir` has other mounts.
+/// Removes the bind mount that [`ensure_on_shared_mount`] has created. If there are other mounts
+/// below `dir`, does nothing and returns false.
 fn remove_self_bind_mount(dir: &Path) -> io::Result<bool> {
     let Ok(dir) = dir.canonicalize() else { return Ok(true) };
     if mounts_below(&dir)?.iter().any(|(point, _)| *point != dir) {
@@ -110,11 +117,11 @@ fn remove_self_bind_mount(dir: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Makes the mount that holds `path` shared.
+/// Sets the propagation of the mount that contains `path` to shared.
 fn make_mount_shared(path: &Path) -> io::Result<()> {
     for dir in path.canonicalize()?.ancestors() {
         match mount(None::<&str>, dir, None::<&str>, MsFlags::MS_SHARED, None::<&str>) {
-            // Not a mount point.
+            // `EINVAL` means that this directory is not a mount point, so try its parent.
             Err(Errno::EINVAL) => {}
             done => return Ok(done?),
         }
@@ -122,8 +129,9 @@ fn make_mount_shared(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Prepares the machine for the mounts of a container, and adds those that it needs to read
-/// logs. `logs_dir` is the runtime's.
+/// Makes the host's mounts shared where a container's `mountPropagation` needs that. Also adds the
+/// mounts that a log collector needs in order to read logs. `logs_dir` is the directory in which
+/// the container runtime writes logs.
 pub(crate) async fn prepare_propagation_and_log_mounts(
     mounts: &mut Vec<Mount>,
     data_dir: &Path,
@@ -140,15 +148,17 @@ pub(crate) async fn prepare_propagation_and_log_mounts(
         }
     }
     let log_mounts = plan_log_mounts(mounts, &Layout::of(data_dir).log_dir(), logs_dir.as_deref());
-    // Docker cannot create a mount point in a read-only mount, and must not in the host's.
+    // Add a mount only if the directory that it needs exists. Docker cannot create a mount point
+    // inside a read-only mount, and it must not create one in the host's directories.
     mounts.extend(
         log_mounts.into_iter().filter(|(_, needed)| needed.is_dir()).map(|(mount, _)| mount),
     );
     Ok(())
 }
 
-/// Mounts of logs that are not where the container looks: beside a real kubelet, or in another
-/// `data-root`. Each comes with a directory that it needs on the machine.
+/// Returns the additional mounts for a container that looks for logs at a standard path, although
+/// the logs are elsewhere. This happens if a real kubelet runs on the same machine, or if Docker
+/// has another `data-root`. Each mount is paired with a directory that must exist on the host.
 fn plan_log_mounts(
     mounts: &[Mount],
     log_dir: &Path,
@@ -231,7 +241,7 @@ mod tests {
         let dir = root.join("k");
         let inner = root.join("k/inner");
         fs::create_dir_all(&inner).unwrap();
-        // The mounts end with the thread's namespace.
+        // The test thread has a separate mount namespace, so its mounts disappear when it exits.
         let test = move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
             mount(none, "/", none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none).unwrap();

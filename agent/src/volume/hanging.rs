@@ -1,10 +1,11 @@
-//! Operations on mounts whose server may never answer.
+//! Operations on mounts whose server may never respond.
 //!
-//! A system call on such a mount cannot be cancelled. So it runs on a thread or in a process
-//! of its own, which the caller leaves behind at its deadline. Tokio's pool has a limit, and
-//! other pods need it.
+//! A system call on such a mount cannot be cancelled. So each call runs on a separate thread or in
+//! a child process, which the caller abandons when the timeout expires. Tokio's pool of blocking
+//! threads is not used for these calls, because its size is limited and other pods need it.
 //!
-//! Only a teardown aborts a mount's requests, and only while it waits for containers to end.
+//! The pending requests of a hanging mount are aborted only when the node is torn down, and only
+//! while the teardown waits for containers to exit.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -26,11 +27,12 @@ use super::mount_points::{mounts_below, outermost_mount_points};
 use super::mounts::{in_host_namespace, make_mounts_private, unmount_and_remove_tree};
 use super::run_blocking;
 
-/// Time after which a file system counts as hanging.
+/// The time after which a file system that has not responded is considered to hang.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs `work` in the machine's mount namespace; `TimedOut` after `limit`. Calls for one
-/// `path` take turns, so a hanging mount costs one thread however often it is asked.
+/// Runs `work` on a separate thread in the host's mount namespace. Fails with `TimedOut` after
+/// `limit`. Calls with the same `path` run one at a time, so a hanging mount blocks only one
+/// thread, no matter how often it is accessed.
 pub(crate) async fn run_with_hang_timeout<T: Send + 'static>(
     path: &Path,
     limit: Duration,
@@ -39,7 +41,8 @@ pub(crate) async fn run_with_hang_timeout<T: Send + 'static>(
     run_under_path_lock(path, limit, Box::new(work)).await
 }
 
-/// Boxed, so that [`run_in_turn`] is compiled once for each type of result.
+/// A blocking operation on a path. It is boxed, so that [`run_under_path_lock`] is compiled once
+/// for each result type, and not once for each caller.
 type PathOperation<T> = Box<dyn FnOnce(&Path) -> io::Result<T> + Send>;
 
 async fn run_under_path_lock<T: Send + 'static>(
@@ -57,7 +60,7 @@ async fn run_under_path_lock<T: Send + 'static>(
                 caught.map_err(|bug| io::Error::other(bug.to_string()))?
             });
             drop(path_guard);
-            // The caller may have given up.
+            // Sending fails if the caller has timed out or was dropped, which is harmless.
             let _ = done_tx.send(done);
         })?;
         done_rx.await.map_err(io::Error::other)?
@@ -80,7 +83,8 @@ fn timeout_error(who: impl std::fmt::Display, limit: Duration) -> io::Error {
 
 /// Fails if the mount at `path` hangs, is stale, or has lost its FUSE daemon.
 pub(super) async fn check_mount_responds(path: &Path) -> io::Result<()> {
-    // No client answers `statfs` from its cache.
+    // Use `statfs`, because a network file system always sends this call to its server instead of
+    // answering from a cache.
     let read_stats = |path: &Path| match nix::sys::statvfs::statvfs(path) {
         Err(error @ (Errno::ESTALE | Errno::ENOTCONN)) => Err(io::Error::from(error)),
         _ => Ok(()),
@@ -88,8 +92,9 @@ pub(super) async fn check_mount_responds(path: &Path) -> io::Result<()> {
     run_with_hang_timeout(path, RESPONSE_TIMEOUT, read_stats).await
 }
 
-/// Runs a program in the machine's mount namespace and returns its output; `NotFound` if it
-/// is not installed. Kills it with its children after `limit`, or when the call is dropped.
+/// Runs a command in the host's mount namespace, and returns its standard output. Fails with
+/// `NotFound` if the command is not installed. The process and its children are killed after
+/// `limit`, or when the future is dropped.
 pub(crate) async fn run_on_host(
     program: &str,
     args: &[impl AsRef<OsStr> + Sync],
@@ -118,29 +123,31 @@ pub(crate) async fn run_on_host(
     Err(io::Error::other(format!("{program} failed ({}): {message}", output.status)))
 }
 
-/// A process group.
+/// Kills a process group when this value is dropped, unless the group's ID was taken out before.
 struct KillOnDrop(Option<Pid>);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It may have ended.
+            // Ignore errors, because the processes may have exited already.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }
 }
 
-/// Like [`remove_tree`], for a directory that may hold network mounts.
+/// Unmounts everything in `dir` and removes the directory. Unlike [`unmount_and_remove_tree`], this
+/// function is safe for a directory that contains network mounts, which may hang.
 pub(crate) async fn detach_and_remove_tree(dir: &Path) -> io::Result<()> {
     detach_mounts(dir).await?;
     let dir = dir.to_owned();
     run_blocking(move || unmount_and_remove_tree(&dir)).await
 }
 
-/// Tries to unmount everything at and below `dir`, in child processes.
+/// Tries to unmount everything at and below `dir`. Each unmount runs in a child process.
 ///
-/// The last unmount of a file system waits for its server, even a lazy one and after the
-/// mount has left the tree. A thread in that wait could keep Skiff from exiting.
+/// The last unmount of a network file system waits for its server. This is true even for a lazy
+/// unmount, after the mount has disappeared from the directory tree. If a thread waited there, it
+/// could keep Skiff from exiting.
 pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
     let searched = dir.to_owned();
     let find = move || {
@@ -149,7 +156,8 @@ pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
         Ok(points)
     };
     let detach = |point: PathBuf| async move {
-        // Lazy, without a helper, and without looking at the path.
+        // The flags request a lazy unmount (`-l`) without a helper binary (`-i`) and without
+        // resolving the path (`-c`).
         let args = [OsStr::new("-lic"), point.as_os_str()];
         if let Err(error) = run_on_host("umount", &args, RESPONSE_TIMEOUT).await {
             tracing::debug!(%error, ?point, "unmount not confirmed");
@@ -160,8 +168,9 @@ pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Awaits `work`, and meanwhile fails the requests of every hanging mount below `dir`: a
-/// killed process ends only after its writes. Data that the server has not taken is lost.
+/// Awaits `work`, and meanwhile aborts the pending requests of every hanging mount below `dir`.
+/// This is needed because a killed process exits only after its writes have finished. Data that the
+/// server has not received yet is lost.
 pub(crate) async fn aborting_hung_mounts<T>(dir: &Path, work: impl Future<Output = T>) -> T {
     let abort = |(point, _): (PathBuf, String)| async move {
         if check_mount_responds(&point)
@@ -170,7 +179,8 @@ pub(crate) async fn aborting_hung_mounts<T>(dir: &Path, work: impl Future<Output
         {
             tracing::warn!(?point, "the volume's server does not answer, aborting its requests");
             let force = move || {
-                // Keeps the mount busy, and so in place for the next round.
+                // The open descriptor keeps the mount busy. So the forced unmount aborts the
+                // requests, but the mount remains for the next iteration.
                 let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
                 let _held = nix::fcntl::open(&point, flags, nix::sys::stat::Mode::empty())?;
                 Ok(umount2(&point, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW)?)

@@ -1,13 +1,15 @@
-//! Finds a file of an image that a directory on a claim hides. Blocks, and writes nothing.
+//! Finds a file of an image that a container cannot see, because a directory on a claim is mounted
+//! over it. The search blocks, and it writes nothing.
 //!
-//! The directory for an image's `VOLUME` gets the image's files only once. A later image may have
-//! other files there, which its containers never see. That is wrong for program files, but right
-//! for data, and Skiff cannot know which of the two a directory holds.
+//! The directory for an image's `VOLUME` receives the image's files only once. A later image may
+//! have other files at that path, and its containers never see them. This is wrong for application
+//! code, but right for data, and Skiff cannot know which of the two a directory contains.
 //!
-//! So a difference counts only where no pod has changed the claim. A file that a database has
-//! rewritten or deleted is expected to differ from the image, and so is a file that it has added.
+//! So a difference is reported only if no pod has changed that part of the claim. If a database has
+//! rewritten, deleted or added a file, the claim is expected to differ from the image.
 //!
-//! Pods may change the claim at any time, so all paths on it start at open directories.
+//! Pods may change the claim's files at any time, so all paths on the claim start at directories
+//! that are already open.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, BufRead, BufReader, ErrorKind};
@@ -21,11 +23,13 @@ use super::subpath::{descriptor_path, open_beneath};
 
 /// The container's start waits for the search, so the search gives up after this time.
 pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Directories below this depth are not compared, because each level keeps files open.
+/// The maximum depth to which directories are compared. The depth is limited because the search
+/// keeps files open at each level.
 const MAX_DEPTH: usize = 32;
 
-/// A file below `image_dir` that is missing or different in `root`/`sub`, although no pod has
-/// changed it there. The container has other mounts at the relative paths `mounted`.
+/// Returns a file below `image_dir` that is missing or different in `root`/`sub`, although no pod
+/// has changed the file there. The relative paths in `mounted` are skipped, because the container
+/// has other mounts at these paths.
 pub(super) fn find_hidden_file(
     root: &Path,
     sub: &Path,
@@ -41,13 +45,15 @@ pub(super) fn find_hidden_file(
 struct HiddenFileSearch<'a> {
     image_dir: &'a Path,
     mounted: &'a [PathBuf],
-    /// The time of the first copy, if the claim has a record of it.
+    /// The time at which the image's files were first copied to the claim, if that time was
+    /// recorded.
     filled_at: Option<SystemTime>,
     started_at: Instant,
 }
 
 impl HiddenFileSearch<'_> {
-    /// Compares the image's directory at the relative `path` with `claim_dir`.
+    /// Compares the image's directory at the relative `path` with `claim_dir`, and returns the
+    /// first hidden file.
     fn search_directory(&self, claim_dir: &File, path: &Path) -> io::Result<Option<PathBuf>> {
         if path.components().count() > MAX_DEPTH {
             return Ok(None);
@@ -67,7 +73,8 @@ impl HiddenFileSearch<'_> {
                 OFlags::PATH,
             ) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    // If a pod had deleted the file, it would have changed the directory.
+                    // The file is missing on the claim. If a pod had deleted it, the directory
+                    // would have changed too.
                     if self.is_unchanged(claim_dir, &in_image)? {
                         return Ok(Some(file));
                     }
@@ -88,19 +95,20 @@ impl HiddenFileSearch<'_> {
         Ok(None)
     }
 
-    /// Whether a file or directory on the claim is still as the first copy left it.
+    /// Returns whether a file or directory on the claim is unchanged since the image's files were
+    /// first copied there.
     fn is_unchanged(&self, on_claim: &File, in_image: &Metadata) -> io::Result<bool> {
         let metadata = on_claim.metadata()?;
         let modified = metadata.modified()?;
         if let Some(filled_at) = self.filled_at {
             return Ok(modified <= filled_at);
         }
-        // Release 0.1.5 wrote no record, and some file systems cannot store one. Then the times of
-        // the files must do.
+        // The time of the first copy is unknown, because release 0.1.5 did not record it or because
+        // the file system cannot store it. Use the timestamps of the files instead.
         if !metadata.is_dir() && metadata.created().is_ok() {
             return Ok(!was_written_in_place(&metadata));
         }
-        // What a pod of this image has written is newer than the image's file.
+        // A file that a pod with this image has written is newer than the file in the image.
         if modified > in_image.modified()? {
             return Ok(false);
         }
@@ -109,7 +117,7 @@ impl HiddenFileSearch<'_> {
         }
         for entry in fs::read_dir(descriptor_path(on_claim))? {
             let child = entry?.metadata()?;
-            // An empty file may be a mount point.
+            // Ignore empty files, because they may be mount points.
             if child.is_file() && child.len() > 0 && was_written_in_place(&child) {
                 return Ok(false);
             }
@@ -118,7 +126,9 @@ impl HiddenFileSearch<'_> {
     }
 }
 
-/// A copy keeps the modification time of its original, which is earlier than its own creation.
+/// Returns whether the file was written at its current location, instead of being copied there. A
+/// copy keeps the modification time of its original, so that time is earlier than the copy's
+/// creation time.
 fn was_written_in_place(file: &Metadata) -> bool {
     match (file.created(), file.modified()) {
         (Ok(created), Ok(modified)) => modified >= created,
@@ -126,7 +136,8 @@ fn was_written_in_place(file: &Metadata) -> bool {
     }
 }
 
-/// Whether two files differ in their type or content. Symbolic links are not followed.
+/// Returns whether the file on the claim and the file in the image differ in type or content.
+/// Symbolic links are not followed.
 fn differs_from_image_file(
     on_claim: &File,
     image_path: &Path,
@@ -174,7 +185,8 @@ mod tests {
 
     type Files<'a> = &'a [(&'a str, &'a str)];
 
-    /// An image's directory with these files, all modified at `time`.
+    /// Creates an image's directory that contains `files`. All files have the modification time
+    /// `time`.
     fn create_image_dir(files: Files<'_>, time: SystemTime) -> TempDir {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
@@ -193,7 +205,8 @@ mod tests {
         }
         let first: Files<'_> = &[("a", "1"), ("lib/b", "1")];
         let rewrites: Files<'_> = &[("a", "rows")];
-        // The name, the next image's files, the files that a pod writes, and the hidden file.
+        // Each case has a name, the files of the next image, the files that a pod writes, and the
+        // expected hidden file.
         let cases: [(&str, Files<'_>, Files<'_>, Option<&str>); 8] = [
             ("the same files", first, &[], None),
             ("a changed file", &[("lib/b", "2")], &[], Some("lib/b")),
@@ -217,14 +230,16 @@ mod tests {
                 if !has_record {
                     let _ = rustix::fs::removexattr(&dir, RECORD_ATTRIBUTE);
                 }
-                // The clock of a file system is coarse, so the pod's times are set explicitly.
+                // File timestamps have a coarse resolution, so set the times of the pod's writes
+                // explicitly.
                 let later = SystemTime::now() + hour;
                 for (file, text) in written {
                     fs::write(dir.join(file), text).unwrap();
                     File::open(dir.join(file)).unwrap().set_modified(later).unwrap();
                     File::open(&dir).unwrap().set_modified(later).unwrap();
                 }
-                // Without a record and creation times, only the order of the writes can tell.
+                // Without a record and without creation times, the search needs the pod's writes to
+                // be newer than the next image. Choose the image's build time accordingly.
                 let knows_creation = dir.metadata().unwrap().created().is_ok();
                 let built = if knows_creation { later + hour } else { later - hour / 2 };
                 let next = create_image_dir(next, built);

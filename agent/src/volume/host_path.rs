@@ -1,6 +1,7 @@
-//! Checks `hostPath` volumes against their type.
+//! Checks that the path of a `hostPath` volume has the volume's `type`.
 //!
-//! Any path of the node may be mounted. Only admission, through a Pod Security level, refuses it.
+//! The agent mounts any path of the node. Only admission can reject a `hostPath` volume, if the
+//! namespace has a Pod Security level.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -14,13 +15,13 @@ use skiff_api::pod::spec;
 use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 use crate::layout::Layout;
 
-/// The place of a pod's host path on this node.
+/// Translates the path of a pod's `hostPath` volume into the real path on this node.
 pub(super) fn resolve_host_path(pod_dir: &Path, path: &str) -> PathBuf {
     Layout::of(super::data_dir_of(pod_dir)).on_host(path)
 }
 
-/// Repeats the set-up of the container's host paths that have disappeared, as happens in
-/// `/tmp`. Docker refuses to mount a missing path.
+/// Sets the container's `hostPath` volumes up again if their paths have disappeared, which can
+/// happen in `/tmp`. Docker refuses to mount a missing path.
 pub(crate) async fn restore_host_paths(
     pod: &Pod,
     container: &Container,
@@ -46,15 +47,16 @@ pub(crate) async fn restore_host_paths(
     Ok(())
 }
 
-/// Checks the path, or creates it if the type requires that.
+/// Checks that `path` has the `hostPath` type `kind`. Creates a missing path if the type allows
+/// that.
 pub(super) fn ensure_host_path(path: &Path, kind: Option<&str>) -> io::Result<()> {
     let kind = kind.unwrap_or_default();
     let failed = |action: &str, error: io::Error| {
         io::Error::new(error.kind(), format!("cannot {action} {}: {error}", path.display()))
     };
     let created = match kind {
-        // Docker refuses to mount a missing path; with the kubelet, the runtime creates
-        // a directory.
+        // Docker refuses to mount a missing path. So create a directory for an empty type too, as
+        // the kubelet's container runtime does.
         "" | "DirectoryOrCreate" if !path.exists() => {
             Some(DirBuilder::new().recursive(true).mode(0o755).create(path))
         }

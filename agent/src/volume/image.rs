@@ -1,12 +1,12 @@
 //! Image volumes: unpacks an image into a directory.
 //!
-//! The image comes as a tar of `docker save`, and its layers are unpacked over each
-//! other. That works with every engine and storage driver, and shows only the image's
-//! own files, whereas the engine adds files to containers, even to those that were
-//! never started. It costs a copy on disk for every pod.
+//! The image arrives as a tar archive in the format of `docker save`, and its layers are unpacked
+//! on top of each other. This works with every container engine and storage driver. It also shows
+//! only the image's own files, whereas the engine adds files to every container, even if the
+//! container never starts. The disadvantage is that every pod needs a copy on disk.
 //!
-//! The image is untrusted: nothing is written outside the directory, set-user-id bits
-//! are dropped, and entries other than files, directories and links are skipped.
+//! The image is untrusted. So nothing is written outside the directory, set-user-ID bits are
+//! dropped, and entries other than files, directories and links are skipped.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -27,11 +27,13 @@ use super::mounts::ensure_dir;
 use super::{run_blocking, volume_path};
 use crate::runtime::Tar;
 
-/// Name prefix that deletes a file of a lower layer.
+/// The name prefix of a whiteout. A whiteout is a layer's entry that deletes a file of a lower
+/// layer.
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
-/// Name that hides the lower layers' content of a directory.
+/// The name of an opaque whiteout. This entry hides everything that lower layers have in its
+/// directory.
 const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
-/// Number of links that one path may pass, as in Linux.
+/// The maximum number of symbolic links that are followed in one path. Linux has the same limit.
 const MAX_LINKS: u8 = 40;
 
 /// An image volume that is not unpacked yet.
@@ -40,15 +42,16 @@ pub(super) struct NotUnpacked {
     pub(super) destination: PathBuf,
 }
 
-/// The path of the unpacked volume.
+/// Returns the directory of an image volume that is already unpacked. Otherwise, the error contains
+/// the directory into which to unpack the image.
 pub(super) fn find_unpacked_volume(pod_dir: &Path, volume: &str) -> Result<PathBuf, NotUnpacked> {
     let dir = volume_path(pod_dir, volume);
     if dir.is_dir() { Ok(dir) } else { Err(NotUnpacked { destination: dir }) }
 }
 
-/// Unpacks the image into `dir`, which appears only when it is complete.
+/// Unpacks the image into `dir`. The directory appears only after it is complete.
 pub(super) async fn unpack_image(mut tar: Tar, dir: &Path) -> io::Result<()> {
-    // Volume names never begin with a dot.
+    // The temporary names begin with a dot, so they cannot collide with the name of a volume.
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let tar_path = dir.with_file_name(format!(".{name}.tar"));
     let temporary_dir = dir.with_file_name(format!(".{name}"));
@@ -97,7 +100,8 @@ fn unpack_layers(tar_path: &Path, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Decodes all frames of a zstd stream; the library's reader ends after the first.
+/// A reader that decodes all frames of a zstd stream. The reader of the `ruzstd` crate stops after
+/// the first frame.
 struct MultiFrameZstdReader<R> {
     packed: R,
     frame: FrameDecoder,
@@ -132,10 +136,10 @@ fn invalid_image_error(reason: &str) -> io::Error {
     io::Error::other(format!("the image cannot be laid out: {reason}"))
 }
 
-/// Positions of a tar's entries by name.
+/// The position and size of each entry in a tar archive, by the entry's name.
 struct TarIndex {
     offsets_and_sizes: HashMap<PathBuf, (u64, u64)>,
-    /// Layers that are links to other entries.
+    /// The targets of the entries that are links. A layer can be a link to another entry.
     links: HashMap<PathBuf, PathBuf>,
 }
 
@@ -173,7 +177,7 @@ impl TarIndex {
     }
 }
 
-/// The path with `..` resolved.
+/// Resolves `.` and `..` in the path without accessing the disk. The result has no leading slash.
 pub(super) fn normalize_path(path: &Path) -> PathBuf {
     let mut parts = PathBuf::new();
     for part in path.components() {
@@ -188,7 +192,7 @@ pub(super) fn normalize_path(path: &Path) -> PathBuf {
     parts
 }
 
-/// Unpacks one layer over the content of `root`.
+/// Unpacks one layer on top of the files that `root` already contains.
 fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
     let can_change_owner = nix::unistd::geteuid().is_root();
     let mut archive = tar::Archive::new(layer);
@@ -204,7 +208,7 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
             continue;
         }
         if let Some(deleted_name) = name.strip_prefix(WHITEOUT_PREFIX) {
-            // The prefix is ASCII, so the rest is still a valid name.
+            // The whiteout prefix is ASCII, so the name is still valid after the prefix is removed.
             let deleted_name = String::from_utf8_lossy(deleted_name);
             if !matches!(&*deleted_name, "" | "." | "..") {
                 remove_tree(&target.with_file_name(&*deleted_name))?;
@@ -216,13 +220,14 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
             continue;
         }
         written.extend(target.ancestors().map(Path::to_owned));
-        // Only a directory over a directory keeps the content.
+        // The entry replaces what a lower layer has at this path, unless both are directories.
         let existing = fs::symlink_metadata(&target).ok();
         if existing.is_some_and(|existing| !(existing.is_dir() && kind.is_dir())) {
             remove_tree(&target)?;
         }
         fs::create_dir_all(target.parent().unwrap_or(root))?;
-        // The library would look for a hard link's source outside `root`.
+        // Create hard links here, because the `tar` crate would look for the link's source outside
+        // `root`.
         if kind.is_hard_link() {
             let source = entry_path_inside_root(root, &entry.link_name()?.unwrap_or_default())?;
             fs::hard_link(
@@ -232,7 +237,8 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
             continue;
         }
         entry.unpack(&target)?;
-        // Images that were not built by Docker may lack an owner.
+        // If Docker did not build the image, an entry may have no owner. Then the file belongs to
+        // root.
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let user = id(entry.header().uid());
         let group = id(entry.header().gid());
@@ -243,9 +249,10 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Empties a directory, except for the paths that the current layer has `written`.
+/// Applies an opaque whiteout: removes everything in `dir` except the paths in `written`, which
+/// come from the current layer.
 fn remove_lower_layer_files(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Result<()> {
-    // Without that directory in a lower layer there is nothing to hide.
+    // If no lower layer has created the directory, there is nothing to remove.
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let entry = entry?;
         if !written.contains(&entry.path()) {
@@ -257,7 +264,8 @@ fn remove_lower_layer_files(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Resu
     Ok(())
 }
 
-/// The target path of an entry, with no link among its parents; `None` for the root.
+/// Returns the path below `root` at which to unpack a layer's entry. Symbolic links in the parent
+/// directories are resolved inside `root`. Returns `None` for the root directory itself.
 fn entry_path_inside_root(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     let Some(parent) = path.parent() else { return Ok(None) };
     let Some(name) = path.file_name() else { return Ok(None) };
@@ -265,17 +273,20 @@ fn entry_path_inside_root(root: &Path, path: &Path) -> io::Result<Option<PathBuf
     Ok(Some(root.join(inside).join(name)))
 }
 
-/// Reads a link, given its path from a container's root.
+/// A function that reads a symbolic link. Its argument is the link's path, relative to a
+/// container's root directory.
 type ReadLink<'a> = &'a dyn Fn(&Path) -> io::Result<PathBuf>;
 
-/// Resolves `/`, `..` and links as a container would. The result is relative to its root.
+/// Resolves `/`, `..` and symbolic links in `path`, as they would be resolved inside a container.
+/// The result is relative to the container's root directory.
 pub(super) fn resolve_in_container(path: &Path, read_link: ReadLink<'_>) -> io::Result<PathBuf> {
     let mut resolved = PathBuf::new();
     let mut links_left = MAX_LINKS;
     follow_components(read_link, &mut resolved, path, &mut links_left).map(|()| resolved)
 }
 
-/// Moves `resolved` along `path`.
+/// Follows `path` one component at a time, and updates `resolved` to the directory or file that is
+/// reached.
 fn follow_components(
     read_link: ReadLink<'_>,
     resolved: &mut PathBuf,
@@ -313,7 +324,7 @@ mod tests {
 
     use super::*;
 
-    /// An entry of a layer: name, content or link target, mode.
+    /// An entry of a test layer. The fields are the name, the content or link target, and the mode.
     enum LayerEntry<'a> {
         File(&'a str, &'a str, u32),
         Link(&'a str, &'a str),
@@ -346,7 +357,8 @@ mod tests {
                 }
             };
             header.set_size(content.len() as u64);
-            // Set directly, because the crate refuses paths that leave the directory.
+            // Write the name directly, because the `tar` crate rejects paths that leave the
+            // directory.
             header.as_gnu_mut().unwrap().name[..name.len()].copy_from_slice(name.as_bytes());
             header.set_cksum();
             layer.append(&header, content.as_bytes()).unwrap();
@@ -368,7 +380,7 @@ mod tests {
         }
         put("manifest.json", json!([{"Layers": names}]).to_string().as_bytes());
         let bytes = image.into_inner().unwrap();
-        // In chunks, as they arrive.
+        // Deliver the archive in small chunks, as the container runtime does.
         let pieces: Vec<_> =
             bytes.chunks(700).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
         Box::pin(futures::stream::iter(pieces))
@@ -430,7 +442,7 @@ mod tests {
         ];
         for (index, parts) in cases.iter().enumerate() {
             let volume = dir.path().join(format!("volumes/v{index}"));
-            // It may be refused or unpacked inside.
+            // Unpacking may fail, or it may write inside the volume. Both results are acceptable.
             let result = unpack_image(build_image_tar(&[build_layer(parts)]), &volume).await;
             let outside_content = fs::read_to_string(outside.join("file"));
             assert_eq!(outside_content.unwrap(), "mine", "case {index}: {result:?}");

@@ -1,12 +1,13 @@
-//! Links in `DATA/pods/UID/set-up/` to the volumes outside a pod's directory.
+//! Set-up markers: symbolic links in `DATA/pods/UID/set-up/` that point to the pod's volumes
+//! outside the pod's directory.
 
 use std::path::{Path, PathBuf};
 
 use super::{mounts, shared};
 use crate::error::ignore_error_kind;
 
-/// Path of a link to a volume outside the pod's directory. Its existence tells the next
-/// agent that the volume is set up for the pod.
+/// Returns the path of a volume's set-up marker, which is a symbolic link to the volume. After a
+/// restart, the marker tells the agent that the volume is already set up for the pod.
 pub(super) fn set_up_marker_path(pod_dir: &Path, volume: &str) -> PathBuf {
     pod_dir.join("set-up").join(volume)
 }
@@ -27,9 +28,9 @@ pub(super) fn write_set_up_marker(
     std::os::unix::fs::symlink(path, marker)
 }
 
-/// Whether the volume at `path` is set up for one of these pods.
+/// Returns whether any of the pods in `pod_dirs` has a set-up marker for the volume at `path`.
 pub(super) fn is_set_up_for_any_pod(path: &Path, pod_dirs: &[PathBuf]) -> bool {
-    // The mark of a shared volume leads to the pod's own mount of it.
+    // The marker of a shared volume does not point to `path`, but to the pod's mount of the volume.
     let shared_mount = Path::new(shared::PLUGIN).join(path.file_name().unwrap_or_default());
     let marker_dirs = pod_dirs.iter().filter_map(|dir| std::fs::read_dir(dir.join("set-up")).ok());
     let markers = marker_dirs.flatten().flatten();

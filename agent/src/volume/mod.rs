@@ -1,18 +1,18 @@
-//! Volumes: prepares the directories of a pod's `volumes` and the mounts of its
-//! containers.
+//! Volumes: prepares the directories of a pod's `volumes` and the mounts of its containers.
 //!
-//! Reads config maps, secrets, claims and tokens through [`Lookup`]. Writes only below
-//! `DATA/pods/UID/` and `DATA/volumes/`, except for directories that a `hostPath` asks
-//! to create. Preparing is repeatable; repeating it after an object has changed updates
-//! the volume.
+//! This module reads ConfigMaps, Secrets, claims and tokens through [`Lookup`]. It writes only
+//! below `DATA/pods/UID/` and `DATA/volumes/`, except for directories that a `hostPath` volume
+//! needs to have created. `DATA` stands for the data directory. It is safe to prepare a volume
+//! again. If an API object has changed meanwhile, this updates the volume's files.
 //!
-//! Secret data is kept in memory (tmpfs), never on disk. Mounts are created in the
-//! machine's mount namespace, which Docker uses.
+//! Secret data is kept in memory (tmpfs), never on disk. Mounts are created in the host's mount
+//! namespace, because Docker uses that namespace.
 //!
-//! Volumes that no container uses are skipped. An image volume is a copy (`image`),
-//! created once for the pod.
+//! Volumes that no container uses are skipped. An image volume is a copy of the image's files,
+//! which is created once for the pod (module `image`).
 //!
-//! Claims and network storage go through a `driver`, which mounts in the kubelet's directory.
+//! Claims and network storage are set up by a volume driver (module `driver`), which mounts them in
+//! the kubelet's directory.
 
 mod access;
 mod archive;
@@ -73,37 +73,39 @@ pub(crate) use container::{is_recursive_read_only, normalize_mount_path};
 pub(crate) use drivers::Drivers;
 pub(crate) use host_path::restore_host_paths;
 
-/// Time-out for reading the objects of a volume that already has content.
+/// The timeout for reading a volume's API objects. It applies only if the volume already has files
+/// that the pod can keep using.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reasons why a volume cannot be prepared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
-    /// An object or path is missing or invalid.
+    /// An API object or a path that the volume needs is missing or invalid.
     #[error("{}", messages::volume_failed("MountVolume.SetUp", .volume, .message))]
     Mount {
         /// The volume's name.
         volume: String,
-        /// The cause.
+        /// The message that explains why the volume cannot be prepared.
         message: String,
     },
-    /// The image is unavailable.
+    /// The image of an image volume is unavailable.
     #[error(transparent)]
     Image(#[from] NoImage),
 }
 
-/// An unavailable image, with the reason that a container would show.
+/// The error for an image volume whose image is unavailable. It has the same reason that a
+/// container with this image would show.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct NoImage {
-    /// Reason in Kubernetes' spelling, such as `ErrImagePull`.
+    /// The reason as Kubernetes spells it, such as `ErrImagePull`.
     pub reason: &'static str,
     /// The error message.
     pub message: String,
 }
 
 impl VolumeError {
-    /// Reason for the event and for the pod's waiting state.
+    /// Returns the reason to show in the Event and in the waiting state of the pod's containers.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Mount { .. } => reasons::FAILED_MOUNT,
@@ -112,25 +114,26 @@ impl VolumeError {
     }
 }
 
-/// API objects that volumes need.
+/// Provides what a pod's volumes need from outside, such as API objects, tokens and images.
 #[async_trait]
 pub trait Lookup: Send + Sync {
-    /// A config map of the pod's namespace; `Ok(None)` if it is missing.
+    /// Reads a ConfigMap in the pod's namespace. Returns `Ok(None)` if the ConfigMap does not
+    /// exist.
     async fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, String>;
-    /// A secret of the pod's namespace.
+    /// Reads a Secret in the pod's namespace. Returns `Ok(None)` if the Secret does not exist.
     async fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, String>;
-    /// A token for the pod's service account, with its renewal time.
+    /// Returns a token for the pod's service account, and the time at which to renew the token.
     async fn token(&self, projection: &ServiceAccountTokenProjection) -> Result<Token, String>;
-    /// The volume to which a claim is bound. With `owned`, the claim must belong to the
-    /// pod.
+    /// Returns the PersistentVolume to which a claim is bound. If `owned` is true, the pod must be
+    /// the owner of the claim.
     async fn claimed_volume(&self, claim: &str, owned: bool) -> Result<PersistentVolume, String>;
-    /// The image as a tar, pulled by its policy.
+    /// Returns the image as a tar archive. Pulls the image first if its pull policy requires that.
     async fn image(&self, source: &ImageVolumeSource) -> Result<Tar, NoImage>;
-    /// Directories of the node's pods that have not ended.
+    /// Returns the directories of all pods on this node that have not finished yet.
     fn active_pod_dirs(&self) -> Vec<PathBuf> {
         Vec::new()
     }
-    /// Whether volumes need SELinux labels.
+    /// Returns whether the files of volumes need SELinux labels on this node.
     async fn needs_labels(&self) -> Result<bool, String> {
         Ok(false)
     }
@@ -143,22 +146,24 @@ pub trait Lookup: Send + Sync {
 pub struct Token {
     /// The token itself.
     pub token: String,
-    /// Renewal time.
+    /// The time at which the token must be renewed.
     pub renew_at: Timestamp,
 }
 
 /// The prepared volumes of a pod.
 #[derive(Debug, Clone, Default)]
 pub struct Volumes {
-    /// Paths on the host by volume name.
+    /// The prepared volumes with their paths on the host, by volume name.
     pub paths: BTreeMap<String, Prepared>,
-    /// Time at which a volume must be prepared again.
+    /// The earliest time at which one of the volumes must be prepared again.
     pub renew_at: Option<Timestamp>,
-    /// The first error of a volume that keeps its earlier content.
+    /// The first error that occurred while a volume was updated. That volume keeps its earlier
+    /// content, so the pod can still use it.
     pub failed: Option<VolumeError>,
 }
 
 impl Volumes {
+    /// Moves the next renewal to `deadline`, unless an earlier renewal is already planned.
     fn renew_no_later_than(&mut self, deadline: Timestamp) {
         if deadline < self.renew_at.unwrap_or(Timestamp::MAX) {
             self.renew_at = Some(deadline);
@@ -166,25 +171,25 @@ impl Volumes {
     }
 }
 
-/// One volume on the host.
+/// A volume that is prepared on the host, so that containers can mount it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prepared {
-    /// Its directory or file.
+    /// The volume's directory or file on the host.
     pub path: PathBuf,
-    /// Whether containers may only read it.
+    /// Whether the volume is read-only for containers.
     pub read_only: bool,
-    /// Whether it is an image volume.
+    /// Whether the volume is an image volume.
     pub of_image: bool,
 }
 
-/// Reasons why a container cannot have its mounts.
+/// The error for a container whose volume mounts cannot be prepared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct NoMount {
     /// The container's waiting reason: `CreateContainerConfigError`, or
     /// `CreateContainerError` for errors that the kubelet gets from its runtime.
     pub reason: &'static str,
-    /// The cause.
+    /// The message that explains why the mount cannot be prepared.
     pub message: String,
 }
 
@@ -193,13 +198,14 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &str) -> PathBuf {
     pod_dir.join("volumes").join(volume)
 }
 
-/// Prepares the volumes of `pod`. Of the `known` ones, only those made from API objects
-/// are updated; as in the kubelet, the others are set up once.
+/// Prepares the volumes of `pod`. `known` contains the volumes that an earlier call has prepared. A
+/// known volume is updated only if it is made from API objects. As in the kubelet, other volumes
+/// are set up once.
 ///
-/// If a volume with earlier content cannot be updated, it keeps that content and does
-/// not delay others. So a pod keeps running, and restarts after the runtime did, while
-/// the API is unavailable or an object is missing. Only a volume without content is an
-/// error.
+/// If a volume already has content and cannot be updated, it keeps that content and does not delay
+/// the other volumes. So while the API server is unavailable or an object is missing, a pod keeps
+/// running, and it can start again after a restart of the container runtime. This function fails
+/// only for a volume that has no content yet.
 pub async fn prepare(
     pod: &Pod,
     pod_dir: &Path,
@@ -210,7 +216,7 @@ pub async fn prepare(
     prepare_with_drivers(&Drivers::default(), pod, pod_dir, sources, lookup, known).await
 }
 
-/// Like [`prepare`], with the node's drivers.
+/// Prepares the volumes of `pod` like [`prepare`], but uses the given volume drivers.
 pub(crate) async fn prepare_with_drivers(
     drivers: &Drivers,
     pod: &Pod,
@@ -237,7 +243,8 @@ pub(crate) async fn prepare_with_drivers(
             Ok(prepared) => prepared,
             Err(error) => {
                 let Some(earlier) = find_previously_prepared(volume, pod_dir) else {
-                    // The secrets-store driver creates a Secret once its own volume is mounted.
+                    // The error may be a missing Secret. The secrets-store CSI driver creates such
+                    // a Secret only after its CSI volume is mounted, so mount those volumes.
                     for &volume in &driver_volumes {
                         if volume.csi.is_some() {
                             let wanted = WantedVolume { pod, volume, pod_dir, lookup };
@@ -252,7 +259,7 @@ pub(crate) async fn prepare_with_drivers(
         };
         volumes.paths.insert(volume.name.clone(), prepared);
     }
-    // Last, so that tokens are renewed while a driver fails.
+    // Volumes with a driver come last, so that tokens are still renewed while a driver fails.
     for volume in driver_volumes {
         let wanted = WantedVolume { pod, volume, pod_dir, lookup };
         let is_known = known.paths.contains_key(&volume.name);
@@ -268,7 +275,7 @@ fn needs_driver(volume: &Volume) -> bool {
     !is_plain && !payload::is_made_from_api_objects(volume)
 }
 
-/// The volume as prepared earlier for this pod; `None` if it was not.
+/// Returns the volume as it was prepared earlier for this pod, or `None` if it was never prepared.
 fn find_previously_prepared(volume: &Volume, pod_dir: &Path) -> Option<Prepared> {
     if payload::is_made_from_api_objects(volume) {
         let path = volume_path(pod_dir, &volume.name);
@@ -279,7 +286,7 @@ fn find_previously_prepared(volume: &Volume, pod_dir: &Path) -> Option<Prepared>
     Some(Prepared { path, read_only: is_read_only_claim(volume), of_image: false })
 }
 
-/// Whether the pod mounts its claim read-only.
+/// Returns whether the volume refers to a claim and sets `readOnly`.
 fn is_read_only_claim(volume: &Volume) -> bool {
     let claim = volume.persistent_volume_claim.as_ref();
     claim.is_some_and(|claim| claim.read_only == Some(true))
@@ -309,6 +316,7 @@ async fn prepare_volume_without_driver(
     prepare_non_image_volume(wanted, sources, volumes).await.map_err(failed)
 }
 
+/// Prepares an `emptyDir` volume, a `hostPath` volume, or a volume that is made from API objects.
 async fn prepare_non_image_volume(
     wanted: WantedVolume<'_>,
     sources: &Sources,
@@ -371,22 +379,25 @@ fn is_used_by_any_container(pod: &Pod, volume: &str) -> bool {
     })
 }
 
-/// `DATA`, given a pod's `DATA/pods/UID`.
+/// Returns the data directory `DATA`, given a pod's directory `DATA/pods/UID`.
 fn data_dir_of(pod_dir: &Path) -> &Path {
     pod_dir.ancestors().nth(2).unwrap_or(pod_dir)
 }
 
-/// Creates the pod's own directory and the one in the kubelet's.
+/// Creates the pod's two directories: one in the data directory, and one in the kubelet's
+/// directory, where add-ons look for pods.
 pub(crate) fn ensure_pod_dirs(pod_dir: &Path) -> std::io::Result<()> {
     mounts::ensure_dir(pod_dir, 0o700)?;
-    // A running pod must be adopted on a full disk too.
+    // A failure is only logged, because the agent must adopt a running pod even if the disk is
+    // full.
     if let Err(error) = mounts::ensure_dir(&record::kubelet_pod_dir(pod_dir), 0o750) {
         tracing::warn!(%error, "pod not shown to add-ons");
     }
     Ok(())
 }
 
-/// Binds an emptyDir where backup tools look for it. The pod does not depend on that.
+/// Bind-mounts an `emptyDir` volume into the kubelet's directory, where backup tools look for it. A
+/// failure is only logged, because the pod does not need this mount.
 fn expose_empty_dir_to_add_ons(pod_dir: &Path, name: &str) {
     let kubelet_dir = record::kubelet_pod_dir(pod_dir);
     let target = kubelet_dir.join("volumes/kubernetes.io~empty-dir").join(name);
@@ -397,13 +408,13 @@ fn expose_empty_dir_to_add_ons(pod_dir: &Path, name: &str) {
     }
 }
 
-/// Whether a driver has yet to tear down a volume of the pod.
+/// Returns whether the pod has a volume that its driver still has to tear down.
 pub(crate) fn has_driver_records(pod_dir: &Path) -> bool {
     record::records_dir(pod_dir).exists()
 }
 
-/// Removes a pod's files, except for the records that drivers need. Returns whether there
-/// were any.
+/// Removes a pod's files to free disk space, but keeps the records that drivers need for the
+/// teardown. Returns false if only these records were left, so that nothing was removed.
 pub(crate) async fn remove_files_except_records(pod_dir: &Path) -> std::io::Result<bool> {
     if !has_driver_records(pod_dir) {
         return remove(pod_dir).await.map(|()| true);
@@ -417,7 +428,8 @@ pub(crate) async fn remove_files_except_records(pod_dir: &Path) -> std::io::Resu
     Ok(!parts.is_empty())
 }
 
-/// Removes the volumes in the directory of a finished pod; termination messages stay.
+/// Removes the volumes in the directory of a finished pod. The containers' termination messages are
+/// kept.
 pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
     let parts = ["subpaths", "volumes", "set-up"].map(|part| pod_dir.join(part));
     for part in parts.into_iter().chain([record::kubelet_pod_dir(pod_dir)]) {
@@ -426,8 +438,8 @@ pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Removes a pod's directory and unmounts everything below it. Volumes that their drivers
-/// have not torn down are only unmounted.
+/// Removes a pod's directory and unmounts everything below it. If a driver has not torn down its
+/// volume yet, the volume is only unmounted, without a call to the driver.
 pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
     if has_driver_records(pod_dir) {
         mounts::detach_and_remove_tree(&pod_dir.join("subpaths")).await?;
@@ -445,8 +457,8 @@ pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
     .await
 }
 
-/// The last bytes of a file that a container can write and therefore make arbitrarily
-/// long.
+/// Reads at most the last `bytes` bytes of a file. The limit matters because a container can write
+/// to the file, and can make it arbitrarily long.
 pub(crate) async fn read_file_tail(path: &Path, bytes: usize) -> std::io::Result<Vec<u8>> {
     let mut file = tokio::fs::File::open(path).await?;
     let start = file.metadata().await?.len().saturating_sub(bytes as u64);
@@ -456,9 +468,9 @@ pub(crate) async fn read_file_tail(path: &Path, bytes: usize) -> std::io::Result
     Ok(tail)
 }
 
-/// The first bytes of the file `sub` in the volume at `root`, which containers can
-/// write to. Does not follow symbolic links out of the volume, and reads only regular
-/// files.
+/// Reads at most the first `bytes` bytes of the file `sub` in the volume at `root`. Containers can
+/// write to the volume, so this function follows no symbolic link that leaves the volume, and it
+/// reads only regular files.
 pub(crate) async fn read_file_in_volume(
     root: &Path,
     sub: &str,
@@ -471,8 +483,8 @@ pub(crate) async fn read_file_in_volume(
     String::from_utf8(content).map_err(std::io::Error::other)
 }
 
-/// Opens the file or directory `sub` in `root`, which others can write to. Does not
-/// follow symbolic links out of `root`, and refuses other file types.
+/// Opens the file or directory `sub` inside `root`. Other processes can write to `root`, so this
+/// function follows no symbolic link that leaves `root`, and it rejects all other file types.
 pub(crate) async fn open_inside_directory(
     root: &Path,
     sub: &str,

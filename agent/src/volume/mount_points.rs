@@ -1,8 +1,9 @@
 //! Finds mount points.
 //!
-//! The kernel's mount table grows with every container, and no one can mount while it
-//! is read. So single paths are checked with `statx`; the table is read only before
-//! Linux 5.8, which lacks that flag, or for many paths.
+//! The kernel's mount table grows with every container, and no process can mount anything while the
+//! table is being read. So single paths are checked with `statx`. The table is read only if many
+//! paths must be checked, or if the kernel is older than Linux 5.8, whose `statx` does not report
+//! mount points.
 
 use std::fs;
 use std::io;
@@ -11,23 +12,24 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxAttributes, StatxFlags, statx};
 
-/// Maximum number of entries in a directory to check one by one. Above it, reading the
-/// table is faster.
+/// The maximum number of directory entries that are checked individually with `statx`. For more
+/// entries, it is faster to read the kernel's mount table.
 const MAX_STATX_ENTRIES: usize = 500;
 
-/// A mount point with its own options.
+/// One row of the kernel's mount table: the mount point and the options of that mount.
 pub(super) type MountTableRow = (PathBuf, String);
 
-/// An NFS mount as the kernel has made it, after the lookup of the name and the server's links.
+/// An NFS mount as the kernel reports it, after the server's host name and the symbolic links on
+/// the server were resolved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NfsMount {
     pub(super) point: PathBuf,
     pub(super) server: Option<IpAddr>,
-    /// The path on the server. Only NFS 4 tells it.
+    /// The mounted path on the server. The kernel reports the real path only for NFS 4.
     pub(super) path: Option<PathBuf>,
 }
 
-/// Whether `path` is a mount point; false for a missing path.
+/// Returns whether `path` is a mount point. Returns false if the path does not exist.
 pub(super) fn is_mount_point(path: &Path) -> io::Result<bool> {
     let Some(stat_result) = statx_if_exists(path).transpose() else { return Ok(false) };
     // `statx` fails for a stale or broken mount. In that case, search the mount table.
@@ -40,23 +42,24 @@ pub(super) fn is_mount_point(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Mount points at and below `dir` that are not inside another one.
+/// Returns the mount points at and below `dir` that are not inside another of these mount points.
 pub(super) fn outermost_mount_points(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    // The search also fails on paths that a container made too long.
+    // If the search with `statx` gives no result, read the mount table. The search also fails if a
+    // container has created a path that is too long.
     if let Ok(Some(points)) = find_mount_points_with_statx(dir, MAX_STATX_ENTRIES) {
         return Ok(points);
     }
     Ok(remove_nested_points(mounts_below(dir)?.into_iter().map(|(point, _)| point).collect()))
 }
 
-/// The `points` that are not inside another one.
+/// Returns the `points` that are not inside another of the `points`.
 fn remove_nested_points(mut points: Vec<PathBuf>) -> Vec<PathBuf> {
     points.sort();
     points.dedup_by(|inner, outer| inner.starts_with(outer));
     points
 }
 
-/// All mounts at and below `dir`, in the order of mounting.
+/// Returns all mounts at and below `dir`, in the order in which they were mounted.
 pub(super) fn mounts_below(dir: &Path) -> io::Result<Vec<MountTableRow>> {
     let dir = match resolve_parent_links(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -65,7 +68,8 @@ pub(super) fn mounts_below(dir: &Path) -> io::Result<Vec<MountTableRow>> {
     Ok(read_mount_table()?.into_iter().filter(|(point, _)| point.starts_with(&dir)).collect())
 }
 
-/// Whether the mount that holds `path`, which has no links, propagates new mounts.
+/// Returns whether the mount that contains `path` is shared, which means that it propagates new
+/// mounts. `path` must not contain symbolic links.
 pub(super) fn is_on_shared_mount(path: &Path) -> io::Result<bool> {
     let table = fs::read("/proc/thread-self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
@@ -100,7 +104,8 @@ fn parse_nfs_mount(line: &str) -> Option<NfsMount> {
     })
 }
 
-/// A path as the mount table spells it. A link at its end is not followed.
+/// Returns the path as the mount table spells it, with the symbolic links in its parent directories
+/// resolved. If the last component is a link, it is not followed.
 fn resolve_parent_links(path: &Path) -> io::Result<PathBuf> {
     match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
@@ -108,8 +113,9 @@ fn resolve_parent_links(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Checks the entries of `dir`. `None` if the kernel does not support this or there are
-/// more than `max_entries`.
+/// Finds the outermost mount points at and below `dir` by calling `statx` for each entry. Returns
+/// `None` if the kernel's `statx` does not report mount points, or if there are more than
+/// `max_entries` entries.
 fn find_mount_points_with_statx(
     dir: &Path,
     max_entries: usize,
@@ -137,7 +143,8 @@ fn find_mount_points_with_statx(
     Ok(Some(points))
 }
 
-/// `statx` of a path; `None` if it is missing. Does not ask the server of a network mount.
+/// Calls `statx` for a path, and returns `None` if the path does not exist. The call sends no
+/// request to the server of a network mount.
 fn statx_if_exists(path: &Path) -> io::Result<Option<Statx>> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
     match statx(CWD, path, flags, StatxFlags::TYPE) {
@@ -146,18 +153,21 @@ fn statx_if_exists(path: &Path) -> io::Result<Option<Statx>> {
     }
 }
 
-/// Whether it is the root of a mount. `None` if the kernel does not support this.
+/// Returns whether the file is the root of a mount, or `None` if the kernel's `statx` does not
+/// report that.
 fn is_mount_root(stat: &Statx) -> Option<bool> {
     let is_supported = stat.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT);
     is_supported.then(|| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-/// The mounts of the calling thread's namespace, in the order of mounting.
+/// Returns the mounts in the calling thread's mount namespace, in the order in which they were
+/// mounted.
 fn read_mount_table() -> io::Result<Vec<MountTableRow>> {
     Ok(parse_mount_table(&fs::read("/proc/thread-self/mountinfo")?))
 }
 
-/// Parses the table. Other programs' mount points need not be UTF-8.
+/// Parses the content of `mountinfo`. Invalid UTF-8 is tolerated, because other processes may use
+/// any bytes in their mount points.
 fn parse_mount_table(table: &[u8]) -> Vec<MountTableRow> {
     let row = |line: &str| {
         let mut fields = line.split(' ').skip(4);
@@ -166,7 +176,8 @@ fn parse_mount_table(table: &[u8]) -> Vec<MountTableRow> {
     String::from_utf8_lossy(table).lines().filter_map(row).collect()
 }
 
-/// The kernel escapes special characters in paths as octal numbers.
+/// Decodes a path from the mount table, in which the kernel escapes special characters as octal
+/// numbers.
 fn unescape_mount_path(field: &str) -> PathBuf {
     if !field.contains('\\') {
         return PathBuf::from(field);
@@ -243,7 +254,7 @@ mod tests {
             let mut found = find_mount_points_with_statx(&dir, MAX_STATX_ENTRIES)?.unwrap();
             found.sort();
             assert_eq!(found, [bound.clone(), outer.clone()]);
-            // Too many entries: the table is needed.
+            // With a limit of three entries, the search with `statx` gives up.
             assert_eq!(find_mount_points_with_statx(&dir, 3)?, None);
             let of_table = remove_nested_points(rows);
             assert_eq!(of_table, found);

@@ -1,7 +1,7 @@
-//! Creates directories, tmpfs and bind mounts in Docker's mount namespace.
+//! Creates directories, tmpfs mounts and bind mounts in Docker's mount namespace.
 //!
-//! The agent of a lab may run in its own mount namespace, whose mounts Docker would not
-//! see. So mounts are created on a thread in the machine's first mount namespace.
+//! In a lab, the agent may run in a separate mount namespace, whose mounts Docker would not see. So
+//! mounts are created on a thread that has entered the host's initial mount namespace.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -21,18 +21,21 @@ pub(crate) use super::hanging::{
     run_with_hang_timeout,
 };
 
-/// Maximum number of stacked mounts to remove from one path; usually one or two.
+/// The maximum number of stacked mounts that are removed from one path. Usually there are only one
+/// or two.
 const MAX_STACKED_MOUNTS: usize = 16;
 
-/// Creates a directory with exactly this mode. Not for network mounts: all callers share a lock.
+/// Creates a directory with exactly this mode, unless the directory exists. Do not use this
+/// function on a network mount: all callers share one lock, so a hanging mount would block them
+/// all.
 pub fn ensure_dir(dir: &Path, mode: u32) -> io::Result<()> {
     ensure_dir_with_group(dir, mode, None)
 }
 
-/// Creates a directory with this mode and group. An existing one is not changed.
+/// Creates a directory with this mode and group. An existing directory is not changed.
 ///
-/// The directory gets its final name last, so an interrupted agent leaves no incomplete
-/// one.
+/// The directory is prepared under a temporary name and then renamed, so an interrupted agent
+/// leaves no incomplete directory.
 pub(super) fn ensure_dir_with_group(dir: &Path, mode: u32, group: Option<u32>) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -40,7 +43,8 @@ pub(super) fn ensure_dir_with_group(dir: &Path, mode: u32, group: Option<u32>) -
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         ensure_dir(parent, 0o755)?;
     }
-    // A second task's rename would replace the directory while it is empty.
+    // Only one thread creates a directory at a time. Otherwise, a second thread's rename would
+    // replace the new directory while it is still empty.
     static CREATING: Mutex<()> = Mutex::new(());
     let _creating = CREATING.lock();
     if dir.is_dir() {
@@ -54,24 +58,26 @@ pub(super) fn ensure_dir_with_group(dir: &Path, mode: u32, group: Option<u32>) -
     if group.is_some() {
         chown(&temporary_dir, None, group)?;
     }
-    // Set explicitly, because the umask applies to the creation.
+    // Set the mode explicitly, because the umask may have removed bits when the directory was
+    // created.
     fs::set_permissions(&temporary_dir, Permissions::from_mode(mode))?;
     match fs::rename(&temporary_dir, dir) {
-        // Another task created it.
+        // Another task has created the directory meanwhile.
         Err(_) if dir.is_dir() => Ok(()),
         other => other,
     }
 }
 
-/// Mounts a tmpfs at `dir` unless it is a mount point.
+/// Mounts a tmpfs at `dir`, unless `dir` is already a mount point.
 ///
-/// Disables swap for it where the kernel supports that.
+/// If the kernel supports the option `noswap`, the tmpfs is never swapped to disk.
 pub(super) fn ensure_tmpfs(dir: &Path, options: &str) -> io::Result<()> {
     ensure_mount(dir, "tmpfs", &format!("{options},noswap"))
         .or_else(|_| ensure_mount(dir, "tmpfs", options))
 }
 
-/// Mounts a file system without a device at `dir` unless it is a mount point.
+/// Mounts a file system that needs no device, such as tmpfs, at `dir`. Does nothing if `dir` is
+/// already a mount point.
 pub(super) fn ensure_mount(dir: &Path, kind: &str, options: &str) -> io::Result<()> {
     in_host_namespace(|| {
         if is_mount_point(dir)? {
@@ -82,13 +88,15 @@ pub(super) fn ensure_mount(dir: &Path, kind: &str, options: &str) -> io::Result<
     })
 }
 
-/// Whether something is mounted at `path`. Does not ask the mount's server.
+/// Returns whether something is mounted at `path`. Sends no request to the server of a network
+/// mount.
 pub(crate) async fn is_mounted(path: &Path) -> io::Result<bool> {
     let path = path.to_owned();
     run_blocking(move || in_host_namespace(|| is_mount_point(&path))).await
 }
 
-/// Binds the directory `source` to `target` unless that is a mount point.
+/// Bind-mounts the directory `source` at `target`, unless `target` is already a mount point. Fails
+/// if this takes too long.
 pub(crate) async fn bind_mount_with_timeout(source: &Path, target: &Path) -> io::Result<()> {
     let source = source.to_owned();
     run_with_hang_timeout(target, RESPONSE_TIMEOUT, move |target| {
@@ -107,7 +115,7 @@ pub(super) fn ensure_bind_mount(source: &Path, target: &Path) -> io::Result<()> 
     })
 }
 
-/// Creates `target`, and mounts there with the machine's `mount`.
+/// Creates the directory `target`, and mounts `source` there by running the host's `mount` command.
 pub(super) async fn run_mount_command(
     kind: &str,
     source: &str,
@@ -126,11 +134,12 @@ pub(super) async fn run_mount_command(
     Err(io::Error::other("mount reported success, but mounted nothing"))
 }
 
-/// Unmounts everything in a directory and removes it, without touching the host's own
-/// files. A missing directory is fine.
+/// Unmounts everything in a directory and then removes the directory, so that the mounted files of
+/// the host are not deleted. Succeeds if the directory does not exist.
 ///
-/// Both happen in the mount namespace of the mounts: the agent of a lab may still see a
-/// mount that is gone there, and would remove the host's files behind it.
+/// Both steps run in the host's mount namespace. In a lab, the agent's own namespace may still
+/// contain a mount that was removed on the host. A removal in that namespace would delete the
+/// host's files behind the mount.
 pub(crate) fn unmount_and_remove_tree(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         unmount_below(dir)?;
@@ -151,26 +160,27 @@ fn unmount_below(dir: &Path) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::ResourceBusy, message))
 }
 
-/// Removes the topmost mount at `point`, with the mounts in it.
+/// Removes the topmost mount at `point`, together with all mounts inside it.
 pub(crate) fn unmount(point: &Path) -> io::Result<()> {
     make_mounts_private(point)?;
-    // Lazy: a process with open files must not delay the removal.
+    // The unmount is lazy, so that a process with open files cannot delay the removal.
     Ok(umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?)
 }
 
-/// Precedes an unmount: that of a shared copy of a hostPath would also unmount the host's own
-/// mounts in it.
+/// Makes the mounts at and below `point` private. Call this before an unmount. If the mount is a
+/// shared copy of a `hostPath`, the unmount would otherwise propagate to the host's mounts inside
+/// that path.
 pub(super) fn make_mounts_private(point: &Path) -> io::Result<()> {
     let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
     match mount(None::<&str>, point, None::<&str>, private, None::<&str>) {
-        // Only an unmount can reach a stale mount.
+        // A stale mount cannot be changed, but it can still be unmounted, so ignore this error.
         Err(nix::errno::Errno::ESTALE) => Ok(()),
         other => Ok(other?),
     }
 }
 
-/// Makes all mounts at and below `dir` read-only and private, so that later mounts do
-/// not propagate into them. No other path may share them.
+/// Makes all mounts at and below `dir` read-only. Also makes them private, so that later mounts do
+/// not propagate into them. These mounts must not be shared with any other path.
 pub(super) fn make_mounts_read_only(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
@@ -184,7 +194,8 @@ pub(super) fn make_mounts_read_only(dir: &Path) -> io::Result<()> {
     })
 }
 
-/// The flags that a mount already has; a remount without them would clear them.
+/// Converts a mount's existing options into flags. A remount must repeat these flags, because it
+/// would otherwise clear them.
 fn flags_to_preserve(options: &str) -> MsFlags {
     let flag = |option| match option {
         "nosuid" => MsFlags::MS_NOSUID,
@@ -198,7 +209,8 @@ fn flags_to_preserve(options: &str) -> MsFlags {
     options.split(',').map(flag).collect()
 }
 
-/// Runs `work` on a thread in the machine's mount namespace.
+/// Runs `work` in the host's mount namespace. If the calling thread is in another namespace, `work`
+/// runs on a new thread.
 pub(crate) fn in_host_namespace<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
@@ -207,18 +219,21 @@ pub(crate) fn in_host_namespace<T: Send>(
     output.ok_or_else(|| io::Error::other("the mounting thread gave no result"))
 }
 
-/// The part of [`in_host_namespace`] that is compiled once, not for each caller.
+/// The non-generic part of [`in_host_namespace`]. It is a separate function, so that it is compiled
+/// only once and not for each caller.
 fn run_in_host_namespace(work: Box<dyn FnOnce() -> io::Result<()> + Send + '_>) -> io::Result<()> {
     let host = Path::new("/proc/1/ns/mnt");
     let inode = |path: &Path| fs::metadata(path).map(|meta| meta.ino());
-    // If process 1 is inaccessible, the agent runs in a container, and so does Docker.
+    // If process 1 is inaccessible, the agent runs in a container, and Docker runs there too. So
+    // the current namespace is the right one.
     let Ok(host_inode) = inode(host) else { return work() };
     if host_inode == inode(Path::new("/proc/thread-self/ns/mnt"))? {
         return work();
     }
     let worker = move || {
         let namespace = File::open(host)?;
-        // A thread with a shared working directory cannot change its namespace.
+        // A thread cannot change its mount namespace while it shares its working directory with
+        // other threads.
         unshare(CloneFlags::CLONE_FS)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
         work()
@@ -249,7 +264,7 @@ mod tests {
         fs::write(host.join("theirs"), "text").unwrap();
         in_host_namespace(|| {
             let none = None::<&str>;
-            // Stacked mounts, and one inside them.
+            // Stack two mounts on the same path, and create a third mount inside them.
             mount(Some("tmpfs"), &mount_point, Some("tmpfs"), MsFlags::empty(), none)?;
             mount(Some(&host), &mount_point, none, MsFlags::MS_BIND, none)?;
             let inner = mount_point.join("inner");

@@ -1,6 +1,6 @@
-//! NFS volumes, mounted by the machine's `mount.nfs`, once for each pod.
+//! The driver for NFS volumes. The host's `mount.nfs` mounts a volume separately for each pod.
 //!
-//! As in the kubelet, `fsGroup` does not apply: the files belong to the server.
+//! As in the kubelet, `fsGroup` is not applied, because the server controls who owns the files.
 
 use std::io::{self, ErrorKind};
 use std::net::Ipv6Addr;
@@ -14,7 +14,8 @@ use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::{hanging, mounts};
 use crate::error::StepError;
 
-/// Time for one attempt. The kernel would try a silent server for three minutes.
+/// The timeout for one mount attempt. Without it, the kernel would wait three minutes for a server
+/// that does not respond.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const MISSING_CLIENT_ADVICE: &str =
@@ -22,7 +23,7 @@ const MISSING_CLIENT_ADVICE: &str =
 const UNREACHABLE_SERVER_ADVICE: &str =
     "check that the server runs, and that this node reaches its port 2049";
 
-/// Advice for each message of `mount` and `mount.nfs`.
+/// Pairs of a phrase in the error output of `mount` or `mount.nfs`, and the advice for that error.
 const ADVICE_BY_ERROR_PHRASE: [(&str, &str); 9] = [
     ("helper program", MISSING_CLIENT_ADVICE),
     ("didn't pass remote address", MISSING_CLIENT_ADVICE),
@@ -59,7 +60,8 @@ impl Driver for NfsDriver {
     }
 }
 
-/// Mounts an export at `target`, unless it is mounted there. Replaces a stale mount.
+/// Mounts an NFS export at `target`, unless the export is already mounted there. A stale mount is
+/// replaced. The error contains advice for the user.
 pub(crate) async fn mount_export(
     server: &str,
     path: &str,
@@ -82,7 +84,8 @@ async fn ensure_nfs_mount(source: &str, options: &str, target: &Path) -> io::Res
             Err(error) if error.kind() != ErrorKind::TimedOut => {
                 hanging::detach_and_remove_tree(target).await?;
             }
-            // A hanging mount continues when its server is back.
+            // Keep a working mount. Keep a hanging mount too, because it recovers when its server
+            // responds again.
             other => return other,
         }
     }
@@ -104,7 +107,9 @@ fn format_mount_source(server: &str, path: &str) -> String {
     }
 }
 
-/// The agent repeats attempts, and reports each. With `bg` the helper would claim success.
+/// Builds the option list for `mount.nfs`. The helper's retries are turned off, because the agent
+/// retries the mount and reports each failure. The option `bg` is removed, because the helper would
+/// then report success before the mount exists.
 fn mount_helper_options(option_lists: &[String]) -> String {
     let requested = option_lists.iter().flat_map(|list| list.split(',')).map(str::trim);
     let allowed =

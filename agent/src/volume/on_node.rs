@@ -1,4 +1,5 @@
-//! The driver of `local` and `hostPath` PersistentVolumes: directories and disks of this node.
+//! The driver for `local` and `hostPath` PersistentVolumes, which are directories and disks of this
+//! node.
 
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -12,10 +13,10 @@ use super::mounts::{self, RESPONSE_TIMEOUT, run_on_host, run_with_hang_timeout};
 use super::persistent;
 use crate::error::StepError;
 
-/// Time for creating a file system, or for replaying its journal.
+/// The timeout for slow work on a disk, such as creating a file system or replaying its journal.
 const DISK_OPERATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// The driver of volumes that lie on this node.
+/// The driver for volumes whose files are stored on this node.
 pub(super) struct NodeLocalDriver;
 
 #[async_trait]
@@ -55,11 +56,13 @@ impl Driver for NodeLocalDriver {
         };
         let source =
             persistent::locate_on_node(volume, &persistent::volumes_dir(request.data_dir))?;
-        // As in the kubelet, the files of a hostPath are not changed.
+        // As in the kubelet, the files of a `hostPath` volume get neither `fsGroup` nor SELinux
+        // labels.
         let is_managed = !matches!(source, persistent::NodeVolumeSource::HostPath(..));
         let is_created_by_user = matches!(source, persistent::NodeVolumeSource::Local(..));
         let path = persistent::ensure_volume_exists(source).await?;
-        // Only for backup tools, which look in the kubelet's directory.
+        // Only backup tools need this bind mount, because they look for volumes in the kubelet's
+        // directory.
         if is_managed
             && let Err(error) = mounts::bind_mount_with_timeout(&path, &request.place.dir).await
         {
@@ -70,7 +73,7 @@ impl Driver for NodeLocalDriver {
     }
 }
 
-/// Whether `path` leads to a block device.
+/// Returns whether `path` is a block device, or a symbolic link to a block device.
 pub(super) async fn is_block_device(path: &Path) -> io::Result<bool> {
     let check_type = |path: &Path| {
         Ok(path.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device()))
@@ -78,21 +81,23 @@ pub(super) async fn is_block_device(path: &Path) -> io::Result<bool> {
     run_with_hang_timeout(path, RESPONSE_TIMEOUT, check_type).await
 }
 
-/// Mounts a disk. As in the kubelet, one without any signature gets a file system first, and
-/// any other is checked.
+/// Mounts a block device. As in the kubelet, a blank disk is formatted first, and any other disk is
+/// checked with `fsck`. A disk is blank if it has no signature, such as that of a file system or a
+/// partition table.
 async fn mount_disk(
     request: &SetUpRequest<'_>,
     device: &str,
     kind: Option<&str>,
 ) -> io::Result<()> {
-    // Two pods must not both find the disk blank.
+    // Without this lock, two pods could both see a blank disk, and both would format it.
     static FORMATTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let target = &request.place.dir;
     if mounts::is_mounted(target).await? {
         return Ok(());
     }
     let formatting = FORMATTING.lock().await;
-    // Only lists. Unlike `blkid`, it tells a blank disk from one that it cannot open.
+    // With `--no-act`, `wipefs` only lists the signatures. Unlike `blkid`, it distinguishes a blank
+    // disk from a disk that it cannot open.
     let signatures = run_on_host("wipefs", &["--no-act", "--", device], RESPONSE_TIMEOUT).await?;
     if signatures.trim().is_empty() && !request.read_only {
         let mkfs = format!("mkfs.{}", kind.unwrap_or("ext4"));

@@ -12,7 +12,8 @@ use rustix::path::Arg;
 use skiff_api::pod::spec;
 use skiff_files::tree::{self, Entry};
 
-/// Errors that leave one file as it is. NFSv4 calls a group that its server does not know invalid.
+/// The errors that only leave one file unchanged, and are therefore ignored. `InvalidInput` is
+/// included because NFSv4 returns it for a group that the server does not know.
 const IGNORED_ERROR_KINDS: [ErrorKind; 8] = [
     ErrorKind::NotFound,
     ErrorKind::PermissionDenied,
@@ -24,17 +25,19 @@ const IGNORED_ERROR_KINDS: [ErrorKind; 8] = [
     ErrorKind::StorageFull,
 ];
 
-/// When the group of a persistent volume is changed (`fsGroupChangePolicy`).
+/// A pod's `fsGroupChangePolicy`, which says when the group of a persistent volume's files is
+/// changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FsGroupChangePolicy {
-    /// At every start of a pod.
+    /// Changes the group of all files whenever a pod starts.
     Always,
-    /// If the volume's root does not have the group yet.
+    /// Changes the group of all files only if the volume's root directory does not have the right
+    /// group and permissions yet.
     OnRootMismatch,
 }
 
 impl FsGroupChangePolicy {
-    /// The pod's policy.
+    /// Returns the pod's `fsGroupChangePolicy`. The default is `Always`.
     pub(super) fn from_pod(pod: &Pod) -> Self {
         let context = spec(pod).security_context.as_ref();
         match context.and_then(|context| context.fs_group_change_policy.as_deref()) {
@@ -44,7 +47,7 @@ impl FsGroupChangePolicy {
     }
 }
 
-/// Changes the group of a persistent volume, by this policy.
+/// Applies `fsGroup` to a persistent volume, unless `policy` allows skipping the change.
 pub(super) fn apply_fs_group_by_policy(
     path: &Path,
     group: i64,
@@ -59,13 +62,13 @@ pub(super) fn apply_fs_group_by_policy(
             return Ok(());
         }
     }
-    // The path of a `local` volume may be a link.
+    // Resolve the path first, because the path of a `local` volume may be a symbolic link.
     apply_group_recursively(&path.canonicalize()?, group, false)
 }
 
-/// Changes the group of `path` and everything below it, and makes it readable and,
-/// unless `read_only`, writable for the group. New files inherit the group. Does not
-/// follow symbolic links.
+/// Changes the group of `path` and of everything below it. The group may then read the files, and
+/// may also write them unless `read_only` is true. New files inherit the group. Symbolic links are
+/// not followed.
 pub(super) fn apply_group_recursively(path: &Path, group: i64, read_only: bool) -> io::Result<()> {
     let group = u32::try_from(group).map_err(io::Error::other)?;
     let enter = |entry: &Entry<'_>| {
@@ -73,12 +76,14 @@ pub(super) fn apply_group_recursively(path: &Path, group: i64, read_only: bool) 
             .map(|()| true)
     };
     tree::walk(path, enter, |_, _| Ok(()))?;
-    // Last, because `OnRootMismatch` takes the root as proof for the rest.
+    // Change the root directory last, because the policy `OnRootMismatch` treats a correct root as
+    // proof that all other files are correct.
     ignore_refused_change(apply_group_to_file(CWD, path, group, read_only))
 }
 
-/// Some file systems have no owners, and some files are immutable. The pod may not need the
-/// change, so it starts.
+/// Ignores the errors with which a file system refuses to change a file's metadata. Some file
+/// systems have no owners, and some files are immutable. The pod may not need the change, so such
+/// an error must not keep it from starting.
 pub(super) fn ignore_refused_change(changed: io::Result<()>) -> io::Result<()> {
     match changed {
         Err(error) if IGNORED_ERROR_KINDS.contains(&error.kind()) => Ok(()),
@@ -86,8 +91,8 @@ pub(super) fn ignore_refused_change(changed: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Changes the group of one file through a descriptor: otherwise a program in the pod
-/// could replace the file by a link to a host file between check and change.
+/// Changes the group and the mode of one file through a file descriptor. With a path, a process in
+/// the pod could replace the file with a link to a host file between the check and the change.
 fn apply_group_to_file(
     parent: BorrowedFd<'_>,
     name: impl Arg,

@@ -1,4 +1,4 @@
-//! Collects the files of config map, secret, downward API and projected volumes.
+//! Collects the files of ConfigMap, Secret, downward API and projected volumes.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,17 @@ use super::Lookup;
 use crate::env::{Sources, field_value, resource_value};
 use crate::error::StepError;
 
-/// Files by path in the volume.
+/// The files of a volume, by their path in the volume.
 pub type Files = BTreeMap<String, FileContent>;
 
-/// One file.
+/// The content, mode and owner of one file in a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileContent {
-    /// The content.
+    /// The bytes that the file contains.
     pub content: Vec<u8>,
-    /// Its mode bits.
+    /// The file's permission bits.
     pub mode: u32,
-    /// The owner; root when `None`.
+    /// The user ID of the file's owner. `None` means root.
     pub user: Option<u32>,
 }
 
@@ -33,20 +33,22 @@ impl FileContent {
     }
 }
 
-/// Content of a volume.
+/// The content of a volume that is made from API objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Payload {
-    /// Its files.
+    /// The files that the volume must contain.
     pub files: Files,
-    /// Whether they must be kept in memory.
+    /// Whether the files contain secret data, and must therefore be kept in memory instead of on
+    /// disk.
     pub secret: bool,
-    /// Renewal time.
+    /// The time at which the volume must be updated, because one of its tokens needs renewal.
     pub renew_at: Option<Timestamp>,
 }
 
 const DEFAULT_MODE: i32 = 0o644;
 
-/// Whether a volume is made from API objects, and must follow their changes.
+/// Returns whether the volume is made from API objects, so that its files must be updated when
+/// these objects change.
 pub(super) fn is_made_from_api_objects(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
@@ -54,7 +56,8 @@ pub(super) fn is_made_from_api_objects(volume: &Volume) -> bool {
         || volume.projected.is_some()
 }
 
-/// Collects the files of `volume`; `None` for other types.
+/// Collects the files of `volume`. Returns `None` unless it is a ConfigMap, Secret, downward API or
+/// projected volume.
 pub(super) async fn collect_payload(
     pod: &Pod,
     volume: &Volume,
@@ -152,6 +155,7 @@ async fn add_projection_files(
     Ok(())
 }
 
+/// Identifies a ConfigMap or Secret in error messages. The object is in the namespace of `pod`.
 struct ObjectForErrors<'a> {
     kind: &'a str,
     pod: &'a Pod,
@@ -172,7 +176,8 @@ fn secret_data(secret: &Secret) -> ValuesByKey {
     secret.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
 }
 
-/// Selects the keys in `items`, or all.
+/// Adds a file for each key in `items`, or for every key in `data` if there are no items. `data` is
+/// `None` if the ConfigMap or Secret does not exist.
 fn add_files_for_keys(
     data: Option<ValuesByKey>,
     items: Option<&[KeyToPath]>,
@@ -219,7 +224,8 @@ fn add_downward_api_files(
         let content = if let Some(field) = &item.field_ref {
             field_value(pod, field, sources).map_err(|error| error.0)?
         } else if let Some(resource) = &item.resource_field_ref {
-            // Validation requires a container name here.
+            // Validation requires a `containerName` in a volume's `resourceFieldRef`, so this
+            // container is only a placeholder.
             let first = spec(pod).containers.first().unwrap_or(&empty_container);
             resource_value(pod, first, resource, &sources.allocatable).map_err(|error| error.0)?
         } else {
@@ -231,8 +237,8 @@ fn add_downward_api_files(
     Ok(())
 }
 
-/// A token file is readable only for the pod's user or group, if all containers have
-/// the same one.
+/// Builds the file for a service account token. If the pod has an `fsGroup`, or all containers run
+/// as the same user, only that group or user may read the file.
 fn token_file(pod: &Pod, token: String, default_mode: i32) -> FileContent {
     let context = spec(pod).security_context.as_ref();
     let group = context.and_then(|context| context.fs_group);
@@ -242,7 +248,8 @@ fn token_file(pod: &Pod, token: String, default_mode: i32) -> FileContent {
     FileContent { content: token.into_bytes(), mode, user }
 }
 
-/// The user of all containers, if they have the same one.
+/// Returns the `runAsUser` of the pod's containers, or `None` unless all containers run as the same
+/// user.
 fn common_run_as_user(pod: &Pod) -> Option<u32> {
     let spec = spec(pod);
     let pod_user = spec.security_context.as_ref().and_then(|context| context.run_as_user);

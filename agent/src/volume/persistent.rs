@@ -1,9 +1,9 @@
-//! Persistent volumes on this machine: provisioned directories, `local` volumes and
-//! `hostPath`.
+//! Finds and creates the persistent volumes on this machine: directories that Skiff has
+//! provisioned, `local` volumes and `hostPath` volumes.
 //!
-//! Provisioned volumes (module `local`) are created when a pod first mounts them, and
-//! removed at the request of the API server. Nothing outside `DATA/volumes` is created or
-//! removed for a volume object.
+//! A provisioned volume (module `local`) is created when a pod first mounts it, and it is removed
+//! at the request of the API server. Skiff creates and removes a provisioned volume only inside
+//! `DATA/volumes`, whatever path its PersistentVolume specifies.
 
 use std::fs;
 use std::io;
@@ -19,24 +19,25 @@ use super::local::StoredVolume;
 use super::{host_path, run_blocking};
 use crate::error::StepError;
 
-/// Location of a persistent volume.
+/// The directory or file on this node that stores a persistent volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum NodeVolumeSource {
-    /// A directory provisioned by Skiff, with its size limit; may not exist yet.
+    /// A directory that Skiff provisions, and its size limit in bytes. The directory may not exist
+    /// yet.
     Provisioned(StoredVolume, Option<u64>),
     /// A directory that a user created.
     Local(PathBuf),
-    /// A host path with its expected type.
+    /// The path of a `hostPath` volume, and the `type` that the path must have.
     HostPath(PathBuf, Option<String>),
 }
 
-/// The directory of all provisioned volumes.
+/// Returns the directory that contains all provisioned volumes of the node.
 pub fn volumes_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("volumes")
 }
 
-/// Reason why the pod must not use the claim, as the kubelet words it. `owned` claims
-/// must belong to the pod.
+/// Returns the reason why the pod must not use the claim, in the kubelet's words, or `None` if the
+/// pod may use it. If `owned` is true, the pod must be the owner of the claim.
 pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> Option<String> {
     let owners = claim.metadata.owner_references.iter().flatten();
     let mut controllers = owners.filter(|owner| owner.controller == Some(true));
@@ -57,7 +58,8 @@ pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> O
     })
 }
 
-/// Reason why the volume is not bound to the claim that names it.
+/// Checks that the volume is bound to the claim that refers to it. Returns an error message if the
+/// volume's `claimRef` does not have the claim's UID, and `None` otherwise.
 pub fn refused_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let bound = reference.and_then(|reference| reference.uid.as_deref()).unwrap_or_default();
@@ -67,8 +69,9 @@ pub fn refused_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
     })
 }
 
-/// Reason why the volume is not on this node, where its path would hold other data or none.
-/// Pods with a `nodeName` bypass the scheduler's check.
+/// Returns an error message if the volume's node affinity does not match this node. The volume's
+/// path would then contain other data, or no data. The agent must check this because a pod with a
+/// `nodeName` bypasses the scheduler.
 pub(crate) fn node_affinity_error(volume: &PersistentVolume, node: NodeView<'_>) -> Option<String> {
     let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -81,7 +84,8 @@ pub(crate) fn node_affinity_error(volume: &PersistentVolume, node: NodeView<'_>)
     })
 }
 
-/// The location of `volume`, or an error if it is not on this machine.
+/// Returns where `volume` is stored on this node. Fails if the volume is not a directory of this
+/// node.
 pub(super) fn locate_on_node(
     volume: &PersistentVolume,
     volumes_dir: &Path,
@@ -133,8 +137,9 @@ pub(super) async fn ensure_volume_exists(source: NodeVolumeSource) -> io::Result
     .await
 }
 
-/// Removes the directory of the volume `name` with its content. A missing one is fine.
-/// `InvalidInput` for an invalid name, `ResourceBusy` while something is mounted in it.
+/// Removes the directory of the volume `name` with its content. Succeeds if the volume does not
+/// exist. Fails with `InvalidInput` for an invalid name, and with `ResourceBusy` while something is
+/// mounted in the directory.
 pub async fn remove(name: &str, volumes_dir: &Path) -> io::Result<()> {
     let volume = StoredVolume::from_name(name, volumes_dir)?;
     run_blocking(move || volume.remove()).await

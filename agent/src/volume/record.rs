@@ -1,7 +1,8 @@
-//! Records of the volumes that drivers set up: `DATA/pods/UID/drivers/VOLUME.json`.
+//! Stores a record for each volume that a driver sets up, in `DATA/pods/UID/drivers/VOLUME.json`.
 //!
-//! A record is written before the driver is called, and removed after its tear-down. So the
-//! next agent can finish either, even if the Pod object is gone.
+//! The record is written before the driver is called, and it is removed after the volume was torn
+//! down. So after a restart, the agent can finish an interrupted set-up or teardown, even if the
+//! Pod object no longer exists.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -13,18 +14,20 @@ use super::{Prepared, data_dir_of, mounts, run_blocking};
 use crate::boot::boot_id;
 use crate::layout::Layout;
 
-/// One volume of one pod.
+/// The record on disk for one volume of one pod. It tells the agent which driver must tear the
+/// volume down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     /// The volume's name in the pod.
     pub(super) volume: String,
+    /// The name of the driver that sets the volume up.
     pub(super) plugin: String,
-    /// The name of the PersistentVolume; `None` for an inline volume.
+    /// The name of the PersistentVolume, or `None` for an inline volume.
     pub(super) persistent: Option<String>,
     pub(super) ready: Option<Ready>,
 }
 
-/// The result of the last complete set-up.
+/// The result of a volume's last successful set-up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ready {
     pub(super) path: PathBuf,
@@ -37,7 +40,8 @@ pub(super) struct Ready {
 }
 
 impl Ready {
-    /// Whether the volume is still at its path. Does not ask its server.
+    /// Returns whether the volume is still at its path, which is false after a reboot or if its
+    /// mount was lost. Sends no request to the volume's server.
     pub(super) async fn is_intact(&self) -> bool {
         self.boot_id == boot_id()
             && (!self.is_mount || mounts::is_mounted(&self.path).await.unwrap_or(false))
@@ -49,7 +53,7 @@ impl Ready {
 }
 
 impl Record {
-    /// All records of a pod.
+    /// Reads the records of all volumes of a pod.
     pub(super) fn read_all(pod_dir: &Path) -> io::Result<Vec<Self>> {
         let entries = match std::fs::read_dir(records_dir(pod_dir)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -74,7 +78,8 @@ impl Record {
         let file = self.file_path(pod_dir);
         let text = serde_json::to_vec(self)?;
         run_blocking(move || {
-            // Without parents: a late write must not bring back a removed pod.
+            // Do not create parent directories. If the pod's directory was already removed, a late
+            // write must not create it again.
             match std::fs::create_dir(dir) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
                 _ => skiff_files::ensure(&file, &text, skiff_files::Access::Private),
@@ -94,23 +99,27 @@ impl Record {
     }
 }
 
-/// Whether the PersistentVolume `name` is set up for one of these pods.
+/// Returns whether a driver has set up the PersistentVolume `name` for any of the pods in
+/// `pod_dirs`.
 pub(super) fn is_mounted_for_any_pod(name: &str, pod_dirs: &[PathBuf]) -> bool {
     let mut records = pod_dirs.iter().flat_map(|dir| Record::read_all(dir)).flatten();
     records.any(|record| record.ready.is_some() && record.persistent.as_deref() == Some(name))
 }
 
-/// The directory of a pod's records. It exists until all are torn down.
+/// Returns the directory that contains a pod's volume records. It exists until all of these volumes
+/// are torn down.
 pub(super) fn records_dir(pod_dir: &Path) -> PathBuf {
     pod_dir.join("drivers")
 }
 
-/// `KUBELET/pods/UID` for `DATA/pods/UID`.
+/// Returns the pod's directory within the kubelet's directory (`KUBELET/pods/UID`), given the pod's
+/// directory `DATA/pods/UID`.
 pub(super) fn kubelet_pod_dir(pod_dir: &Path) -> PathBuf {
     Layout::of(data_dir_of(pod_dir)).pod_dir(pod_uid_of(pod_dir))
 }
 
 pub(super) fn pod_uid_of(pod_dir: &Path) -> &str {
-    // An empty name would stand for the directory of all pods.
+    // The fallback must not be empty, because a path with an empty UID would refer to the directory
+    // of all pods.
     pod_dir.file_name().and_then(|name| name.to_str()).unwrap_or("unknown")
 }

@@ -1,13 +1,12 @@
-//! Mounts a `subPath` of a volume safely, so that no symbolic link leads out of the
-//! volume.
+//! Mounts a `subPath` of a volume safely, so that no symbolic link leads out of the volume.
 //!
-//! A program in a pod could replace a directory by a link between our check and
-//! Docker's mount. So the kernel opens the path beneath the volume's root (`openat2`),
-//! and the opened directory is bind-mounted to a path that only the agent can write to.
-//! Docker mounts that path.
-//! `openat2` needs Linux 5.6, which is therefore the oldest kernel that Skiff supports.
+//! A process in a pod could replace a directory with a link after the agent's check and before
+//! Docker's mount. So the agent opens the path with `openat2`, which does not leave the volume's
+//! root. Then it bind-mounts the opened directory at a path that only the agent can write to, and
+//! Docker mounts that path. `openat2` needs Linux 5.6, which is therefore the oldest kernel that
+//! Skiff supports.
 //!
-//! Unlike with the kubelet, a missing path is not created if the pod's volume has
+//! Unlike the kubelet, Skiff does not create a missing path if the pod's volume sets
 //! `persistentVolumeClaim.readOnly`.
 
 use std::fs::{self, File, Permissions};
@@ -24,10 +23,12 @@ use nix::sys::stat::{Mode, mkdirat};
 use super::mount_points::is_mount_point;
 use super::mounts::{ensure_dir, in_host_namespace, unmount};
 
-/// Mode of files that are only mount points: the sticky bit, which no item of a volume has.
+/// The mode bit that marks a file as a mere mount point. It is the sticky bit, which the regular
+/// files of a projected volume never have.
 pub(super) const MOUNT_POINT_MODE_BIT: u32 = 0o1000;
 
-/// Binds `root`/`sub` to `target`. With `create`, a missing `sub` becomes a directory.
+/// Bind-mounts `root`/`sub` at `target`. If `create` is true and `sub` does not exist, it is
+/// created as a directory.
 pub(super) fn bind_sub_path(
     root: &Path,
     sub: &Path,
@@ -37,7 +38,8 @@ pub(super) fn bind_sub_path(
     bind_opened_file(target, || open_beneath(root, sub, create))
 }
 
-/// Creates a mount point for `source` at `root`/`sub`. No container may write to `root`.
+/// Creates a file or directory at `root`/`sub`, on which `source` can be mounted. This is safe only
+/// if no container can write to `root`.
 pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         // Create the mount point itself if it is a directory, and otherwise only its parents.
@@ -51,13 +53,13 @@ pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::
     })
 }
 
-/// Binds the whole volume to `target`, for mounts with other options than those of
-/// other containers.
+/// Bind-mounts the whole volume at `target`. A container needs this separate mount if its mount
+/// options differ from those of other containers.
 pub(super) fn bind_whole_volume(root: &Path, target: &Path) -> io::Result<()> {
     bind_opened_file(target, || Ok(open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?))
 }
 
-/// Reads the first bytes of the file `root`/`sub`.
+/// Reads at most the first `bytes` bytes of the regular file `root`/`sub`.
 pub(super) fn read_file_start(root: &Path, sub: &Path, bytes: usize) -> io::Result<Vec<u8>> {
     let file = open_to_read(root, sub)?;
     if !file.metadata()?.is_file() {
@@ -68,7 +70,7 @@ pub(super) fn read_file_start(root: &Path, sub: &Path, bytes: usize) -> io::Resu
     Ok(content)
 }
 
-/// Opens the file or directory `root`/`sub`.
+/// Opens the file or directory `root`/`sub` for reading, without leaving `root`.
 pub(super) fn open_to_read(root: &Path, sub: &Path) -> io::Result<File> {
     let handle = open_beneath(root, sub, false)?;
     let opened = descriptor_path(&handle);
@@ -80,11 +82,14 @@ pub(super) fn open_to_read(root: &Path, sub: &Path) -> io::Result<File> {
     File::open(&opened)
 }
 
-/// A path to an open file that no rename or link can redirect.
+/// Returns the path of an open file in `/proc`. This path always leads to the same file, even if
+/// the file is renamed or replaced with a link.
 pub(super) fn descriptor_path(opened: &impl AsRawFd) -> PathBuf {
     format!("/proc/thread-self/fd/{}", opened.as_raw_fd()).into()
 }
 
+/// Bind-mounts the file or directory that `open` returns at `target`. Replaces an existing mount at
+/// `target` if it shows a different file.
 fn bind_opened_file(
     target: &Path,
     open: impl FnOnce() -> io::Result<OwnedFd> + Send,
@@ -94,13 +99,13 @@ fn bind_opened_file(
         let opened = descriptor_path(&handle);
         let source_metadata = fs::metadata(&opened)?;
         if is_mount_point(target)? {
-            // A stale mount has no metadata.
+            // Reading the metadata fails for a stale mount. Such a mount is replaced too.
             let bound = fs::metadata(target).ok().map(|bound| (bound.dev(), bound.ino()));
             if bound == Some((source_metadata.dev(), source_metadata.ino())) {
                 return Ok(());
             }
-            // The path may refer to another file now, for example after an update of a
-            // config map. A restarted container gets the new one.
+            // The `subPath` may refer to another file now, for example after an update of a
+            // ConfigMap. A restarted container must get the new file, so remove the old mount.
             unmount(target)?;
         }
         create_mount_point_of_type(target, source_metadata.is_dir())?;
@@ -109,7 +114,8 @@ fn bind_opened_file(
     })
 }
 
-/// Creates the mount point for a directory or file.
+/// Creates an empty directory or file at `target`, which serves as a mount point. Replaces an
+/// existing entry of the wrong type.
 fn create_mount_point_of_type(target: &Path, is_dir: bool) -> io::Result<()> {
     if let Some(parent) = target.parent() {
         ensure_dir(parent, 0o750)?;
@@ -123,7 +129,7 @@ fn create_mount_point_of_type(target: &Path, is_dir: bool) -> io::Result<()> {
     if is_dir { ensure_dir(target, 0o750) } else { File::create(target).map(drop) }
 }
 
-/// Opens `root`/`sub` without leaving `root`, and creates missing directories.
+/// Opens `root`/`sub` without leaving `root`. If `create` is true, missing directories are created.
 pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
     let parts = sub.components().filter(|part| !matches!(part, Component::CurDir));
     let parts: Vec<_> = parts
@@ -135,7 +141,8 @@ pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<
         })
         .collect::<io::Result<_>>()?;
     let real_root = root.canonicalize()?;
-    // Not for reading, which an NFS server may refuse to root.
+    // Use `O_PATH` instead of opening the directory for reading, because an NFS server may deny
+    // read access to the root user.
     let root = File::from(open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?);
     // New directories get the permissions of the volume's root.
     let mode = root.metadata()?.permissions().mode() & 0o7777;
@@ -148,12 +155,13 @@ pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<
     let mut current = openat2(&root, ".", how)?;
     for part in parts {
         path.push(part);
-        // Always starts at the root, because a link may point to a parent directory
-        // within the volume.
+        // Resolve the whole path from the volume's root each time, because a symbolic link may
+        // point to a parent directory within the volume.
         current = match openat2(&root, path.as_path(), how) {
             Err(Errno::ENOENT) if create => {
                 match mkdirat(&current, part, Mode::from_bits_truncate(0o700)) {
-                    // Containers with the same subPath start together.
+                    // Another container with the same `subPath` may have just created the
+                    // directory.
                     Err(Errno::EEXIST) => {}
                     other => other?,
                 }
@@ -162,7 +170,8 @@ pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<
                 created
             }
             Err(Errno::EXDEV) => {
-                // The kernel refuses every absolute link, even one that ends in the volume.
+                // `openat2` rejects every absolute link, even if the link's target is inside the
+                // volume. So resolve the link here, and try again with a relative path.
                 let real = real_root.join(&path).canonicalize().unwrap_or_default();
                 let Ok(inside) = real.strip_prefix(&real_root) else {
                     return Err(io::Error::other(format!(
@@ -179,8 +188,8 @@ pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<
     Ok(current)
 }
 
-/// Sets permissions regardless of the umask. Uses the descriptor, because the path may
-/// point elsewhere now.
+/// Sets the permissions of an open file, regardless of the umask. Uses the file descriptor, because
+/// the file's original path may lead elsewhere by now.
 fn set_mode_through_descriptor(opened: &OwnedFd, mode: u32) -> io::Result<()> {
     let path = descriptor_path(opened);
     let special = fs::metadata(&path)?.permissions().mode() & 0o7000;

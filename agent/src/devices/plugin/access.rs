@@ -1,5 +1,7 @@
-//! Applies the plug-ins' answers to a container. The pod's own variables and mounts take
-//! precedence, and then the first plug-in's.
+//! Applies the responses of device plug-ins to a container.
+//!
+//! In a conflict, the pod's own variables and mounts take precedence. Among plug-ins, the first one
+//! takes precedence.
 
 use std::collections::BTreeSet;
 
@@ -12,13 +14,16 @@ use crate::runtime::{ContainerSpec, DeviceRequest, Mount, Propagation, labels};
 const CDI_ANNOTATION: &str = "cdi.k8s.io/";
 
 impl Access {
-    /// Redirects mounts like the hostPaths of the plug-in's own pod.
+    /// Translates the host paths of the mounts, in the same way as the `hostPath` volumes of the
+    /// plug-in's own pod are translated.
     pub(super) fn translate_host_paths(&mut self, layout: &Layout) {
         for mount in &mut self.mounts {
             mount.host_path = layout.on_host(&mount.host_path).to_string_lossy().into_owned();
         }
     }
 
+    /// Adds the response of another plug-in. If both set a variable or an annotation, the value in
+    /// `self` is kept.
     pub(super) fn merge(&mut self, mut later: Self) {
         later.envs.append(&mut self.envs);
         later.annotations.append(&mut self.annotations);
@@ -29,7 +34,8 @@ impl Access {
         self.cdi_devices.extend(later.cdi_devices);
     }
 
-    /// Adds the variables, in time for the expansion of the container's command.
+    /// Adds the plug-ins' environment variables to `env`. This must happen before variables are
+    /// expanded in the container's command.
     pub(crate) fn apply_env(&self, env: &mut Vec<(String, String)>, granted: &mut Granted) {
         for (name, value) in &self.envs {
             if name == VISIBLE {
@@ -41,7 +47,7 @@ impl Access {
         }
     }
 
-    /// Adds mounts, devices and annotations.
+    /// Adds the plug-ins' mounts, devices and annotations to the container's `spec`.
     pub(crate) fn apply_to_spec(self, spec: &mut ContainerSpec) {
         let absolute = |path: &str| std::path::Path::new("/").join(path);
         let mut used_paths: BTreeSet<_> =
@@ -58,7 +64,8 @@ impl Access {
                 propagation: Propagation::Private,
             });
         }
-        // A device that is also mounted still needs its cgroup's permission.
+        // A device file that is also mounted still needs permission in the container's cgroup. So
+        // do not skip devices whose path is used by a mount.
         used_paths.clear();
         for node in &self.devices {
             let target =

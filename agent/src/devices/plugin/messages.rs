@@ -1,4 +1,5 @@
-//! Methods and messages of the device plug-in API `v1beta1`, without NUMA topology.
+//! The gRPC methods and messages of the device plug-in API `v1beta1`. The fields for NUMA topology
+//! are left out.
 
 use std::collections::BTreeMap;
 
@@ -46,14 +47,15 @@ pub(super) struct Device {
     pub(super) health: String,
 }
 
-/// The devices of one container.
+/// The IDs of the devices of one container.
 #[derive(Message)]
 pub(super) struct DeviceIds {
     #[prost(string, repeated, tag = "1")]
     pub(super) ids: Vec<String>,
 }
 
-/// The request of `Allocate`, and the answer of `GetPreferredAllocation`.
+/// A list of device IDs for each container. This is both the request of `Allocate` and the response
+/// of `GetPreferredAllocation`.
 #[derive(Message)]
 pub(super) struct DeviceIdsPerContainer {
     #[prost(message, repeated, tag = "1")]
@@ -66,6 +68,7 @@ pub(super) struct PreferredAllocationRequest {
     pub(super) containers: Vec<DeviceCandidates>,
 }
 
+/// The devices from which a plug-in may choose `size` devices for one container.
 #[derive(Message)]
 pub(super) struct DeviceCandidates {
     #[prost(string, repeated, tag = "1")]
@@ -82,7 +85,8 @@ pub(super) struct AllocateResponse {
     pub(super) containers: Vec<Access>,
 }
 
-/// A container's means of access to its devices.
+/// The variables, mounts, device files and annotations that a container needs in order to use its
+/// devices.
 #[derive(Clone, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Access {

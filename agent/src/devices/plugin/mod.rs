@@ -1,13 +1,13 @@
-//! Device plug-ins: programs that offer devices as an extended resource.
+//! Supports device plug-ins, which are processes that offer devices as an extended resource.
 //!
-//! `register` follows the plug-ins and their devices, `state` records the assignments,
-//! and `access` applies a plug-in's answer to a container.
+//! `register` accepts plug-ins and watches their lists of devices. `state` records which container
+//! has which devices. `access` applies a plug-in's response to a container.
 //!
-//! Admission only counts. A container gets its devices when it is created, so a plug-in that
-//! hangs or starts late delays its own pods and fails none. Assignments reach the disk before
-//! their container exists.
+//! When a pod is admitted, the agent only checks the number of devices. A container gets its
+//! devices when it is created. So a plug-in that hangs or starts late only delays the pods that
+//! need it, and no pod fails. An assignment is saved to disk before its container is created.
 //!
-//! Left out: NUMA alignment, the pod resources API, device health in a pod's status.
+//! Left out: NUMA alignment, the pod resources API, and device health in a pod's status.
 
 mod access;
 mod messages;
@@ -41,7 +41,8 @@ use crate::blocking;
 use crate::config::Config;
 use crate::error::StepError;
 
-/// Wait for a plug-in that restarts or a pod that ends, before a container reports the problem.
+/// Time that a container waits for a plug-in to restart, or for a terminating pod to release its
+/// devices. After that, the container reports the problem.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The device plug-ins of a node.
@@ -49,7 +50,8 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Plugins {
     state: watch::Sender<State>,
     data_dir: PathBuf,
-    /// The state's file, locked while it is written.
+    /// The path of the file in which the state is saved. The lock is held while the file is
+    /// written.
     file: Arc<Mutex<PathBuf>>,
     /// The resources that the node offers without a plug-in.
     built_in: BTreeSet<String>,
@@ -57,7 +59,7 @@ pub(crate) struct Plugins {
 }
 
 impl Plugins {
-    /// Reads the resources and assignments that the last agent knew.
+    /// Loads the resources and the device assignments that the previous agent saved.
     pub(super) fn open(config: &Config, offers: &Offers) -> Self {
         let file = config.data_dir.join("agent/devices.json");
         let read = std::fs::read(&file).and_then(|text| Ok(serde_json::from_slice(&text)?));
@@ -85,12 +87,14 @@ impl Plugins {
         }
     }
 
-    /// Whether the resource belongs to a plug-in, which may be away.
+    /// Returns whether a device plug-in manages `resource`. This is also true while that plug-in is
+    /// disconnected.
     pub(crate) fn manages_resource(&self, resource: &str) -> bool {
         self.state.borrow().resources.contains_key(resource)
     }
 
-    /// Sets the plug-ins' resources in a node's status. Only healthy devices are allocatable.
+    /// Adds the plug-ins' resources to the capacity and the allocatable resources of a node's
+    /// status. Only healthy devices are allocatable.
     pub(crate) fn add_to_node_status(
         &self,
         capacity: &mut BTreeMap<String, Quantity>,
@@ -102,7 +106,8 @@ impl Plugins {
         }
     }
 
-    /// The devices that a new pod lacks beside the `others`.
+    /// Checks whether there are enough devices for a new `pod` in addition to the pods in `others`.
+    /// Returns the shortage if there are not.
     pub(crate) fn find_shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
         self.state.borrow().find_shortage(pod, others)
     }
@@ -114,13 +119,15 @@ impl Plugins {
         });
     }
 
-    /// Prepares a container's devices of one resource for a start.
+    /// Assigns the devices of one resource to a container that is about to start. Returns the
+    /// settings through which the container accesses the devices.
     async fn prepare_devices(
         &self,
         request: &ContainerDeviceRequest<'_>,
     ) -> Result<Access, StepError> {
         let known = self.state.borrow().assignment(request).cloned();
-        // Paths and CDI names may change with a boot, so the plug-in is asked again then.
+        // Device paths and CDI names may change at a reboot. So reuse an assignment only if it was
+        // made since the last boot, and otherwise call the plug-in again.
         let assignment = match known.filter(|known| known.boot_id.as_ref() == Some(&self.boot_id)) {
             Some(known) => known,
             None => self.allocate(request).await?,
@@ -157,7 +164,7 @@ impl Plugins {
         self.state.send_modify(|state| reserved = state.reserve(request, &preferred));
         let ids = reserved?;
 
-        // Ask the plug-in for access to them.
+        // Request the mounts, device files and variables for these devices from the plug-in.
         let lists = DeviceIdsPerContainer { containers: vec![DeviceIds { ids: ids.clone() }] };
         let response: AllocateResponse = plugin.call(messages::ALLOCATE, lists).await?;
         let access = response.containers.into_iter().next();
@@ -168,6 +175,8 @@ impl Plugins {
         Ok(assignment)
     }
 
+    /// Waits at most [`STATE_TIMEOUT`] until `get` succeeds on the state, and returns the latest
+    /// result of `get`.
     async fn wait_for_state<T>(
         &self,
         get: impl Fn(&State) -> Result<T, StepError>,
@@ -181,7 +190,8 @@ impl Plugins {
         let file = self.file.clone();
         let state_rx = self.state.subscribe();
         let saved = blocking::spawn_catching_panics(Work::Pod, "device assignments", move || {
-            // The state is read under the lock, so an older one never replaces a newer one.
+            // Read the state while the file's lock is held, so that an older state never overwrites
+            // a newer state.
             let file = file.lock();
             let write = || {
                 let text = serde_json::to_vec(&*state_rx.borrow())?;
@@ -206,7 +216,8 @@ impl Devices {
         let mut combined = Access::default();
         for (resource, count) in requested_device_counts(container).collect::<Vec<_>>() {
             let holders = self.built_in_devices_by_pod(&resource);
-            // A pod keeps the GPUs that it got before the plug-in came.
+            // If the pod got built-in GPUs before the plug-in registered, it keeps them and needs
+            // nothing from the plug-in.
             if !self.plugins.manages_resource(&resource) || holders.contains_key(uid(pod)) {
                 continue;
             }
@@ -227,7 +238,8 @@ impl Devices {
         Ok(combined)
     }
 
-    /// The built-in devices of a resource that are in use, by pod.
+    /// Returns the IDs of the built-in devices of `resource` that are in use, by the UID of the pod
+    /// that uses them.
     fn built_in_devices_by_pod(&self, resource: &str) -> BTreeMap<String, Vec<String>> {
         let assignments = self.assignments.lock();
         let all = assignments

@@ -1,7 +1,8 @@
-//! Registers device plug-ins, and follows their lists of devices.
+//! Registers device plug-ins, and watches their lists of devices.
 //!
-//! A plug-in calls `kubelet.sock`, or has a socket in the plug-in registry. It counts until its
-//! `ListAndWatch` ends, or another one registers for its resource.
+//! A plug-in registers by calling `kubelet.sock`, or by creating a socket in the plug-in registry.
+//! The registration lasts until the plug-in's `ListAndWatch` stream ends, or until another plug-in
+//! registers for the same resource.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,18 +29,19 @@ use crate::error::StepError;
 use crate::layout::Layout;
 use crate::plugins::{Plugin, PluginHandler, grpc};
 
-/// Time-out for each call.
+/// Timeout for each gRPC call to a device plug-in.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for a plug-in that has registered to open its socket.
+/// Time that a plug-in gets to open its socket after it has registered.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// One registration of a plug-in.
+/// The socket and the options of a registered device plug-in. Each new registration creates a new
+/// value.
 #[derive(Debug, Default)]
 pub(super) struct Connection {
     socket: PathBuf,
     pub(super) options: PluginOptions,
-    /// Plug-ins expect one allocation at a time.
+    /// Held during an allocation, because plug-ins expect only one allocation at a time.
     pub(super) allocation_lock: tokio::sync::Mutex<()>,
 }
 
@@ -58,7 +60,8 @@ impl Connection {
 }
 
 impl Plugins {
-    /// Serves plug-ins until cancelled. Calls `changed` when the node's resources may differ.
+    /// Accepts and watches device plug-ins until `cancel` fires. Calls `changed` whenever the
+    /// node's resources may have changed.
     pub(crate) async fn run(self: Arc<Self>, changed: impl Fn(), cancel: CancellationToken) {
         let serve = async {
             let dir = Layout::of(&self.data_dir).device_plugins();
@@ -137,7 +140,8 @@ impl Plugins {
         Ok(())
     }
 
-    /// Keeps one task for each plug-in, ends grace periods, and saves changes.
+    /// Runs one task for each connected plug-in. Also expires the resources whose plug-in has not
+    /// returned within the grace period, and saves each change of the state.
     async fn supervise_plugins(self: Arc<Self>, changed: impl Fn()) {
         let mut state_rx = self.state.subscribe();
         let mut tasks = HashMap::<String, (Arc<Connection>, AbortOnDropHandle<()>)>::new();
@@ -197,7 +201,8 @@ impl Plugins {
         self.update_resource(&name, is_this_plugin, Resource::disconnect);
     }
 
-    /// Changes a resource, unless another plug-in has taken it over.
+    /// Applies `change` to the resource `name`, unless another plug-in has taken over that
+    /// resource.
     fn update_resource(
         &self,
         name: &str,
@@ -228,12 +233,13 @@ impl PluginHandler for Plugins {
     }
 }
 
-/// Tells plug-ins to register again: they watch their own socket, or `kubelet.sock`.
+/// Removes all sockets in `dir`, so that running plug-ins register again. Each plug-in watches
+/// either its own socket or `kubelet.sock` for this purpose.
 fn remove_sockets(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     for entry in std::fs::read_dir(dir)?.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
-            // Its plug-in may be faster.
+            // Ignore errors, because the plug-in may have removed its socket first.
             let _ = std::fs::remove_file(entry.path());
         }
     }

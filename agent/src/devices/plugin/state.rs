@@ -1,4 +1,4 @@
-//! The plug-ins' devices and their assignments to containers.
+//! Records the devices that device plug-ins offer, and the containers to which they are assigned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,19 +14,23 @@ use super::register::Connection;
 use crate::devices::Short;
 use crate::error::StepError;
 
-/// Time for which the devices of a lost plug-in stay in the capacity, as in the kubelet.
+/// Time for which the devices of a disconnected plug-in still count in the node's capacity, as in
+/// the kubelet.
 const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
+/// The devices and assignments of all device plug-ins. This state is saved to disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct State {
-    /// A resource outlives its plug-in. Otherwise containers would start without their devices.
+    /// The resources by name. A resource is kept after its plug-in has disconnected, because
+    /// containers that request it would otherwise start without their devices.
     pub(super) resources: BTreeMap<String, Resource>,
 }
 
+/// The devices and assignments of one extended resource.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Resource {
-    /// Assignments by pod and container.
+    /// The assigned devices, by pod UID and then by container name.
     pub(super) pods: BTreeMap<String, BTreeMap<String, Assignment>>,
     pub(super) capacity: usize,
     pre_start_required: bool,
@@ -34,7 +38,8 @@ pub(super) struct Resource {
     pub(super) healthy: BTreeSet<String>,
     #[serde(skip)]
     pub(super) plugin: Option<Arc<Connection>>,
-    /// The end of a lost plug-in's grace period.
+    /// If the plug-in has disconnected, the time at which its devices stop counting in the node's
+    /// capacity.
     #[serde(skip)]
     pub(super) expires: Option<Instant>,
 }
@@ -43,22 +48,25 @@ pub(super) struct Resource {
 pub(super) struct Assignment {
     pub(super) ids: Vec<String>,
     pub(super) access: Access,
-    /// The boot in which the plug-in gave the access; `None` until it has.
+    /// The machine's boot ID at the time when the plug-in returned `access`. It is `None` while the
+    /// devices are only reserved.
     pub(super) boot_id: Option<String>,
 }
 
-/// A container's need for devices of one resource.
+/// A container's request for a number of devices of one resource.
 pub(super) struct ContainerDeviceRequest<'a> {
     pub(super) pod: &'a Pod,
     pub(super) container: &'a str,
     pub(super) resource: &'a str,
     pub(super) count: usize,
-    /// The GPUs of this resource that pods got without the plug-in.
+    /// The IDs of this resource's GPUs that pods got from the agent's built-in GPU support, without
+    /// the plug-in.
     pub(super) built_in: Vec<String>,
 }
 
 impl Resource {
-    /// Replaces the plug-in. Its devices count once it lists them.
+    /// Makes `plugin` responsible for this resource. No device counts as healthy until the new
+    /// plug-in has sent its list of devices.
     pub(super) fn connect(&mut self, plugin: Arc<Connection>) {
         self.healthy.clear();
         self.pre_start_required = plugin.options.pre_start_required;
@@ -83,8 +91,12 @@ impl Resource {
 }
 
 impl State {
-    /// Ends grace periods. A `built_in` resource returns to the node when no pod has devices of
-    /// its plug-in. Returns whether anything changed.
+    /// Sets the capacity to zero for each resource whose plug-in has not reconnected within the
+    /// grace period.
+    ///
+    /// If such a resource is in `built_in` and no pod has devices from the plug-in, the resource is
+    /// removed, so that the node offers its built-in devices again. Returns whether anything
+    /// changed.
     pub(super) fn expire_disconnected_plugins(
         &mut self,
         now: Instant,
@@ -105,8 +117,11 @@ impl State {
         changed
     }
 
-    /// Counts as the scheduler does. Without any healthy device the plug-in may be restarting,
-    /// and the pod waits for it.
+    /// Returns the first resource of which `pod` requests more devices than the pods in `others`
+    /// leave free. Requests are counted in the same way as in the scheduler.
+    ///
+    /// A resource without any healthy device is skipped, because its plug-in may be restarting. The
+    /// pod then waits for the plug-in.
     pub(super) fn find_shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
         self.resources.iter().filter(|(_, resource)| !resource.healthy.is_empty()).find_map(
             |(name, resource)| {
@@ -142,8 +157,11 @@ impl State {
         self.resources.get(request.resource)?.pods.get(uid(request.pod))?.get(request.container)
     }
 
-    /// The devices that a container can have. It must take those that it or an ended init
-    /// container had, or the pod would hold more than the scheduler counted.
+    /// Returns the devices from which the container's devices can be chosen.
+    ///
+    /// The container must reuse the devices that it had before, and those of the pod's finished
+    /// init containers. Otherwise the pod would have more devices than the scheduler counted for
+    /// it.
     pub(super) fn device_candidates(
         &self,
         request: &ContainerDeviceRequest<'_>,
@@ -184,7 +202,8 @@ impl State {
         Ok(DeviceCandidates { available, must_include, size: count.try_into().unwrap_or(i32::MAX) })
     }
 
-    /// Assigns devices, the `preferred` ones as far as they are available.
+    /// Reserves devices for the container, and returns their IDs. The devices that the container
+    /// must reuse are taken first, then the `preferred` devices, and then any other free devices.
     pub(super) fn reserve(
         &mut self,
         request: &ContainerDeviceRequest<'_>,
@@ -206,14 +225,16 @@ impl State {
     }
 }
 
-/// Whether two containers can run at once: the earlier one is not a plain init container.
+/// Returns whether two different containers of a pod can run at the same time. They cannot if the
+/// earlier one is an init container that is not a sidecar.
 fn can_run_concurrently(pod: &Pod, first: &str, second: &str) -> bool {
     let mut inits = spec(pod).init_containers.iter().flatten();
     first != second
         && inits.find(|init| init.name == first || init.name == second).is_none_or(is_sidecar)
 }
 
-/// Compares a built-in GPU, `[VENDOR/gpu=]UUID`, with a plug-in's, `UUID[::TIME_SLICE]`.
+/// Returns whether two IDs refer to the same GPU. A built-in ID has the form `[VENDOR/gpu=]UUID`,
+/// and a plug-in's ID has the form `UUID[::TIME_SLICE]`.
 fn is_same_gpu(built_in: &str, id: &str) -> bool {
     built_in.rsplit('=').next() == id.split("::").next()
 }
@@ -236,7 +257,8 @@ mod tests {
         let pod =
             pod(json!({"initContainers": inits, "containers": [{"name": "a"}, {"name": "b"}]}));
         let mut state = State::default();
-        // Each step builds on the last: devices, built-in GPUs, container, count, preference.
+        // Each step continues from the state after the previous step. The columns are: listed
+        // devices, built-in GPUs, container, count, preferred devices, expected devices.
         let steps = [
             ("!0 1 2 3 4", "", "side", 1, "", Some("1")),
             ("!0 1 2 3 4", "", "init", 2, "0 1 unknown 4 4", Some("4 2")),

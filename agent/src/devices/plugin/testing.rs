@@ -1,4 +1,4 @@
-//! A fake device plug-in on a real socket.
+//! A fake device plug-in for tests, which serves gRPC on a real Unix socket.
 
 use std::future::ready;
 use std::path::Path;
@@ -18,10 +18,11 @@ use super::register::CALL_TIMEOUT;
 use crate::layout::Layout;
 use crate::plugins::grpc;
 
-/// The resource of the built-in GPUs, too.
+/// The resource that the fake plug-in offers. The built-in GPUs use the same resource name.
 pub(crate) const RESOURCE: &str = "nvidia.com/gpu";
 
-/// Devices by id; `!` marks an unhealthy one.
+/// Builds devices from a list of IDs that are separated by spaces. An ID that starts with `!` gives
+/// an unhealthy device.
 pub(super) fn devices(ids: &str) -> Vec<Device> {
     let device = |id: &str| match id.strip_prefix('!') {
         Some(id) => Device { id: id.into(), health: "Unhealthy".into() },
@@ -30,9 +31,10 @@ pub(super) fn devices(ids: &str) -> Vec<Device> {
     ids.split(' ').map(device).collect()
 }
 
-/// Prefers the last devices, never allocates the device `hangs`, and dies when dropped.
+/// A device plug-in for tests, which stops when it is dropped. It prefers the last available
+/// devices, and never responds to a request to allocate the device `hangs`.
 pub(crate) struct FakePlugin {
-    /// `Allocate` and `PreStart`, with their devices.
+    /// A log of the `Allocate` and `PreStart` calls, each with its device IDs.
     pub(crate) calls: Arc<Mutex<Vec<String>>>,
     _server: AbortOnDropHandle<()>,
 }
@@ -40,7 +42,8 @@ pub(crate) struct FakePlugin {
 impl FakePlugin {
     pub(crate) async fn start(data_dir: &Path, ids: &'static str) -> Self {
         let dir = Layout::of(data_dir).device_plugins();
-        // The agent removes all sockets before it answers.
+        // Wait until the agent responds on `kubelet.sock`. The agent removes all sockets before
+        // that, and would remove this plug-in's socket too.
         while register(&dir, "v0", RESOURCE).await.unwrap_err().code() == Code::Unavailable {
             tokio::task::yield_now().await;
         }

@@ -1,13 +1,14 @@
-//! Checks whether a pod fits on this node. Pure.
+//! Checks whether a pod fits on this node. The functions here have no side effects.
 //!
-//! The scheduler has checked the same for most pods. A pod that bypassed it, with its
-//! own `spec.nodeName` or by a race, is refused with the kubelet's reasons and
-//! messages, in its order: resources, labels, ports, taints.
+//! For most pods, the scheduler has already made the same checks. But a pod can bypass them,
+//! because it sets `spec.nodeName` itself or because of a race. If such a pod does not fit, it is
+//! rejected with the kubelet's reasons and messages. The checks run in the kubelet's order:
+//! resources, labels, host ports and taints.
 //!
-//! Pods count as in the scheduler: one that has ended, was refused or is missing in the
-//! API frees its resources, even if its last container is still stopping. A pod that is
-//! being deleted still counts. While a resize waits, the smaller of current and
-//! requested resources counts.
+//! The other pods are counted as in the scheduler. A pod frees its resources when it has
+//! terminated, was rejected or is missing from the API, even if its last container is still
+//! stopping. A terminating pod still counts. While a pod's resize is pending, the smaller of its
+//! current and its requested resources counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use skiff_api::quantity::Quantity as Amount;
 use super::Refusal;
 use crate::node::NodeFacts;
 
-/// The node and its pods.
+/// The node on which a pod is to run, together with the other pods on that node.
 #[derive(Debug, Clone, Copy)]
 pub struct Place<'a> {
     /// The node's name.
@@ -34,23 +35,25 @@ pub struct Place<'a> {
     pub others: &'a [Arc<Pod>],
 }
 
-/// The reason why `pod` does not fit; `None` if it does.
+/// Returns the reason why `pod` does not fit on the node, or `None` if it fits.
 pub fn misfit(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     check_resources(pod, place).or_else(|| check_labels_ports_and_taints(pod, place))
 }
 
-/// Whether only resources are missing for `pod`.
+/// Whether a lack of resources is the only reason why `pod` does not fit on the node.
 pub(super) fn lacks_only_resources(pod: &Pod, place: &Place<'_>) -> bool {
     check_resources(pod, place).is_some() && check_labels_ports_and_taints(pod, place).is_none()
 }
 
+/// Runs the checks that are not about resources, and returns the first refusal.
 fn check_labels_ports_and_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     check_node_affinity(pod, place)
         .or_else(|| check_host_ports(pod, place))
         .or_else(|| check_taints(pod, place))
 }
 
-/// Whether the refusal depends on labels or taints, which may be outdated.
+/// Whether the pod was rejected because of the node's labels or taints. The agent's cached copy of
+/// these may be stale.
 pub fn rests_on_node(refusal: &Refusal) -> bool {
     matches!(refusal.reason.as_ref(), NODE_AFFINITY | TAINT_TOLERATION)
 }
@@ -59,13 +62,16 @@ const NODE_AFFINITY: &str = "NodeAffinity";
 const TAINT_TOLERATION: &str = "TaintToleration";
 
 impl<'a> Place<'a> {
-    /// Pods that use resources.
+    /// Returns the other pods that still use resources of the node, because they have not
+    /// terminated.
     fn active_pods(&self) -> impl Iterator<Item = &'a Pod> {
         self.others.iter().map(AsRef::as_ref).filter(|other| !is_terminal(other))
     }
 }
 
-/// Whether the pod shares the room of its predecessor, see [`built_in_daemon`].
+/// Whether the pod is one of Skiff's built-in daemons and replaces an older pod of the same daemon
+/// with equal requests. During an update, the two pods share their resources. See
+/// [`built_in_daemon`].
 fn replaces_built_in_daemon(pod: &Pod, place: &Place<'_>) -> bool {
     fn daemon_name(pod: &Pod) -> Option<&str> {
         built_in_daemon(pod.metadata.namespace.as_deref()?, spec(pod))
@@ -76,6 +82,8 @@ fn replaces_built_in_daemon(pod: &Pod, place: &Place<'_>) -> bool {
     daemon_name(pod).is_some() && place.active_pods().any(is_predecessor)
 }
 
+/// Returns a refusal if the node has reached its maximum number of pods, or if it has too little
+/// left of a resource that the pod requests.
 fn check_resources(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     if replaces_built_in_daemon(pod, place) {
         return None;
@@ -119,6 +127,8 @@ fn check_resources(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     None
 }
 
+/// Returns a refusal if the node does not match the pod's `nodeSelector` or its required node
+/// affinity.
 fn check_node_affinity(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     let node = NodeView { name: place.name, labels: &place.node.labels };
     if node.suits(spec(pod)) {
@@ -127,6 +137,7 @@ fn check_node_affinity(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     Some(predicate_refusal(NODE_AFFINITY, "node(s) didn't match Pod's node affinity/selector"))
 }
 
+/// Returns a refusal if another pod on the node already uses one of the pod's host ports.
 fn check_host_ports(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     let ports = HostPorts::of(spec(pod));
     let is_taken = place.active_pods().any(|other| ports.clash_with(spec(other)));
@@ -134,8 +145,9 @@ fn check_host_ports(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     is_taken.then(|| predicate_refusal("NodePorts", message))
 }
 
-/// Taints with effect `NoExecute` also apply to running pods; static pods ignore the
-/// others.
+/// Returns a refusal if the node has a `NoExecute` taint that the pod does not tolerate. Only this
+/// effect is checked, because it also applies to pods that are already on the node. Static pods
+/// ignore all taints.
 fn check_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     let tolerations = spec(pod).tolerations.as_deref().unwrap_or_default();
     let effect_applies = |effect: &str| effect == "NoExecute" && !is_static(pod);
@@ -144,7 +156,8 @@ fn check_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
         .map(|_| predicate_refusal(TAINT_TOLERATION, message))
 }
 
-/// Amount of a resource that a pod uses, in thousandths.
+/// Returns the amount of a resource that a pod uses, in thousandths. During a resize, this is the
+/// smaller of the requested amount and the allocated amount.
 fn amount_in_use(pod: &Pod, resource: &str) -> i64 {
     let amount = |status| requests(pod, status).get(resource).copied().unwrap_or_default();
     let requested = amount(None);
@@ -152,6 +165,8 @@ fn amount_in_use(pod: &Pod, resource: &str) -> i64 {
     requested.min(allocated)
 }
 
+/// Builds the refusal for a failed check, in the kubelet's wording. The kubelet calls such a check
+/// a predicate.
 fn predicate_refusal(predicate: &'static str, message: &str) -> Refusal {
     Refusal::new(predicate, format!("Predicate {predicate} failed: {message}"))
 }
@@ -164,8 +179,8 @@ mod tests {
     use super::super::super::testing::pod;
     use super::*;
 
-    /// The reason for refusing `pod` on a node with these labels and taints, 2 CPUs, 1
-    /// GiB and room for 3 pods.
+    /// Returns the reason and message with which `pod` is rejected, or `None` if it fits. The node
+    /// has the labels and taints of `node`, 2 CPUs, 1 GiB of memory, and room for 3 pods.
     fn refusal_on_test_node(pod: &Pod, node: Value, others: &[Pod]) -> Option<(String, String)> {
         let node = serde_json::from_value::<Node>(node).unwrap();
         let allocatable = [

@@ -1,12 +1,12 @@
-//! Node admission: refuses pods that this node cannot run. Pure except for device
-//! allocation.
+//! Node admission: rejects the pods that this node cannot run. Apart from allocating devices, the
+//! functions here have no side effects.
 //!
-//! A refused pod has failed, with reason and message in its status; its controller
-//! creates another one. Only new pods are checked ([`is_new`]); running ones are never
-//! refused.
+//! A rejected pod gets the phase `Failed`, with a reason and a message in its status. The pod's
+//! controller then creates another pod. Only new pods are checked ([`is_new`]), so a running pod is
+//! never rejected.
 //!
-//! [`refusal`] checks features of the machine, [`fit`] the Node object and free
-//! resources, and [`preempt`] selects pods to evict for a critical one.
+//! [`refusal`] checks the features of the machine. [`fit`] checks the Node object and the free
+//! resources. [`preempt`] selects the pods to evict for a critical pod.
 //! [`super::context::Context::admit`] runs all checks.
 
 pub mod fit;
@@ -27,23 +27,24 @@ use crate::devices::{Devices, Refused};
 use crate::node::Pressures;
 use crate::runtime::{Container, labels};
 
-/// Reason for refusing a pod.
+/// The reason why this node rejects a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// The reason as Kubernetes spells it.
+    /// The reason for the pod's status, spelled as in Kubernetes, such as `OutOfcpu`.
     pub reason: Cow<'static, str>,
-    /// The message.
+    /// The explanation for the user, which appears in the pod's status.
     pub message: String,
 }
 
 impl Refusal {
-    /// A refusal with this reason and message.
+    /// Creates a refusal with this reason and message.
     pub fn new(reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
         Self { reason: reason.into(), message: message.into() }
     }
 }
 
-/// Whether the pod is new on this node. `containers` are its containers.
+/// Whether the pod is new on this node: it is still pending, is not terminating, and has no
+/// sandbox. `containers` are the pod's existing containers on this node.
 pub fn is_new(pod: &Pod, containers: &[Container]) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let is_pending = phase.is_none_or(|phase| phase == "Pending");
@@ -53,15 +54,18 @@ pub fn is_new(pod: &Pod, containers: &[Container]) -> bool {
     is_pending && !is_terminating && !has_sandbox
 }
 
-/// Whether an agent of this node has admitted the pod: only agents set the start time.
+/// Whether this node's agent has already admitted the pod, possibly before a restart. The pod's
+/// `startTime` shows this, because only agents set that field.
 pub fn was_taken(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
 }
 
-/// Allocates the pod's devices. Returns the reason if that is impossible.
+/// Allocates the devices that the pod requests. Returns a refusal if the node has too few devices,
+/// and `None` otherwise.
 pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
     match devices.allocate(pod) {
-        // The containers wait until these devices are released.
+        // `NotYet` means that other pods are about to release the devices. The pod is admitted, and
+        // its containers wait for the devices.
         Ok(()) | Err(Refused::NotYet) => None,
         Err(Refused::Short(shortage)) => {
             Some(Refusal::new("UnexpectedAdmissionError", shortage.to_string()))
@@ -69,26 +73,28 @@ pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
     }
 }
 
-/// Label with the operating system that a pod needs.
+/// The label that specifies which operating system a pod needs.
 const OS_LABEL: &str = "kubernetes.io/os";
 
-/// State of the node that admission depends on.
+/// The parts of the machine's state on which the admission of a pod depends.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Host {
     /// Whether the kernel enforces AppArmor profiles.
     pub app_armor: bool,
-    /// Resource pressure.
+    /// Tells which resources, such as memory or disk space, the node is short of.
     pub pressures: Pressures,
     /// Whether the machine is shutting down.
     pub shutting_down: bool,
 }
 
-/// The reason why `pod` may not run on this node; `None` if it may.
+/// Checks the pod against the state and the features of the machine. Returns the reason why `pod`
+/// must not run on this node, or `None` if it may run.
 pub fn refusal(pod: &Pod, host: &Host) -> Option<Refusal> {
     refusal_with_unsafe_sysctls(pod, host, &[])
 }
 
-/// Like [`refusal`], on a node that allows these unsafe sysctls.
+/// Runs the same checks as [`refusal`], for a node that also allows the sysctls in
+/// `unsafe_sysctls`.
 pub(crate) fn refusal_with_unsafe_sysctls(
     pod: &Pod,
     host: &Host,
@@ -143,8 +149,9 @@ fn needs_app_armor(pod: &Pod) -> bool {
     })
 }
 
-/// Whether a pod is admitted despite these conditions: under memory pressure, one that
-/// requests memory or tolerates the condition.
+/// Whether the pod is admitted although the node has these pressure conditions. This is possible
+/// only if `MemoryPressure` is the only condition. The pod must then have a QoS class above
+/// `BestEffort`, or tolerate the taint for memory pressure.
 fn is_admitted_under_pressure(pod: &Pod, conditions: &[&str]) -> bool {
     if conditions != ["MemoryPressure"] {
         return false;

@@ -1,9 +1,10 @@
-//! Selects pods to evict for a critical pod. Pure.
+//! Selects the pods to evict so that a critical pod fits on this node. The functions here have no
+//! side effects.
 //!
-//! Critical pods always run on their node: static pods, and pods of the priority
-//! classes `system-cluster-critical` and `system-node-critical` ("Guaranteed scheduling
-//! for critical add-on pods" in Kubernetes' documentation). Some bypass the scheduler,
-//! so the node itself makes room by evicting the least important pods.
+//! A critical pod must always be able to run on its node. Static pods are critical, and so are the
+//! pods of the priority classes `system-cluster-critical` and `system-node-critical`. See
+//! "Guaranteed scheduling for critical add-on pods" in Kubernetes' documentation. Some critical
+//! pods bypass the scheduler, so the node itself makes room by evicting the least important pods.
 
 use std::sync::Arc;
 
@@ -13,11 +14,11 @@ use skiff_api::pod::{is_critical, is_static, is_terminal, spec};
 use super::super::resources::qos_class;
 use super::fit::{Place, lacks_only_resources, misfit};
 
-/// The pods to evict so that `pod` fits; `None` if it is not critical or that would not
-/// suffice.
+/// Returns the pods to evict so that `pod` fits on the node. Returns `None` if `pod` is not
+/// critical, or if evictions would not make it fit.
 ///
-/// Evicts as few Guaranteed pods as possible, then as few Burstable ones; within a
-/// class, those of the lowest priority.
+/// As few `Guaranteed` pods as possible are chosen, and then as few `Burstable` pods as possible.
+/// Within a QoS class, the pods with the lowest priority are chosen first.
 pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
     if !is_critical(pod) {
         return None;
@@ -46,15 +47,16 @@ pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
     Some(victims)
 }
 
-/// Whether `other` may be evicted for `pod`: any pod that is not critical, and pods of
-/// lower priority except static ones.
+/// Whether `other` may be evicted to make room for the critical pod `pod`. A pod that is not
+/// critical may always be evicted. A critical pod may be evicted only if it has a lower priority
+/// and is not a static pod.
 fn may_be_evicted_for(other: &Pod, pod: &Pod) -> bool {
     let priority = |pod: &Pod| spec(pod).priority.unwrap_or_default();
     !is_critical(other) || (!is_static(other) && priority(other) < priority(pod))
 }
 
-/// Importance of a pod: quality of service, then priority. Names come last, so that the
-/// result is stable.
+/// Returns a sort key that is larger for more important pods. The QoS class counts first, and then
+/// the priority. The namespace and name break ties, so that the order is always the same.
 fn importance_key(pod: &Pod) -> (u8, i32, Option<String>, Option<String>) {
     let qos_rank = match qos_class(spec(pod)) {
         "Guaranteed" => 2,
@@ -76,7 +78,8 @@ mod tests {
 
     const CRITICAL: i32 = 2_000_000_000;
 
-    /// A pod that requests `cpu` milli-CPUs; `more` is merged into its spec.
+    /// Builds a pod that requests `cpu` thousandths of a CPU. The fields of `more` are added to its
+    /// spec.
     fn pod_requesting(name: &str, cpu: u32, more: Value) -> Pod {
         let cpu = json!({"cpu": format!("{cpu}m")});
         let resources = if cpu["cpu"] == "0m" { json!({}) } else { json!({"requests": cpu}) };
@@ -87,7 +90,8 @@ mod tests {
         pod
     }
 
-    /// Name, new pod, existing pods, and the names of those to evict.
+    /// A test case: its name, the new pod, the existing pods, and the names of the pods that must
+    /// be evicted.
     type PreemptionCase = (&'static str, Pod, Vec<Pod>, Option<&'static [&'static str]>);
 
     fn guaranteed_pod(name: &str, cpu: &str) -> Pod {

@@ -1,9 +1,10 @@
-//! Sysctls of pods: the safe ones, and those that a node allows besides.
+//! Decides which sysctls (kernel parameters) a pod may set. The safe sysctls are always allowed,
+//! and a node can allow further ones.
 
 use k8s_openapi::api::core::v1::PodSpec;
 
-/// Sysctls that a pod may set, because a namespace isolates them. Kubernetes' list for
-/// 1.35.
+/// The sysctls that every pod may set, because a Linux namespace isolates their effect. This is the
+/// list of Kubernetes 1.35.
 const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -19,17 +20,22 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// Beginnings of the sysctls that belong to an IPC namespace, and to a network namespace.
+/// The prefixes of the sysctls that belong to an IPC namespace.
 const IPC_SYSCTL_PREFIXES: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
+/// The prefix of the sysctls that belong to a network namespace.
 const NETWORK_SYSCTL_PREFIX: &str = "net.";
 
-/// A sysctl's name with dots; slashes are equivalent.
+/// Returns the sysctl's name with dots as separators. A name may also use slashes, which mean the
+/// same.
 pub fn sysctl_name(name: &str) -> String {
     name.replace('/', ".")
 }
 
-/// Reads a name or a prefix with `*` that a node may allow. Only sysctls of a pod's own
-/// namespaces qualify; the error lists them.
+/// Parses one entry of a node's list of allowed unsafe sysctls. An entry is a sysctl's name, or a
+/// prefix followed by `*`.
+///
+/// Only sysctls that belong to a pod's own Linux namespaces are accepted. The error message lists
+/// them.
 pub fn sysctl_pattern(text: &str) -> Result<String, &'static str> {
     let pattern = sysctl_name(text.trim());
     let name = pattern.strip_suffix('*').unwrap_or(&pattern);
@@ -44,7 +50,8 @@ pub fn sysctl_pattern(text: &str) -> Result<String, &'static str> {
          all others would change the whole machine")
 }
 
-/// The kubelet's message about the first sysctl that a pod may not set.
+/// Looks for the first sysctl that the pod may not set, and returns the kubelet's message about it.
+/// `allowed` contains the patterns of the unsafe sysctls that the node allows.
 pub(super) fn forbidden_sysctl_message(spec: &PodSpec, allowed: &[String]) -> Option<String> {
     let pod_context = spec.security_context.as_ref()?;
     pod_context.sysctls.iter().flatten().find_map(|sysctl| {

@@ -1,4 +1,7 @@
-//! Applies pod-level limits, and changes limits of running containers.
+//! Sets the resource limits of a pod's cgroup, and changes the limits of running containers.
+//!
+//! Docker limits each container separately. To limit a pod as a whole, the agent creates a cgroup
+//! for the pod, and Docker puts the cgroups of the pod's containers below it.
 
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{spec, uid};
@@ -10,8 +13,8 @@ use crate::error::StepError;
 use crate::events::Severity;
 use crate::runtime::{Container, Limits, labels};
 
-/// Creates or updates the pod's cgroup and returns it as parent for containers; `None`
-/// for a pod without one.
+/// Creates or updates the pod's cgroup, and returns it for use as the parent cgroup of the pod's
+/// containers. Returns `None` if the pod needs no cgroup.
 pub(super) async fn ensure_pod_cgroup(
     ctx: &Context,
     pod: &Pod,
@@ -28,14 +31,15 @@ pub(super) async fn ensure_pod_cgroup(
         .map_err(|error| StepError::during("cannot make the pod's cgroup".into(), error))
 }
 
-/// Records an event for each limit of a container that the kernel cannot enforce.
+/// Records a warning Event for each limit of a container that this node's kernel cannot enforce.
 pub(super) fn warn_of_unenforceable_limits(
     ctx: &Context,
     pod: &Pod,
     container: &str,
     limits: &Limits,
 ) {
-    // Nobody has asked for the default limit of processes.
+    // Every container has a default limit of processes, which the user did not request. So warn
+    // about processes only if the node is configured with a process limit for pods.
     let limits = Limits { pids: ctx.config.pod_pids, ..limits.clone() };
     for controller in ctx.cgroups.missing() {
         if !controller.is_needed_for(&limits) {
@@ -46,7 +50,8 @@ pub(super) fn warn_of_unenforceable_limits(
     }
 }
 
-/// Changes the limits of a running container. Returns the updated container.
+/// Changes the resource limits of a running container without restarting it. Returns the updated
+/// container.
 pub async fn resize(
     ctx: &Context,
     pod: &Pod,
@@ -70,8 +75,8 @@ pub async fn resize(
     }
 }
 
-/// Checks that the container uses less than its new memory limit; otherwise it would be
-/// killed.
+/// Returns an error unless the container uses less memory than its new limit. A limit below the
+/// current usage would make the kernel kill the container.
 async fn check_usage_fits_memory_limit(
     ctx: &Context,
     pod: &Pod,
@@ -105,8 +110,8 @@ async fn check_usage_fits_memory_limit(
     .into())
 }
 
-/// Removes the CPU limits of a container and its pod. The next container start restores
-/// the pod's.
+/// Removes the CPU limit of a container and the CPU limit of its pod. The pod's limit is restored
+/// when the next container of the pod starts.
 pub async fn lift_cpu_limit(ctx: &Context, pod: &Pod, id: &str) -> Result<(), String> {
     if let Some(limits) = pod_limits(pod, ctx.config.pod_pids, &ctx.allocatable)
         && limits.cpu_quota_us.is_some()

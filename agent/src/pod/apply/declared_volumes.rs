@@ -1,4 +1,12 @@
-//! Adds the mounts that keep an image's `VOLUME`s on the container's claims.
+//! Keeps the files of an image's `VOLUME` on the pod's PersistentVolumeClaim.
+//!
+//! An image can declare a path as a `VOLUME`. Docker mounts an *anonymous volume* at that path, and
+//! deletes this volume with the container. If the path is below the mount point of a claim, the
+//! user expects its files on the claim, and would lose them.
+//!
+//! So before a container starts, this file adds a mount that puts a directory of the claim at
+//! exactly that path. A new directory first gets the files that the container would have seen
+//! there. If a `VOLUME` cannot be kept on the claim, a warning Event can tell the user what to do.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -16,13 +24,16 @@ use crate::volume::declared::{
     normalize_container_path, volume_name_at,
 };
 
+/// The reason of the Event which warns that the files in an image's `VOLUME` are not on the claim.
 const NOT_ON_CLAIM: &str = "VolumeNotOnClaim";
+/// The reason of the Event which warns that the claim hides files of the image.
 const IMAGE_FILES_HIDDEN: &str = "ImageFilesHidden";
-/// Errors of a claim that takes no files from root, such as some NFS exports.
+/// The errors with which a claim rejects files that root writes. Some NFS exports do this.
 const WRITE_REFUSED_ERRORS: [ErrorKind; 2] =
     [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
 
-/// Prepares the directories on the claims, and returns the mounts that `spec` lacks.
+/// Prepares a directory on the claim for each `VOLUME` of the image that is below a claim's mount
+/// point. Returns the mounts of these directories, which the caller must add to `spec`.
 pub(super) async fn prepare_mounts(
     ctx: &Context,
     pod: &Pod,
@@ -233,7 +244,8 @@ impl NewContainer<'_> {
     }
 }
 
-/// Calls [`warn_of_hidden`] for adopted containers. They keep running.
+/// Calls [`warn_of_anonymous_volumes`] for each running container of a pod that the agent has
+/// adopted. The containers keep running.
 pub(super) async fn check_volumes_of_adopted_pod(ctx: &Context, pod: &Pod) {
     if !has_storage_volume(pod) {
         return;
@@ -245,7 +257,8 @@ pub(super) async fn check_volumes_of_adopted_pod(ctx: &Context, pod: &Pod) {
     }
 }
 
-/// Warns of a container's anonymous volumes that hide a part of the pod's storage.
+/// Records a warning Event for each anonymous volume of the container that hides a part of one of
+/// the pod's storage volumes. Files that the container writes there are deleted with the container.
 pub(super) async fn warn_of_anonymous_volumes(ctx: &Context, pod: &Pod, container: &Container) {
     if !has_storage_volume(pod) {
         return;
@@ -285,7 +298,8 @@ fn storage_volume_names(pod: &Pod) -> impl Iterator<Item = &String> {
     volumes.filter(|volume| is_persistent_storage(volume)).map(|volume| &volume.name)
 }
 
-/// The containers that mount the same directory at `path` as `wanted`, the main ones first.
+/// Returns the names of the pod's containers that see the same directory of a claim at `path` as
+/// the container `desired`. Main containers come before init containers.
 fn containers_sharing_directory<'a>(pod: &'a Pod, desired: &Spec, path: &Path) -> Vec<&'a str> {
     // Two containers share the directory if these fields of their mounts are equal.
     let mount_key = |container: &Spec| {
@@ -340,21 +354,25 @@ fn last_started_attempt<'a>(containers: &'a [Container], name: &str) -> Option<&
         .max_by_key(|container| container.label(labels::ATTEMPT).parse::<u32>().ok())
 }
 
-/// A new anonymous volume with the image's files at `path`.
+/// Makes Docker copy the image's files at `path` into a new anonymous volume. Returns the volume's
+/// directory on the host.
 async fn create_volume_from_image(
     ctx: &Context,
     start: &Start,
     spec: &ContainerSpec,
     path: &Path,
 ) -> Result<PathBuf> {
-    // Docker copies the image's files at the creation. This container never starts: the real one
-    // has the same name and replaces it, as after an interrupted start.
+    // Docker copies the image's files when it creates a container, so create a temporary container
+    // that never starts. The real container has the same name and replaces it, just as after an
+    // interrupted start.
     let id = create_container(ctx, spec, &start.shared).await?;
     anonymous_volume_dir(ctx, &id, path)
         .await?
         .with_context(|| format!("Docker has made no volume for {path:?}"))
 }
 
+/// Returns the directory on the host of the anonymous volume that the container `id` has at `path`,
+/// or `None` if it has no such volume.
 async fn anonymous_volume_dir(ctx: &Context, id: &str, path: &Path) -> Result<Option<PathBuf>> {
     for (mount_point, host_dir) in ctx.runtime.anonymous_volumes(id).await? {
         if normalize_container_path(&mount_point) == path {

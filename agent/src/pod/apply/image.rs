@@ -1,4 +1,11 @@
-//! Finds or pulls the image of a container or volume, and records events.
+//! Finds or pulls the image of a container or of an image volume.
+//!
+//! A container can start only if its image is on the node. The `imagePullPolicy` decides whether an
+//! image that is already there may be used, and whether a missing image may be pulled from its
+//! registry. A private image that another pod has pulled is used only if this pod's pull secrets
+//! also give access to it.
+//!
+//! Each step is recorded as an Event, so that the user can see why a pod is waiting.
 
 use std::time::Duration;
 
@@ -16,10 +23,10 @@ use crate::images::access::{Access, PullSecret};
 use crate::images::{self, ImageError, Policy, RegistryFallback};
 use crate::runtime::{Image, Progress, program_image};
 
-/// Interval of progress events during a long pull.
+/// The interval between the Events that report the progress of a long pull.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(30);
 
-/// Finds or pulls the container's image, according to its policy.
+/// Finds or pulls the container's image, according to the container's `imagePullPolicy`.
 pub(super) async fn find_container_image(
     ctx: &Context,
     pod: &Pod,
@@ -29,7 +36,9 @@ pub(super) async fn find_container_image(
     find_image(ctx, pod, Some(&container.name), requested, Policy::of(container)).await
 }
 
-/// Finds or pulls the image `requested`, for a container or a volume.
+/// Returns the image that the pod's spec calls `requested`, and pulls it if that is necessary and
+/// `policy` allows it. `container` is the name of the container that needs the image, or `None` for
+/// an image volume.
 pub(in crate::pod) async fn find_image(
     ctx: &Context,
     pod: &Pod,
@@ -129,7 +138,8 @@ async fn find_local_image<'a>(
     Ok(LocalImage::Denied(secrets))
 }
 
-/// Pulls the image `name` with these secrets.
+/// Pulls the image `name` with the pod's pull secrets, and records Events about the progress and
+/// the result.
 async fn pull_image(
     request: &ImageRequest<'_>,
     name: &str,
@@ -182,13 +192,13 @@ async fn pull_image(
     Ok(pulled.image)
 }
 
-/// Records events about one image.
+/// A pod's request for one image. Its methods record the Events about that image.
 struct ImageRequest<'a> {
     ctx: &'a Context,
     pod: &'a Pod,
-    /// The container that needs the image; `None` for a volume.
+    /// The name of the container that needs the image, or `None` if a volume needs the image.
     container: Option<&'a str>,
-    /// The image's name in the spec.
+    /// The image's name as the user wrote it in the pod's spec.
     requested: &'a str,
 }
 
@@ -197,7 +207,7 @@ impl ImageRequest<'_> {
         self.ctx.recorder.pod(self.pod, self.container, severity, reason, message);
     }
 
-    /// Records events for a failure, and converts it.
+    /// Records the warning Events for `error`, and converts the error into the failure of the step.
     fn record_failure(&self, error: &ImageError) -> Failed {
         let failed = Failed::new(error.reason(), error);
         let (reason, message) = match error {
@@ -215,15 +225,16 @@ impl ImageRequest<'_> {
     }
 }
 
-/// A pod's pull secrets for an image.
+/// The result of reading a pod's `imagePullSecrets` for one image.
 struct PullSecrets<'a> {
-    /// Credentials for the image's registry.
+    /// The credentials that the Secrets contain for the image's registry.
     credentials: Vec<PullSecret>,
-    /// Names of missing Secrets. As in the kubelet, they are ignored, because the image
-    /// may be public.
+    /// The names of the Secrets that do not exist or cannot be read. As in the kubelet, the pull is
+    /// tried without them, because the image may be public.
     missing_names: Vec<&'a str>,
 }
 
+/// Reads the Secrets in the pod's `imagePullSecrets`, and extracts the credentials for `image`.
 async fn read_pull_secrets<'a>(ctx: &Context, pod: &'a Pod, image: &str) -> PullSecrets<'a> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut secrets = Vec::new();

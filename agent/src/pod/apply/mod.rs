@@ -1,8 +1,18 @@
-//! Carries out the steps of a plan. Each function is one job of a worker: it calls
-//! Docker, the pod network and the API, and returns the result.
+//! Performs the steps of a pod's plan, such as starting or stopping a container.
 //!
-//! Jobs are safe to repeat: a container that an interrupted job created is found by
-//! its name, and adopted or replaced.
+//! The planner only decides what must happen to a pod. This module does the work: it calls Docker,
+//! the pod network and the API server. The pod worker runs each step as a *job*, and receives the
+//! job's result.
+//!
+//! A job can be interrupted at any time, for example because the agent restarts. So every job is
+//! safe to repeat. If an interrupted job has already created a container, the next job finds that
+//! container by its name, and adopts or replaces it.
+//!
+//! The main files follow the life of a pod:
+//! - `sandbox.rs` prepares the pod's volumes, sandbox and network.
+//! - `image.rs` finds or pulls the image of a container.
+//! - `start.rs` creates and starts a container.
+//! - `stop.rs` stops a container, and removes a pod from the node.
 
 mod cgroup;
 mod declared_volumes;
@@ -33,14 +43,14 @@ pub use sandbox::{prepare_volumes, release_sandbox, set_up};
 pub use start::start;
 pub use stop::{Stop, Turn, clean_up, discard, run_hook, stop, termination_message};
 
-/// A step that failed.
+/// Describes why a step of a pod's plan has failed.
 #[derive(Debug, Clone)]
 pub struct Failed {
-    /// The reason as Kubernetes spells it.
+    /// The machine-readable reason that Kubernetes uses for this failure, such as `ErrImagePull`.
     pub reason: &'static str,
-    /// The error message.
+    /// The error message for the user.
     pub message: String,
-    /// The container, if it was created.
+    /// The container, if the step had created it before the failure.
     pub container: Option<Container>,
 }
 
@@ -50,60 +60,65 @@ impl Failed {
     }
 }
 
-/// The result of a pod's setup.
+/// The result of setting up a pod. The pod's containers need these values to start.
 #[derive(Debug, Clone)]
 pub struct Ready {
-    /// The sandbox.
+    /// The sandbox, which is the container that keeps the pod's namespaces alive.
     pub sandbox: Container,
-    /// The pod's addresses; empty with the host's network.
+    /// The pod's IP addresses. The list is empty if the pod uses the host's network.
     pub ips: Vec<IpAddr>,
-    /// Its volumes.
+    /// The pod's prepared volumes.
     pub volumes: Volumes,
 }
 
-/// Parameters for the start of a container.
+/// The parameters for starting one container.
 #[derive(Debug, Clone)]
 pub struct Start {
-    /// The container's name.
+    /// The container's name in the pod's spec.
     pub name: String,
-    /// Its attempt number.
+    /// The number of earlier containers with this name in the pod. The first attempt is 0.
     pub attempt: u32,
-    /// Number of consecutive restarts before it.
+    /// The number of consecutive restarts of the container before this attempt.
     pub crashes: u32,
-    /// The sandbox it joins.
+    /// The sandbox whose namespaces the container joins.
     pub sandbox: Attempt,
-    /// The pod's addresses.
+    /// The pod's IP addresses.
     pub ips: Vec<IpAddr>,
-    /// The pod's volumes.
+    /// The pod's prepared volumes.
     pub volumes: Volumes,
-    /// Id of the container whose process namespace it shares, or the reason why there
-    /// is none.
+    /// An ephemeral container can share the process namespace of a target container. This is the id
+    /// of that target, or `None` if the spec sets no target. An error explains why the target is
+    /// not available.
     pub target: Result<Option<String>, String>,
-    /// State shared with the pod's other jobs.
+    /// The state that this job shares with the pod's other jobs.
     pub shared: Shared,
 }
 
-/// State shared by the jobs of one worker.
+/// The state that all jobs of one pod worker share.
 #[derive(Debug, Clone, Default)]
 pub struct Shared {
     /// The pod's service account tokens.
     pub tokens: Tokens,
-    /// Pending calls that create containers. The runtime completes a call even if its
-    /// job was dropped, so the call continues here, and listing the pod's containers
-    /// waits for it.
+    /// The unfinished calls that create the pod's containers.
+    ///
+    /// The runtime finishes creating a container even if the job that requested it was dropped. So
+    /// each call runs as a task in this tracker. The pod worker waits for these tasks before it
+    /// lists the pod's containers, so that the list is complete.
     pub creating: TaskTracker,
 }
 
 impl Shared {
-    /// Waits for pending calls that create containers.
+    /// Waits until all unfinished calls that create containers have returned.
     pub async fn created(&self) {
+        // `TaskTracker::wait` returns only if the tracker is closed.
         self.creating.close();
         self.creating.wait().await;
         self.creating.reopen();
     }
 }
 
-/// Creates a container, even if the caller is dropped.
+/// Creates a container and returns its id. The creation continues even if the calling job is
+/// dropped.
 async fn create_container(
     ctx: &Context,
     spec: &ContainerSpec,
@@ -128,9 +143,10 @@ async fn create_container(
     }
 }
 
-/// Creates a container, or replaces one of the same name from an interrupted start. A
-/// running one with the same spec is adopted: its start succeeded, but the agent did
-/// not see the result.
+/// Creates a container and returns its id.
+///
+/// An interrupted job may have left a container with the same name. If that container is running
+/// and has the same spec, it is adopted. If it is not running, it is replaced.
 async fn create_or_adopt(
     runtime: &dyn Runtime,
     spec: &ContainerSpec,
@@ -168,7 +184,7 @@ async fn create_or_adopt(
     runtime.create(spec).await
 }
 
-/// Path of a container's termination message.
+/// Returns the path on the host of the file to which a container writes its termination message.
 fn termination_message_path(ctx: &Context, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
     ctx.config
         .pod_dir(uid(pod))
@@ -177,13 +193,15 @@ fn termination_message_path(ctx: &Context, pod: &Pod, container: &str, attempt: 
         .join(format!("{attempt}.message"))
 }
 
-/// All containers of a pod in the runtime.
+/// Lists all of the pod's containers in the runtime, whether they are running or not.
 pub async fn containers_of(ctx: &Context, pod: &Pod) -> Result<Vec<Container>, RuntimeError> {
     ctx.runtime.list(&pod_container_labels(ctx, pod)).await
 }
 
-/// Labels of all containers of a pod. The node's name is left out, since containers
-/// from before a change of that name use the pod's files as well.
+/// Returns the labels that select all containers of a pod.
+///
+/// The labels omit the node's name, because the node may have been renamed. Containers that were
+/// created under the old name also use the pod's files.
 fn pod_container_labels(ctx: &Context, pod: &Pod) -> BTreeMap<String, String> {
     BTreeMap::from([
         (labels::INSTANCE.into(), ctx.config.instance.clone()),

@@ -1,7 +1,12 @@
-//! Sets up the pod around its containers: files, volumes, sandbox and network.
+//! Sets up everything that a pod needs before its containers start: volumes, sandbox and network.
 //!
-//! A finished pod loses its `emptyDir`s, projections and image volumes once none of its containers
-//! runs. A dead sandbox is removed after its successor has started.
+//! The containers of a pod share one IP address, which must survive the restart of any container.
+//! So each pod has one additional container, the *sandbox*, which only keeps the pod's namespaces
+//! alive. The pod network connects the sandbox, and the other containers join its namespaces. This
+//! file also writes the pod's `/etc/hosts`, `/etc/resolv.conf` and `/etc/hostname`.
+//!
+//! A dead sandbox is removed only after its replacement has started. When a pod has finished and
+//! none of its containers is running, its `emptyDir`, projected and image volumes are removed.
 
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -29,9 +34,11 @@ use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sand
 use crate::selinux;
 use crate::volume::{self, Volumes};
 
-/// Prepares the pod's files and volumes, starts its sandbox, and connects it to the
-/// network. `old_sandbox` is the previous sandbox, running or not; `known_volumes` are volumes that
-/// were prepared before.
+/// Prepares the pod's files and volumes, starts its sandbox, and connects the sandbox to the
+/// network.
+///
+/// `old_sandbox` is the pod's previous sandbox, which is reused if it is still running.
+/// `known_volumes` are the volumes that were prepared before.
 pub async fn set_up(
     ctx: &Context,
     pod: &Pod,
@@ -41,7 +48,7 @@ pub async fn set_up(
     known_volumes: &Volumes,
 ) -> Result<Ready, Failed> {
     if spec(pod).host_users == Some(false) {
-        // Docker maps users either for all of its containers or for none.
+        // Docker enables user namespaces either for all of its containers or for none.
         let message = "the container runtime cannot give a pod a user namespace (hostUsers: false)";
         return Err(sandbox_failure(message));
     }
@@ -162,7 +169,8 @@ async fn remove_dead_sandbox(ctx: &Context, dead_sandbox: &Attempt) {
     }
 }
 
-/// Gives a sandbox its interface and addresses, after its NetworkPolicies are in force.
+/// Connects the sandbox to the pod network, and returns the pod's IP addresses. The pod's
+/// NetworkPolicies are in force before the sandbox gets its network interface.
 async fn attach_to_network(
     ctx: &Context,
     pod: &Pod,
@@ -181,11 +189,14 @@ async fn attach_to_network(
     Ok(ips)
 }
 
+/// Converts an error into a failed step with Kubernetes' reason for a sandbox that cannot be
+/// created.
 fn sandbox_failure(cause: impl ToString) -> Failed {
     Failed::new(reasons::FAILED_CREATE_POD_SANDBOX, cause)
 }
 
-/// Adds the label with the pod's devices to a container.
+/// Adds the label that records which devices are assigned to the pod. Returns `spec` unchanged if
+/// there is nothing to record.
 pub(super) fn with_devices_label(
     ctx: &Context,
     pod: &Pod,
@@ -197,8 +208,8 @@ pub(super) fn with_devices_label(
     spec
 }
 
-/// The handler in the pod's RuntimeClass, which is the name of an OCI runtime in
-/// Docker; empty for the default.
+/// Returns the `handler` of the pod's RuntimeClass, which is the name of an OCI runtime in Docker.
+/// An empty string means Docker's default runtime.
 async fn runtime_class_handler(ctx: &Context, pod: &Pod) -> Result<String, Failed> {
     let Some(name) = &spec(pod).runtime_class_name else { return Ok(String::new()) };
     let classes = Api::<RuntimeClass>::all(ctx.client.clone());
@@ -208,11 +219,13 @@ async fn runtime_class_handler(ctx: &Context, pod: &Pod) -> Result<String, Faile
     Ok(class.handler)
 }
 
-/// Starts a sandbox with the short seccomp filter, or else with Docker's: another version of runc
-/// may need more system calls.
+/// Starts a sandbox with a seccomp filter, which limits the system calls that it may make.
 ///
-/// A sandbox without any filter would offer all calls to a container that can trace it, even to
-/// one of another pod with `hostPID`.
+/// The first choice is Skiff's short filter. Another version of runc may need more system calls
+/// than that filter allows, so Docker's filter is the fallback.
+///
+/// A sandbox must never run without a filter. A container that can trace the sandbox could then
+/// make any system call through it, even a container of another pod with `hostPID`.
 async fn start_with_seccomp_filter(
     ctx: &Context,
     spec: &ContainerSpec,
@@ -239,6 +252,7 @@ async fn start_with_seccomp_filter(
     create_and_start_sandbox(ctx, spec, shared).await
 }
 
+/// Creates and starts the sandbox container, and returns its state after the start.
 async fn create_and_start_sandbox(
     ctx: &Context,
     spec: &ContainerSpec,
@@ -246,7 +260,7 @@ async fn create_and_start_sandbox(
 ) -> Result<Container, RuntimeError> {
     let id = match create_container(ctx, spec, shared).await {
         Err(RuntimeError::NotFound(_)) => {
-            // A user removed the sandbox image.
+            // A user has removed the sandbox image, so restore the image and try again.
             sandbox_image::ensure(ctx.runtime.as_ref()).await?;
             create_container(ctx, spec, shared).await?
         }
@@ -263,11 +277,12 @@ async fn create_and_start_sandbox(
     ctx.runtime.inspect(&id).await
 }
 
-/// Files that are mounted at `/etc/hosts`, `/etc/resolv.conf` and `/etc/hostname`.
+/// The names of the files in the pod's directory that its containers see as `/etc/hosts`,
+/// `/etc/resolv.conf` and `/etc/hostname`.
 const ETC_FILES: [&str; 3] = ["etc-hosts", "resolv.conf", "hostname"];
 
-/// Writes those of the pod's [`FILES`] that are missing. Existing
-/// ones may have been changed by the pod, for example by a VPN client.
+/// Writes each of the pod's [`ETC_FILES`] that is missing. An existing file is kept, because the
+/// pod may have changed it, as a VPN client does.
 async fn ensure_etc_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Result<()> {
     let pod_dir = ctx.config.pod_dir(uid(pod));
     for name in ETC_FILES {
@@ -327,9 +342,10 @@ fn effective_hostname(ctx: &Context, pod: &Pod) -> std::io::Result<String> {
     }
 }
 
-/// systemd-resolved's file with its upstream servers.
+/// The file in which systemd-resolved lists the DNS servers to which it forwards queries.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
+/// Removes the pod's [`ETC_FILES`]. A file that is already missing is not an error.
 async fn remove_etc_files(ctx: &Context, pod: &Pod) -> std::io::Result<()> {
     for name in ETC_FILES {
         let removed = tokio::fs::remove_file(ctx.config.pod_dir(uid(pod)).join(name)).await;
@@ -338,7 +354,8 @@ async fn remove_etc_files(ctx: &Context, pod: &Pod) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Prepares the pod's volumes. With `known_volumes`, updates those that were prepared before.
+/// Prepares the pod's volumes on the node. `known_volumes` are the volumes that were prepared
+/// before, which are only updated.
 pub async fn prepare_volumes(
     ctx: &Context,
     pod: &Pod,
@@ -371,7 +388,8 @@ pub async fn prepare_volumes(
         .map_err(|error| Failed::new(error.reason(), error))
 }
 
-/// Has the drivers tear down the pod's volumes. A failure becomes an Event.
+/// Makes the volume drivers tear down the pod's volumes. A failure is returned, and also recorded
+/// as a warning Event.
 pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), StepError> {
     let pod_dir = ctx.config.pod_dir(uid(pod));
     let result = Box::pin(ctx.pods.drivers.tear_down(&pod_dir)).await;
@@ -385,7 +403,8 @@ pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), St
     result
 }
 
-/// Data on the node and the pod for environment variables and volumes.
+/// Returns the facts about the node and the pod that environment variables and volumes can refer
+/// to: their IP addresses, and the node's allocatable resources.
 pub(super) fn downward_api_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> Sources {
     let ips = if uses_host_network(pod) { &ctx.node_ips } else { ips };
     Sources {
@@ -396,7 +415,7 @@ pub(super) fn downward_api_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> 
     }
 }
 
-/// Removes the pod's network, volumes, sandbox and cgroup; ended containers remain.
+/// Removes the pod's network, volumes, sandbox and cgroup. The pod's exited containers are kept.
 pub async fn release_sandbox(
     ctx: &Context,
     pod: &Pod,

@@ -1,4 +1,11 @@
-//! Creates and starts one container.
+//! Creates and starts one container of a pod.
+//!
+//! A container in a pod's spec refers to many other things: an image, ConfigMaps, Secrets, volumes
+//! and devices. The container runtime knows nothing about Kubernetes, and needs final values. So
+//! `start` gets the image, resolves all references into a `ContainerSpec`, and then tells the
+//! runtime to create and start the container.
+//!
+//! The pod's sandbox and volumes must already exist. Progress and failures are recorded as Events.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,13 +33,16 @@ use crate::runtime::{Container, ContainerSpec, Image, labels};
 use crate::selinux::{self, level};
 use crate::volume::{self, Volumes};
 
-/// Maximum size of a file with variables, since containers write it.
+/// The maximum size of a file from which environment variables are read. The size needs a limit,
+/// because containers write these files.
 const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
-/// Time after which a creation or start does not count as work for the runtime.
+/// A call that creates or starts a container is considered to hang after this time. The call then
+/// no longer counts towards the node's limit of concurrent starts.
 const HANGING_CALL_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Gets the image, then creates and starts the container.
+/// Gets the container's image, and then creates and starts the container. Returns the container's
+/// state after the start.
 pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container, Failed> {
     let Some(desired) = container_named(pod, &start.name) else {
         return Err(config_error(format!("no container {} in the pod", start.name)));
@@ -94,8 +104,9 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     Ok(container)
 }
 
-/// Awaits a call of the runtime. One that hangs, as on a dead mount, gives up its `permit`, so
-/// that other pods can start.
+/// Waits for a call to the runtime, and returns its result. A call can hang, for example on a mount
+/// whose server is down. In that case `permit` is released, so that other pods can start while the
+/// call continues.
 async fn release_permit_if_hanging<T>(
     permit: &mut Option<SemaphorePermit<'_>>,
     call: impl Future<Output = T>,
@@ -108,7 +119,8 @@ async fn release_permit_if_hanging<T>(
     call.await
 }
 
-/// Reads all objects that the container's spec refers to, and computes its parameters.
+/// Computes the parameters with which the runtime creates the container `desired`. Reads all
+/// objects that the container refers to, and prepares its devices and mounts on the node.
 async fn build_container_spec(
     ctx: &Context,
     pod: &Pod,
@@ -243,7 +255,8 @@ fn run_error(cause: impl ToString) -> Failed {
     Failed::new("RunContainerError", cause)
 }
 
-/// Applies the node's default for seccomp, and SELinux labels to the container and its files.
+/// Applies the node's seccomp default to the container. If the runtime uses SELinux, this also
+/// gives the container and the pod's files their SELinux labels.
 async fn apply_seccomp_and_selinux(
     ctx: &Context,
     pod: &Pod,
@@ -282,8 +295,10 @@ async fn apply_seccomp_and_selinux(
     Ok(())
 }
 
-/// The text of a `Localhost` seccomp profile: a file below `seccomp/` in the data
-/// directory. Validation ensures that the name stays within it.
+/// Reads the container's seccomp profile if its type is `Localhost`, and returns `None` otherwise.
+///
+/// The profile is a file below `seccomp/` in the data directory. The API server's validation
+/// ensures that the profile's name cannot lead out of that directory.
 async fn read_localhost_seccomp_profile(
     ctx: &Context,
     pod: &Pod,
@@ -324,6 +339,8 @@ async fn resolve_env(
     Ok(variables)
 }
 
+/// Reads the Services, ConfigMaps and Secrets from which the container's environment variables get
+/// their values.
 async fn read_env_sources(
     ctx: &Context,
     pod: &Pod,
@@ -374,7 +391,8 @@ fn env_var_sources(container: &Spec) -> impl Iterator<Item = &EnvVarSource> + Se
     container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref())
 }
 
-/// Files in volumes that the container's variables refer to.
+/// Reads the files in the pod's volumes that the container's environment variables refer to with
+/// `fileKeyRef`. The result contains either the content or the error for each file.
 async fn read_env_files(container: &Spec, volumes: &Volumes) -> BTreeMap<FileKey, EnvFile> {
     let mut files = BTreeMap::new();
     for source in env_var_sources(container) {

@@ -1,4 +1,10 @@
-//! Stops containers and removes pods: hooks, signals, termination messages, clean-up.
+//! Stops containers, and removes a pod from the node.
+//!
+//! An application needs time to finish its work before it exits. So a container is stopped in
+//! steps: its `preStop` hook runs, then it gets the stop signal, and it is killed only when its
+//! grace period is over.
+//!
+//! This file also reads the termination message of an exited container, and runs lifecycle hooks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,19 +29,25 @@ use crate::events::Severity;
 use crate::runtime::{Container, LogOptions, Output, Runtime, RuntimeError};
 use crate::volume;
 
-/// Maximum size of a termination message.
+/// The maximum size of a termination message that a container writes to its file.
 const MAX_MESSAGE_BYTES: usize = 4096;
+/// The maximum size of a termination message that is taken from the container's log.
 const MAX_LOG_MESSAGE_BYTES: usize = 2048;
+/// The maximum number of lines in a termination message that is taken from the container's log.
 const MAX_LOG_MESSAGE_LINES: i64 = 80;
 
-/// Minimum rest of the grace period after a preStop hook; as in the kubelet.
+/// A container gets at least this time between the stop signal and the kill, even if its `preStop`
+/// hook has used up the grace period. The kubelet does the same.
 const MIN_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
-/// Time for a killed container to end before its CPU limit is removed. Thousands of
-/// processes end within less, and within their limit they do not disturb others.
+/// The time that a killed container gets to exit before its CPU limit is removed.
+///
+/// Even thousands of processes normally exit in less time. While the limit is in force, they do not
+/// slow down other containers.
 const EXIT_TIME_AFTER_KILL: Duration = Duration::from_secs(5);
 
-/// The termination message of an ended container.
+/// Returns the termination message of an exited container, in which the container can explain why
+/// it exited. The result is empty if there is no message.
 pub async fn termination_message(
     ctx: &Context,
     pod: &Pod,
@@ -82,7 +94,7 @@ async fn read_log_tail(ctx: &Context, id: &str) -> String {
     String::from_utf8_lossy(&tail).into_owned()
 }
 
-/// Removes an unneeded container and its termination message.
+/// Removes a container that is no longer needed, and the file with its termination message.
 pub async fn discard(
     ctx: &Context,
     pod: &Pod,
@@ -100,22 +112,23 @@ pub async fn discard(
     Ok(())
 }
 
-/// Delays a container's stop signal until other containers have ended.
+/// A container's place in the order in which a pod's containers stop. It delays the container's
+/// stop signal until certain other containers have exited.
 #[derive(Debug)]
 pub struct Turn {
-    /// Ids of the containers that end first.
+    /// The ids of the containers that must exit before this container gets its stop signal.
     preceding_ids: Vec<String>,
-    /// Ids of running containers.
+    /// The ids of the pod's running containers. The pod worker keeps this set up to date.
     running_rx: watch::Receiver<BTreeSet<String>>,
 }
 
 impl Turn {
-    /// Waits for these containers.
+    /// Creates a `Turn` that waits until none of the containers in `preceding_ids` is running.
     pub fn new(preceding_ids: Vec<String>, running_rx: watch::Receiver<BTreeSet<String>>) -> Self {
         Self { preceding_ids, running_rx }
     }
 
-    /// Waits until they have ended.
+    /// Waits until all containers that must stop first have exited.
     async fn wait_for_preceding_containers(mut self) {
         let have_all_exited =
             |running: &BTreeSet<String>| !self.preceding_ids.iter().any(|id| running.contains(id));
@@ -124,26 +137,28 @@ impl Turn {
     }
 }
 
-/// Parameters for stopping a container.
+/// The parameters for stopping one container.
 #[derive(Debug)]
 pub struct Stop {
-    /// The container's name.
+    /// The container's name in the pod's spec.
     pub name: String,
-    /// The runtime's id.
+    /// The container's id in the runtime.
     pub id: String,
-    /// The grace period.
+    /// The grace period, which is the time that the container gets to exit before it is killed.
     pub grace: Duration,
-    /// The reason for the event; empty for the default message.
+    /// The message of the `Killing` Event. If it is empty, a default message is used.
     pub message: String,
-    /// The pod's addresses.
+    /// The pod's IP addresses, to which an HTTP `preStop` hook is sent.
     pub ips: Vec<IpAddr>,
-    /// Delays the stop signal.
+    /// Delays the stop signal until the containers that must stop first have exited.
     pub turn: Turn,
 }
 
-/// Stops one container: preStop hook, signal, and kill after the grace period. The hook
-/// starts at once; the signal waits for its `turn` within the grace period. So a proxy
-/// can start draining while the application still uses it.
+/// Stops one container: runs its `preStop` hook, sends the stop signal, and kills the container
+/// after the grace period. Returns the stopped container, or `None` if it no longer exists.
+///
+/// The hook starts at once, but the signal waits for the containers that must stop first. So a
+/// sidecar proxy can begin to drain its connections while the application still uses the proxy.
 pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Container>, RuntimeError> {
     let Stop { name, id, grace, message, ips, turn } = stop;
     let name = name.as_str();
@@ -202,12 +217,12 @@ async fn run_pre_stop_hook(
     }
 }
 
-/// Stops a container. If it does not end soon after the kill, `remove_cpu_limit` removes its CPU
-/// limit.
+/// Stops a container, and waits until it has exited. If the container does not exit soon after it
+/// is killed, this calls `remove_cpu_limit`.
 ///
-/// A killed process needs CPU time of its container to end. A fork bomb at its memory
-/// limit leaves none, because the kernel spends it on reclaiming memory; without `remove_cpu_limit`
-/// the kill could take minutes.
+/// A killed process needs CPU time to exit, and that time counts towards its container's CPU limit.
+/// If a fork bomb has reached the container's memory limit, the kernel spends all of this time on
+/// reclaiming memory. With the CPU limit in force, the kill could then take minutes.
 async fn stop_even_if_throttled(
     runtime: &dyn Runtime,
     id: &str,
@@ -227,7 +242,7 @@ async fn stop_even_if_throttled(
     stopping.await
 }
 
-/// Runs a lifecycle hook of a container.
+/// Runs a `postStart` or `preStop` hook of a container, and waits until the hook has finished.
 pub async fn run_hook(
     ctx: &Context,
     pod: &Pod,
@@ -249,8 +264,11 @@ pub async fn run_hook(
     Ok(())
 }
 
-/// Removes everything of a pod from this node: its sandbox, containers, network and
-/// files. Carries on past failures and returns them all.
+/// Removes everything that belongs to a pod from this node: its sandbox, containers, network,
+/// cgroup and files.
+///
+/// If a container or the network cannot be removed, the others are still tried, and the error lists
+/// all failures. The cgroup and the files are then kept.
 pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Result<(), String> {
     let mut failures = Vec::new();
     if let Err(error) = ctx.notify_add_ons(pod, SandboxStep::Ending).await {
@@ -294,8 +312,8 @@ mod tests {
     use crate::runtime::fake::FakeRuntime;
     use crate::runtime::{ContainerSpec, Limits};
 
-    /// A running container in a fake runtime where containers with a CPU limit never
-    /// end.
+    /// Starts a container in a fake runtime, in which a container cannot exit while it has a CPU
+    /// limit. Returns the runtime and the container's id.
     async fn start_in_throttling_runtime(cpu_quota_us: Option<i64>) -> (FakeRuntime, String) {
         let runtime = FakeRuntime::new();
         runtime.add_image("img:1");
@@ -343,7 +361,7 @@ mod tests {
     async fn a_failed_removal_of_the_limit_does_not_end_the_wait() {
         let (runtime, id) = start_in_throttling_runtime(None).await;
         runtime.slow_stops(2 * EXIT_TIME_AFTER_KILL);
-        // It ends before its limit is removed.
+        // The container exits before its CPU limit is removed, so the removal fails.
         let (result, ()) = tokio::join!(
             stop_even_if_throttled(&runtime, &id, Duration::ZERO, cpu_limit_remover(&runtime, &id)),
             async {

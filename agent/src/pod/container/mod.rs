@@ -1,5 +1,7 @@
-//! Computes the runtime's parameters for a pod's containers. Pure: data from files and
-//! the API comes in with [`Inputs`].
+//! Computes the parameters with which the container runtime creates a pod's sandbox and containers.
+//!
+//! The functions here have no side effects. The caller passes all data from files and from the API
+//! in [`Inputs`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,63 +22,70 @@ use crate::pod::fields;
 use crate::runtime::{ContainerSpec, Image, Limits, Mount, labels, sandbox_image};
 use crate::volume::normalize_mount_path;
 
-/// An invalid container spec. Shows as `CreateContainerConfigError` with this message.
+/// An error in a container's spec. The container's status shows the message with the reason
+/// `CreateContainerConfigError`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(pub String);
 
-/// The owner of a container.
+/// The installation, the node and the pod to which a container belongs.
 #[derive(Debug, Clone)]
 pub struct Owner<'a> {
-    /// The installation.
+    /// The ID of this installation of Skiff, which tells its containers from those of other
+    /// installations.
     pub instance: &'a str,
-    /// The node.
+    /// The name of the node.
     pub node: &'a str,
-    /// The pod.
+    /// The pod that the container is part of.
     pub pod: &'a Pod,
 }
 
-/// Parameters of a container in addition to its spec.
+/// Everything that is needed to create a container, apart from the container's spec.
 #[derive(Debug, Clone)]
 pub struct Inputs<'a> {
-    /// Attempt number.
+    /// The number of this run of the container. The first run is attempt 0, and each restart is a
+    /// new attempt.
     pub attempt: u32,
-    /// Number of consecutive restarts before it.
+    /// The number of consecutive restarts of the container before this attempt.
     pub crashes: u32,
-    /// The sandbox it joins.
+    /// The runtime's ID of the sandbox whose namespaces the container joins.
     pub sandbox_id: &'a str,
-    /// The sandbox's number.
+    /// The attempt number of the sandbox that the container joins.
     pub sandbox: u32,
-    /// Id of the container whose process namespace it shares.
+    /// For an ephemeral container with a target: the ID of the container whose process namespace it
+    /// shares.
     pub target: Option<&'a str>,
-    /// Its image.
+    /// The container's image.
     pub image: &'a Image,
-    /// The image's users, where they are needed; see [`needs_image_users`].
+    /// The users and groups that the image defines. They are read only if [`needs_image_users`] is
+    /// true.
     pub image_users: Arc<ImageUsers>,
-    /// Environment variables.
+    /// The container's environment variables, as pairs of name and value.
     pub env: Vec<(String, String)>,
-    /// Mounts of volumes, already resolved to paths on the host.
+    /// The container's volume mounts, whose sources are already resolved to paths on the host.
     pub volumes: Vec<Mount>,
-    /// The directory of the pod's files.
+    /// The directory on the host that contains the pod's files.
     pub pod_dir: &'a Path,
-    /// Path of its termination message on the host.
+    /// The path on the host of the file to which the container writes its termination message.
     pub termination_log: &'a Path,
-    /// The text of its `Localhost` seccomp profile.
+    /// The text of the container's seccomp profile, if the profile has the type `Localhost`.
     pub seccomp: Option<String>,
-    /// The node's memory, for the out-of-memory score.
+    /// The node's total memory in bytes, which is needed to compute the out-of-memory score.
     pub node_memory_bytes: u64,
-    /// Limit of processes.
+    /// The maximum number of processes in the container.
     pub pids: Option<i64>,
     /// The pod's cgroup, if it has one.
     pub cgroup_parent: Option<String>,
-    /// Its devices.
+    /// The devices, such as GPUs, that are allocated to the container.
     pub devices: Granted,
 }
 
-/// Default path of the termination message.
+/// The path of the termination message inside a container whose spec has no
+/// `terminationMessagePath`.
 const DEFAULT_TERMINATION_MESSAGE_PATH: &str = "/dev/termination-log";
 
-/// The labels of one container of a pod.
+/// Returns the runtime labels that identify one attempt of a pod's container. `sandbox` is the
+/// attempt number of the container's sandbox.
 pub fn labels_of(
     owner: &Owner<'_>,
     container: &str,
@@ -93,8 +102,8 @@ pub fn labels_of(
     container_labels
 }
 
-/// The name of a container, unique on the machine: creating the same attempt twice
-/// fails.
+/// Returns the runtime's name for one attempt of a container. The name is unique on the machine, so
+/// the runtime refuses to create the same attempt twice.
 pub fn name_of(owner: &Owner<'_>, container: &str, attempt: u32) -> String {
     let container = if container == labels::SANDBOX { "POD" } else { container };
     let pod_name = fields::name(owner.pod);
@@ -106,14 +115,15 @@ pub fn name_of(owner: &Owner<'_>, container: &str, attempt: u32) -> String {
     )
 }
 
-/// The kernel's maximum length of a host name.
+/// The maximum length of a host name in the Linux kernel.
 const MAX_HOSTNAME_LENGTH: usize = 64;
 
-/// The sandbox: a waiting process that holds the pod's namespaces.
+/// Returns the parameters of the pod's sandbox. The sandbox runs an idle process that keeps the
+/// pod's Linux namespaces alive.
 ///
-/// `hostname` applies unless the pod uses the host's network. `netns` is the node's
-/// network namespace, if Docker runs in another one; for a pod with `hostNetwork` the
-/// sandbox's process joins it by itself.
+/// `hostname` is used unless the pod has `hostNetwork`. `netns` is the path of the node's network
+/// namespace, if Docker runs in a different one. If such a node runs a pod with `hostNetwork`, the
+/// sandbox's process joins the node's network namespace by itself.
 pub fn sandbox(
     owner: &Owner<'_>,
     attempt: u32,
@@ -167,15 +177,17 @@ pub fn sandbox(
         cap_add,
         sysctls,
         read_only_rootfs: true,
-        // It only sleeps, so it needs no limits, variables or terminal.
+        // The sandbox only sleeps, so it needs no limits, environment variables or terminal.
         ..ContainerSpec::default()
     }
 }
 
-/// Path in the sandbox of the network namespace to join.
+/// The path inside the sandbox at which the node's network namespace is mounted, so that the
+/// sandbox's process can join it.
 const SANDBOX_NETNS_PATH: &str = "/netns";
 
-/// The parameters of one container.
+/// Returns the parameters with which the runtime creates one container of a pod. Returns an error
+/// if the container cannot run as its spec describes.
 pub fn container(
     owner: &Owner<'_>,
     container: &Container,
@@ -237,7 +249,7 @@ pub fn container(
         name: name_of(owner, &container.name, inputs.attempt),
         labels: container_labels,
         image: inputs.image.id.clone(),
-        // With a command in the spec, the image's arguments do not apply.
+        // If the spec has a `command`, the default arguments of the image are not used.
         args,
         entrypoint,
         env: env.iter().map(|(name, value)| format!("{name}={value}")).collect(),
@@ -276,7 +288,8 @@ pub fn container(
     })
 }
 
-/// Capabilities to add and to drop. One in both lists is dropped; Docker would add it.
+/// Returns the Linux capabilities to add, and the capabilities to drop. A capability that is in
+/// both lists must be dropped. Docker would add it, so it is removed from the first list.
 fn capabilities_to_add_and_drop(context: &SecurityContext) -> (Vec<String>, Vec<String>) {
     let lists = context.capabilities.clone().unwrap_or_default();
     let mut added = lists.add.unwrap_or_default();
@@ -287,7 +300,10 @@ fn capabilities_to_add_and_drop(context: &SecurityContext) -> (Vec<String>, Vec<
     (added, dropped)
 }
 
-/// User and groups of the container. Checks `runAsNonRoot`, which depends on the image.
+/// Returns the container's user in Docker's form `USER[:GROUP]`, and the IDs of its supplementary
+/// groups. The user is `None` if the image's user applies unchanged.
+///
+/// This function also checks `runAsNonRoot`, because that check depends on the image.
 fn resolve_user_and_groups(
     pod: &Pod,
     container: &Container,
@@ -355,20 +371,25 @@ fn verify_non_root(
     Err(ConfigError(message))
 }
 
-/// Whether the container needs groups from the image that the engine would not add.
+/// Whether the agent must read the image's `/etc/passwd` and `/etc/group`, because Docker alone
+/// would not give the container the right groups.
 pub fn needs_image_users(pod: &Pod, container: &Container, image: &Image) -> bool {
     let context = container.security_context.clone().unwrap_or_default();
     let requested = RequestedUser::new(pod, &context, image);
+    // Docker leaves out the image's groups only if the user has an explicit group. The agent must
+    // step in whenever this differs from what the policy asks for.
     requested.is_strict != requested.has_explicit_group
 }
 
-/// The requested user, from the pod or the image.
+/// The user as which a container is to run. It comes from the security context, or else from the
+/// image.
 struct RequestedUser {
-    /// Name or id of the user.
+    /// The user's name or numeric ID.
     user: String,
-    /// Whether it includes a group.
+    /// Whether a primary group is specified too, by `runAsGroup` or as part of the image's user.
     has_explicit_group: bool,
-    /// Whether supplementary groups from the image are excluded.
+    /// Whether `supplementalGroupsPolicy` is `Strict`, which excludes the supplementary groups that
+    /// the image defines.
     is_strict: bool,
 }
 
@@ -400,7 +421,8 @@ impl RequestedUser {
     }
 }
 
-/// The container's seccomp profile, its own or the pod's.
+/// Returns the seccomp profile in the container's security context, or else the pod's seccomp
+/// profile.
 pub fn seccomp_profile<'a>(
     pod: &'a Pod,
     context: &'a SecurityContext,
@@ -410,7 +432,8 @@ pub fn seccomp_profile<'a>(
     context.seccomp_profile.as_ref().or(pod_profile)
 }
 
-/// Docker's security options. `seccomp` is the text of a `Localhost` profile.
+/// Returns Docker's security options for privilege escalation, seccomp, AppArmor and SELinux.
+/// `seccomp` is the text of the seccomp profile, if the profile has the type `Localhost`.
 fn docker_security_options(
     pod: &Pod,
     context: &SecurityContext,
@@ -459,8 +482,11 @@ fn docker_security_options(
     Ok(options)
 }
 
-/// Whether a name can only mean a loaded profile. Docker and the kernel reserve `unconfined`, and
-/// the kernel also reaches it through a namespace (`:NAME:`), a stack (`&`) or a C string's end.
+/// Whether the name can only refer to a loaded AppArmor profile, and so cannot switch AppArmor off.
+///
+/// Docker and the kernel reserve the name `unconfined` for running without a profile. The kernel
+/// also reaches `unconfined` through a namespace (`:NAME:`), through a stack of profiles (`&`), or
+/// if a NUL byte cuts the name short.
 fn is_safe_app_armor_profile_name(name: &str) -> bool {
     let is_plain = |part: &str| {
         part != "unconfined"
@@ -470,8 +496,9 @@ fn is_safe_app_armor_profile_name(name: &str) -> bool {
     name.split("//&").map(str::trim).all(is_plain)
 }
 
-/// Mounts of volumes, the pod's own files, and the file for the termination message.
-/// The container's volume mounts take precedence.
+/// Returns all mounts of the container: its volumes, the pod's generated files such as
+/// `/etc/hosts`, and the file for the termination message. If a volume is mounted at the path of
+/// such a file, the volume takes precedence.
 fn container_mounts(container: &Container, inputs: &Inputs<'_>) -> Vec<Mount> {
     let mut mounts = inputs.volumes.clone();
     let file_mount = |source: &Path, target, read_only| {

@@ -1,4 +1,4 @@
-//! Tests of container parameters for given pods.
+//! Tests of the runtime parameters that are computed for a pod's sandbox and containers.
 
 use serde_json::json;
 
@@ -6,7 +6,8 @@ use super::*;
 use crate::pod::testing::pod;
 use crate::runtime::DeviceRequest;
 
-/// The variable `A`, and those in the spec.
+/// Returns the environment variable `A=a`, followed by the variables in the spec of the pod's first
+/// container.
 fn test_env(pod: &Pod) -> Vec<(String, String)> {
     let variables = spec(pod).containers[0].env.iter().flatten();
     let pairs = variables
@@ -80,7 +81,7 @@ fn supplemental_groups_follow_the_policy() {
     let user = |user: &str| (Some(user.to_owned()), vec![7]);
     let merged = |user: &str| (Some(user.to_owned()), vec![7, 50000]);
     let cases = [
-        // Docker merges groups itself if none is set.
+        // If no primary group is set, Docker itself adds the groups from the image.
         (json!({}), "", (None, vec![7]), user("0:0")),
         (json!({}), "app", (None, vec![7]), user("app:1001")),
         (json!({"runAsUser": 1000}), "", user("1000"), user("1000:1001")),

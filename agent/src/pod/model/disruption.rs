@@ -1,4 +1,8 @@
-//! Reasons why a node ends a pod, with their status messages.
+//! The reasons why a node stops a pod that nobody has deleted.
+//!
+//! A node stops a pod if resources run short, if a critical pod needs the room, or if the machine
+//! shuts down. Kubernetes calls this a disruption. Users must be able to see why the pod stopped,
+//! so each disruption has a reason and a message for the pod's status.
 
 use std::time::Duration;
 
@@ -7,42 +11,43 @@ use skiff_api::{messages, reasons};
 
 use crate::config::thresholds::EVICTION_GRACE;
 
-/// Status reason of an evicted pod.
+/// The `status.reason` of a pod that the node has evicted.
 pub const EVICTED: &str = reasons::EVICTED;
-/// Status reason of a pod that was preempted by a critical one.
+/// The `status.reason` of a pod that the node has stopped to make room for a critical pod.
 pub const PREEMPTED: &str = reasons::PREEMPTING;
-/// Status reason of a pod whose machine shut down.
+/// The `status.reason` of a pod that was stopped because its machine shut down.
 pub const TERMINATED: &str = reasons::TERMINATED;
 
-/// Reason why a node ends a pod.
+/// The reason why a node stops a pod that nobody has deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Disruption {
-    /// Resource pressure, or a disk limit that the pod exceeded.
+    /// The node is short of a resource, or the pod has exceeded one of its disk limits.
     Evicted {
-        /// The message.
+        /// The message for the pod's status, which explains the eviction.
         message: String,
-        /// Maximum grace period.
+        /// The longest grace period that the pod's containers get.
         grace: Duration,
     },
-    /// Preempted by a critical pod.
+    /// A critical pod needs the resources of this pod.
     Preempted,
-    /// The machine shuts down.
+    /// The machine is shutting down.
     Shutdown {
-        /// End of the pod's turn; `None` if the agent restarted and does not know it.
+        /// The time by which the pod must have stopped. It is `None` if the agent has restarted and
+        /// no longer knows that time.
         until: Option<Timestamp>,
     },
 }
 
-/// Status message for a shutdown; as in the kubelet.
+/// The `status.message` of a pod whose machine shuts down. The kubelet uses the same text.
 const SHUTDOWN_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 
-/// Status message of a preempted pod, and the message of its condition before; as in
-/// the kubelet.
+/// The `status.message` of a preempted pod. The kubelet uses the same text.
 const PREEMPTED_MESSAGE: &str = "Preempted in order to admit critical pod";
+/// The message of a preempted pod's `DisruptionTarget` condition. The kubelet uses the same text.
 const PREEMPTED_CONDITION: &str = "Pod was preempted by Kubelet to accommodate a critical pod.";
 
 impl Disruption {
-    /// The disruption for the message of a pod's condition.
+    /// Reconstructs the disruption from the message of a pod's `DisruptionTarget` condition.
     pub fn from_condition(message: &str) -> Self {
         match message {
             PREEMPTED_CONDITION => Self::Preempted,
@@ -51,7 +56,7 @@ impl Disruption {
         }
     }
 
-    /// The reason in the pod's status.
+    /// Returns the value for the pod's `status.reason`.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Evicted { .. } => EVICTED,
@@ -60,7 +65,7 @@ impl Disruption {
         }
     }
 
-    /// The message in the pod's status.
+    /// Returns the value for the pod's `status.message`.
     pub fn message(&self) -> &str {
         match self {
             Self::Evicted { message, .. } => message,
@@ -69,13 +74,15 @@ impl Disruption {
         }
     }
 
-    /// Whether the pod has exceeded a disk limit of its own. It then gets no condition
-    /// `DisruptionTarget`: a Job that ignores disruptions would repeat it forever.
+    /// Whether the pod is evicted because it has exceeded one of its own disk limits. Such a pod
+    /// gets no `DisruptionTarget` condition, because a Job that ignores disruptions would run the
+    /// pod again forever.
     pub(crate) fn is_caused_by_disk_limit(&self) -> bool {
         messages::is_over_disk_limit(self.message())
     }
 
-    /// The message of the condition `DisruptionTarget` while the pod ends.
+    /// Returns the message of the `DisruptionTarget` condition that the pod has while it is being
+    /// stopped.
     pub fn condition(&self) -> &str {
         match self {
             Self::Preempted => PREEMPTED_CONDITION,

@@ -1,9 +1,16 @@
-//! Observed state of a pod on this node: the input of [`super::plan`] and
-//! [`super::status`].
+//! The observed state of a pod on this node.
 //!
-//! State that must survive a restart of the agent is stored in the containers' labels.
-//! The rest, such as the number of failed pulls, is lost, which only causes an earlier
-//! retry.
+//! To decide what to do next, a worker must know which containers exist, what has failed recently,
+//! and which jobs are still running. [`Observed`] collects these facts as plain data.
+//! [`super::plan`] and [`super::status`] read that data, so they never have to call the container
+//! runtime.
+//!
+//! A restart does not reuse the old container. It creates a new container in the runtime, which is
+//! called an [`Attempt`]. This module also computes the back-off between two attempts.
+//!
+//! Facts that must survive a restart of the agent are stored in the labels of the containers. Other
+//! facts, such as the number of failed image pulls, are lost in a restart. The only effect is that
+//! a failed step is retried earlier.
 
 mod disruption;
 
@@ -25,124 +32,127 @@ use crate::runtime::{Container, State, User, labels};
 
 pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
 
-/// Status reason of a pod that exceeded its active deadline.
+/// The `status.reason` of a pod that has run for longer than its `activeDeadlineSeconds`.
 pub const DEADLINE_EXCEEDED: &str = reasons::DEADLINE_EXCEEDED;
 
-/// Reason for killing a container whose postStart hook failed.
+/// The reason that is recorded when a container is killed because its postStart hook has failed.
 pub(super) const FAILED_HOOK: &str = reasons::FAILED_POST_START_HOOK;
 
 /// The exit code of a process that was killed by `SIGKILL`: 128 plus the signal's number 9.
 pub(super) const SIGKILL_EXIT_CODE: i32 = 137;
 
-/// Observed state of one pod.
+/// Everything that a worker has observed about its pod on this node.
 #[derive(Debug, Clone, Default)]
 pub struct Observed {
-    /// The newest sandbox, running or ended.
+    /// The pod's newest sandbox, which may be running or may have exited.
     pub sandbox: Option<Attempt>,
-    /// The pod's addresses, once it is connected to the network.
+    /// The pod's IP addresses. The list is empty until the pod is connected to the network.
     pub ips: Vec<IpAddr>,
-    /// Containers by name, oldest attempt first.
+    /// The attempts of each container, by container name. The oldest attempt comes first.
     pub containers: BTreeMap<String, Vec<Attempt>>,
-    /// Last failures to start a container, by its name.
+    /// The last failure to start each container, by container name.
     pub failures: BTreeMap<String, Failure>,
-    /// The last failure to set up volumes, sandbox or network.
+    /// The last failure to set up the pod's volumes, sandbox or network.
     pub setup_failure: Option<Failure>,
-    /// Results of probes and hooks, by container id.
+    /// The results of probes and postStart hooks, by container id.
     pub health: BTreeMap<String, Health>,
-    /// Set if the node refused the pod.
+    /// The reason why the node has refused to admit the pod, if it has.
     pub refused: Option<Refusal>,
-    /// Set if the node ends the pod.
+    /// The reason why the node is stopping the pod, such as an eviction, if there is such a reason.
     pub disruption: Option<Disruption>,
-    /// Set if a requested resize must wait.
+    /// The reason why a requested resize of the pod cannot happen now, if there is such a resize.
     pub resize_pending: Option<Pending>,
-    /// Last failures to change a container's limits, by its name.
+    /// The last failure to change the resource limits of each container, by container name.
     pub resize_failures: BTreeMap<String, Failure>,
-    /// Running jobs by container name; [`labels::SANDBOX`] stands for the sandbox with
-    /// volumes and network, and for the pod as a whole.
+    /// The job that is running for each container, by container name. The key [`labels::SANDBOX`]
+    /// is used for jobs that work on the sandbox with its volumes and network, or on the whole pod.
     pub busy: BTreeMap<String, Work>,
-    /// Time at which this node noticed the pod's deletion.
+    /// The time at which this node noticed that the pod is terminating.
     pub ending_since: Option<Timestamp>,
-    /// Whether a Service selected the pod then.
+    /// Whether a Service selected the pod when this node noticed that the pod is terminating.
     pub served: bool,
     /// Whether the pod was completely removed from this node.
     pub cleaned: bool,
 }
 
-/// One run of a container; each restart is a new attempt.
+/// One run of a container. Each restart of the container is a new attempt.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Attempt {
-    /// The container in the runtime.
+    /// The container of this attempt, as the container runtime reports it.
     pub container: Container,
-    /// Number of earlier attempts.
+    /// The number of earlier attempts of the same container.
     pub number: u32,
-    /// Number of consecutive restarts before it.
+    /// The number of consecutive restarts before this attempt. The back-off grows with this number.
     pub crashes: u32,
-    /// Number of the sandbox that it joined.
+    /// The attempt number of the sandbox in which this attempt was started.
     pub sandbox: u32,
-    /// Its termination message.
+    /// The termination message that the container has left. It is empty until the worker has read
+    /// it.
     pub message: String,
-    /// The user of its first process, once known.
+    /// The user of the container's first process, or `None` if the user is not known yet.
     pub user: Option<User>,
 }
 
-/// Type of a job for a container.
+/// The kind of job that is running for a container or for the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// Starts the container.
+    /// The job starts the container, or sets up the sandbox.
     Starting,
-    /// Changes its limits.
+    /// The job changes the container's resource limits.
     Resizing,
-    /// Stops the container, at this time at the latest.
+    /// The job stops the container. The timestamp is the end of the grace period.
     Stopping(Timestamp),
-    /// Removes its remains.
+    /// The job removes the sandbox or the whole pod. A refresh of the volumes also uses this
+    /// variant.
     Clearing,
 }
 
-/// A failed attempt to do something.
+/// The last failure of a step that the worker retries, such as an image pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Reason as Kubernetes spells it, such as `ErrImagePull`.
+    /// The reason as Kubernetes spells it, such as `ErrImagePull`.
     pub reason: &'static str,
-    /// The error message.
+    /// The error message of the failed step.
     pub message: String,
-    /// Time of the failure.
+    /// The time at which the step failed.
     pub at: Timestamp,
-    /// Number of consecutive failures.
+    /// The number of times in a row that the step has failed.
     pub count: u32,
 }
 
-/// Running time after which earlier crashes are forgotten.
+/// If a container runs for this long, its earlier crashes no longer count for the back-off.
 pub const QUIET: SignedDuration = SignedDuration::from_mins(10);
-/// First delay of a restart.
+/// The back-off after the first failure.
 pub const BACK_OFF_MIN: SignedDuration = SignedDuration::from_secs(10);
-/// Maximum delay of a restart.
+/// The longest back-off, however many failures there were.
 pub const BACK_OFF_MAX: SignedDuration = SignedDuration::from_mins(5);
-/// Time for which a failed pull or start shows its error before it shows the back-off.
+/// After a failed image pull or container start, the status shows the error for this long. Then the
+/// status shows the back-off.
 pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 
-/// Time that a container without a probe must run before it is ready.
+/// The time for which a container without a probe must run before it counts as ready.
 ///
-/// The kubelet has no such setting, but it polls containers once a second: it reports
-/// `Ready` up to a second after the start, and hardly ever for a container that ends at
-/// once. Deployments rely on that: otherwise a broken image that is ready for some
-/// milliseconds would replace the working pod. The phase `Running` and `started` do not
-/// wait.
+/// The kubelet has no such setting, but it polls containers only once a second. So it reports
+/// `Ready` up to a second after the start, and hardly ever for a container that exits at once.
+/// Deployments rely on that delay. Without it, a broken image that is ready for a few milliseconds
+/// would replace a working pod. The phase `Running` and the status field `started` are not delayed.
 pub const SETTLED: SignedDuration = SignedDuration::from_secs(1);
 
-/// The rules for the delay before a restart.
+/// The rules for the back-off before a container is restarted.
 #[derive(Clone, Copy)]
 struct BackOffRules {
-    /// Running time after which earlier crashes are forgotten.
+    /// If a container runs for this long, its earlier crashes no longer count.
     reset_after: SignedDuration,
-    /// Whether the delay doubles with each crash.
+    /// Whether the back-off doubles with each crash.
     delay_doubles: bool,
-    /// Whether somebody's `kill -9` counts as a crash.
+    /// Whether it counts as a crash if somebody kills the container with `kill -9`.
     kill_is_crash: bool,
 }
 
 impl BackOffRules {
+    /// The default rules, which are the same as in Kubernetes.
     const KUBERNETES: Self = Self { reset_after: QUIET, delay_doubles: true, kill_is_crash: true };
-    /// See [`labels::STEADY`].
+    /// The rules for a container that must restart quickly. See [`labels::STEADY`].
     const STEADY: Self = Self {
         reset_after: SignedDuration::from_secs(1),
         delay_doubles: false,
@@ -150,7 +160,8 @@ impl BackOffRules {
     };
 }
 
-/// Delay after `count` failures: 10 s, doubling, at most 5 min.
+/// Returns the back-off after `count` consecutive failures. It starts at 10 seconds, and doubles
+/// with each failure up to 5 minutes.
 pub fn back_off(count: u32) -> SignedDuration {
     if count == 0 {
         return SignedDuration::ZERO;
@@ -160,9 +171,11 @@ pub fn back_off(count: u32) -> SignedDuration {
     delay.min(BACK_OFF_MAX)
 }
 
-/// End of a delay that started at `since`; `None` if it is over. A start in the future
-/// means that the clock was set back; then the delay ends, because waiting for the
-/// clock to catch up could take days.
+/// Returns the end of a delay of length `wait` that started at `since`, or `None` if the delay is
+/// over.
+///
+/// If `since` is in the future, the clock was set back. The delay then counts as over, because
+/// waiting for the clock to catch up could take days.
 pub fn waits_until(since: Timestamp, wait: SignedDuration, now: Timestamp) -> Option<Timestamp> {
     if since > now {
         return None;
@@ -172,7 +185,8 @@ pub fn waits_until(since: Timestamp, wait: SignedDuration, now: Timestamp) -> Op
 }
 
 impl Failure {
-    /// Whether an image is missing; events have already reported that.
+    /// Whether the step failed because an image is missing. The image pull has already recorded an
+    /// Event for such a failure.
     pub fn is_of_image(&self) -> bool {
         matches!(
             self.reason,
@@ -180,8 +194,10 @@ impl Failure {
         )
     }
 
-    /// Time of the next attempt; `None` for now. Pulls back off; errors that a
-    /// change in the API or on the node may resolve are retried more often.
+    /// Returns the time of the next retry, or `None` if the step may be retried now.
+    ///
+    /// Image pulls use the full back-off. Other steps are retried at least every 20 seconds,
+    /// because a change in the API or on the node may remove the cause.
     pub fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         let wait = match self.reason {
             reasons::ERR_IMAGE_PULL | reasons::INVALID_IMAGE_NAME => back_off(self.count),
@@ -192,7 +208,8 @@ impl Failure {
 }
 
 impl Attempt {
-    /// The error of a start that has just failed, and the time until which the status shows it.
+    /// If the start of this attempt has just failed, returns the error and the time until which the
+    /// pod's status shows that error.
     pub(super) fn recent_start_error(&self, now: Timestamp) -> Option<(&str, Timestamp)> {
         let State::Exited { started: None, error, finished, .. } = &self.container.state else {
             return None;
@@ -201,7 +218,8 @@ impl Attempt {
         Some((error, shown_until))
     }
 
-    /// Creates an attempt from a container and its labels.
+    /// Creates the attempt that `container` represents. The counters come from the container's
+    /// labels.
     pub fn new(container: Container) -> Self {
         let number_in_label = |key| container.label(key).parse().unwrap_or(0);
         Self {
@@ -214,25 +232,26 @@ impl Attempt {
         }
     }
 
-    /// The runtime's id.
+    /// Returns the id of this attempt's container in the container runtime.
     pub fn id(&self) -> &str {
         &self.container.id
     }
 
-    /// Its status in the API, unless that describes another attempt.
+    /// Returns the container status in `pod` that describes this attempt. Returns `None` if the
+    /// status is missing or describes another attempt.
     pub(super) fn status_in<'a>(&self, pod: &'a Pod) -> Option<&'a ContainerStatus> {
         let status = container_status_in_api(pod, self.container.label(labels::CONTAINER))?;
         let id_in_status = status.container_id.as_ref()?.strip_prefix("docker://")?;
         if id_in_status == self.id() { Some(status) } else { None }
     }
 
-    /// Whether it is running.
+    /// Whether this attempt's container is running.
     pub fn is_running(&self) -> bool {
         self.container.is_running()
     }
 
-    /// Whether `other` is an older state of the same container. A job may report an
-    /// older state than an event.
+    /// Whether this attempt has exited, and `other` shows the same container before that exit. This
+    /// happens if the result of a job arrives after a newer event of the runtime.
     fn is_newer_than(&self, other: &Self) -> bool {
         match (&self.container.state, &other.container.state) {
             (State::Exited { finished, .. }, State::Running { started, .. }) => {
@@ -242,7 +261,7 @@ impl Attempt {
         }
     }
 
-    /// Start time, if it is running.
+    /// Returns the time at which the container started, or `None` if the container is not running.
     pub fn started(&self) -> Option<Timestamp> {
         match self.container.state {
             State::Running { started, .. } => Some(started),
@@ -250,7 +269,7 @@ impl Attempt {
         }
     }
 
-    /// Exit code, if it has ended.
+    /// Returns the container's exit code, or `None` if the container has not exited.
     pub fn exit_code(&self) -> Option<i32> {
         match self.container.state {
             State::Exited { exit_code, .. } => Some(exit_code),
@@ -258,7 +277,8 @@ impl Attempt {
         }
     }
 
-    /// Whether it ran long enough to forget earlier crashes.
+    /// Whether the container's earlier crashes no longer count after this attempt. That is the case
+    /// if the attempt ran for long enough, or if it was killed and kills do not count as crashes.
     fn resets_back_off(&self) -> bool {
         let rules = self.back_off_rules();
         let State::Exited { exit_code, oom_killed, started, finished, .. } = self.container.state
@@ -273,6 +293,7 @@ impl Attempt {
         started.is_some_and(|started| finished.duration_since(started) >= rules.reset_after)
     }
 
+    /// Returns the back-off rules that the container's label selects.
     fn back_off_rules(&self) -> BackOffRules {
         match self.container.label(labels::BACK_OFF) {
             labels::STEADY => BackOffRules::STEADY,
@@ -280,13 +301,14 @@ impl Attempt {
         }
     }
 
-    /// Whether it was created from this spec. Crashes of a container with another spec
-    /// do not count.
+    /// Whether this attempt was created from the spec `container`. After a change of the spec, the
+    /// crashes of older attempts no longer count.
     pub fn is_made_from(&self, container: &ContainerSpec) -> bool {
         self.container.label(labels::SPEC_HASH) == spec_hash(container)
     }
 
-    /// Number of consecutive restarts for the next attempt.
+    /// Returns the number of consecutive restarts for the attempt that follows this attempt. `next`
+    /// is the spec from which the following attempt is created.
     pub fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
         // A changed spec starts without a back-off.
         if !self.is_made_from(next) {
@@ -298,8 +320,8 @@ impl Attempt {
         self.crashes + 1
     }
 
-    /// Earliest start of the next attempt; `None` for now, or if this one has not
-    /// ended.
+    /// Returns the end of the back-off before the next attempt, which is created from the spec
+    /// `next`. Returns `None` if no back-off is running, or if this attempt has not exited.
     pub fn successor_waits_until(&self, next: &ContainerSpec, now: Timestamp) -> Option<Timestamp> {
         let State::Exited { finished, .. } = self.container.state else { return None };
         if !self.is_made_from(next) {
@@ -312,7 +334,7 @@ impl Attempt {
 }
 
 impl Observed {
-    /// Groups a pod's containers by name and attempt.
+    /// Creates the observed state from a pod's containers, which it groups by name and attempt.
     pub fn new(containers: impl IntoIterator<Item = Container>) -> Self {
         let mut observed = Self::default();
         for container in containers {
@@ -321,7 +343,7 @@ impl Observed {
         observed
     }
 
-    /// Adds a container or updates its state.
+    /// Adds a container, or updates the state of a known container. An outdated state is ignored.
     pub fn insert(&mut self, container: Container) {
         let name = container.label(labels::CONTAINER).to_owned();
         let attempt = Attempt::new(container);
@@ -360,7 +382,7 @@ impl Observed {
         *known = Attempt { message, user, ..attempt };
     }
 
-    /// Removes a container.
+    /// Forgets the container or sandbox with this id, because it no longer exists in the runtime.
     pub fn remove(&mut self, id: &str) {
         if self.sandbox.as_ref().is_some_and(|sandbox| sandbox.id() == id) {
             self.sandbox = None;
@@ -373,14 +395,14 @@ impl Observed {
         self.health.remove(id);
     }
 
-    /// Makes failed steps retry at once.
+    /// Forgets all failures, so that the failed steps are retried at once.
     pub fn forget_failures(&mut self) {
         self.failures.clear();
         self.resize_failures.clear();
         self.setup_failure = None;
     }
 
-    /// The container with this id, with its name.
+    /// Finds the attempt with this container id. Returns the container's name and the attempt.
     pub fn find(&self, id: &str) -> Option<(&str, &Attempt)> {
         for (name, attempts) in &self.containers {
             if let Some(attempt) = attempts.iter().find(|attempt| attempt.id() == id) {
@@ -390,12 +412,13 @@ impl Observed {
         None
     }
 
-    /// The newest attempt of a container.
+    /// Returns the newest attempt of the container `name`.
     pub fn latest(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.last()
     }
 
-    /// Exit code of the newest attempt, even if a user has removed it.
+    /// Returns the exit code of the newest attempt of the container `name`, or `None` if that
+    /// attempt has not exited.
     pub(super) fn exit_code(&self, pod: &Pod, name: &str) -> Option<i32> {
         if let Some(attempt) = self.latest(name) {
             return attempt.exit_code();
@@ -405,8 +428,9 @@ impl Observed {
         Some(exit_code)
     }
 
-    /// Moves the ends of running stops with a clock that was set back. Otherwise they would
-    /// seem too late, and begin again with their hooks.
+    /// Moves the deadlines of the running stop jobs by `jump`, after the clock was set back.
+    /// Otherwise the deadlines would seem too late, and the plan would restart these jobs and their
+    /// preStop hooks.
     pub(super) fn shift_stop_deadlines(&mut self, jump: SignedDuration) {
         for work in self.busy.values_mut() {
             if let Work::Stopping(until) = work {
@@ -415,23 +439,25 @@ impl Observed {
         }
     }
 
-    /// The attempt before the newest.
+    /// Returns the second newest attempt of the container `name`.
     pub fn previous(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.iter().rev().nth(1)
     }
 
-    /// The sandbox, if it is running.
+    /// Returns the pod's sandbox if the sandbox is running.
     pub fn live_sandbox(&self) -> Option<&Attempt> {
         self.sandbox.as_ref().filter(|sandbox| sandbox.is_running())
     }
 
-    /// The newest attempt, if it belongs to the running sandbox.
+    /// Returns the newest attempt of the container `name`, but only if that attempt was started in
+    /// the sandbox that is running now.
     pub fn current(&self, name: &str) -> Option<&Attempt> {
         let sandbox = self.live_sandbox()?;
         self.latest(name).filter(|attempt| attempt.sandbox == sandbox.number)
     }
 
-    /// All running containers with their names.
+    /// Returns every running attempt together with its container's name. The sandbox is not
+    /// included.
     pub fn running(&self) -> impl Iterator<Item = (&str, &Attempt)> {
         self.containers.iter().flat_map(|(name, attempts)| {
             attempts
@@ -451,7 +477,7 @@ impl Observed {
         self.busy.values().any(|work| *work == Work::Starting)
     }
 
-    /// Whether a running container has passed its startup probe and postStart hook.
+    /// Whether the container is running, and has passed its postStart hook and its startup probe.
     pub fn is_started(&self, attempt: &Attempt) -> bool {
         if !attempt.is_running() {
             return false;
@@ -461,7 +487,8 @@ impl Observed {
         passed_startup_probe && !health.hook_pending
     }
 
-    /// Whether a container is ready.
+    /// Whether the container is ready for requests. It must have started and pass its readiness
+    /// probe. Without probes, it must have run for the time [`SETTLED`].
     pub fn is_ready(&self, attempt: &Attempt, now: Timestamp) -> bool {
         let health = self.health.get(attempt.id());
         let passes_readiness_probe = health.and_then(|health| health.ready).unwrap_or(true);
@@ -470,8 +497,8 @@ impl Observed {
             && self.readiness_delay_end(attempt, now).is_none()
     }
 
-    /// Time until which a running container without probes is not ready; `None` after
-    /// that, or if a probe decides.
+    /// Returns the time at which a running container without probes becomes ready. Returns `None`
+    /// if that time has passed, or if the container has a readiness or startup probe.
     fn readiness_delay_end(&self, attempt: &Attempt, now: Timestamp) -> Option<Timestamp> {
         if let Some(health) = self.health.get(attempt.id())
             && (health.ready.is_some() || health.started.is_some())
@@ -481,19 +508,20 @@ impl Observed {
         waits_until(attempt.started()?, SETTLED, now)
     }
 
-    /// Time at which the next container becomes ready by running long enough.
+    /// Returns the next time at which a container without probes becomes ready because it has run
+    /// for long enough.
     pub fn settled_at(&self, now: Timestamp) -> Option<Timestamp> {
         self.running().filter_map(|(_, attempt)| self.readiness_delay_end(attempt, now)).min()
     }
 }
 
-/// Status of a container in the API.
+/// Returns the status of the container `name` as the pod's status in the API shows it.
 fn container_status_in_api<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     fields::container_statuses(pod.status.as_ref()?).find(|status| status.name == name)
 }
 
-/// The state of a container whose end nobody saw. Reason, message and exit code are the
-/// kubelet's.
+/// Returns the terminated state for a container whose exit the agent did not see. The reason, the
+/// message and the exit code are the same as in the kubelet.
 pub(super) fn unknown_termination_state() -> ContainerState {
     let terminated = ContainerStateTerminated {
         exit_code: SIGKILL_EXIT_CODE,
@@ -504,7 +532,8 @@ pub(super) fn unknown_termination_state() -> ContainerState {
     ContainerState { terminated: Some(terminated), ..Default::default() }
 }
 
-/// The state of a removed container. One that was last seen running has failed.
+/// Returns the state of a container that was removed from the runtime, based on its last `status`.
+/// If the container was last seen running, it counts as failed.
 fn state_of_removed_container(status: &ContainerStatus) -> Option<ContainerState> {
     let last_seen = status.state.as_ref()?;
     if last_seen.running.is_some() {
@@ -513,15 +542,16 @@ fn state_of_removed_container(status: &ContainerStatus) -> Option<ContainerState
     Some(last_seen.clone())
 }
 
-/// Status in the API and exit code of a container that a user has removed.
+/// Returns the status in the API and the exit code of a container that a user has removed from the
+/// runtime. Returns `None` if the status shows the container neither as running nor as terminated.
 pub fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i32)> {
     let status = container_status_in_api(pod, name)?;
     let terminated = state_of_removed_container(status)?.terminated?;
     Some((status, terminated.exit_code))
 }
 
-/// Restart count and last terminated state of a container that a user has removed; `None`
-/// if it has never run.
+/// Returns the restart count and the last terminated state of a container that a user has removed
+/// from the runtime. Returns `None` if the container has never run.
 pub fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
     let status = container_status_in_api(pod, name)?;
     let newest_first = [state_of_removed_container(status), status.last_state.clone()];
@@ -530,8 +560,9 @@ pub fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
     Some((restart_count, terminated))
 }
 
-/// Hash that identifies the spec of a container. It covers the mutable fields: the
-/// image, and resources whose change restarts the container.
+/// Returns a hash that changes whenever a change of the container's spec requires a restart. The
+/// hash covers the container's name, its image, and the resources that cannot be resized without a
+/// restart.
 pub fn spec_hash(container: &ContainerSpec) -> String {
     use sha2::{Digest, Sha256};
     let mut hash = Sha256::new();

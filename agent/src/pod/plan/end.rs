@@ -1,4 +1,10 @@
-//! Plans the end of a pod: order and grace periods of stops, and the clean-up. Pure.
+//! Plans the last steps of a pod that was deleted or has finished.
+//!
+//! Such a pod cannot simply be killed. Its containers need a grace period to finish their work, and
+//! its sidecars must keep running until the other containers have exited. This file decides the
+//! order of the stops and the length of the grace period. After the stops, it plans the clean-up.
+//!
+//! Like the rest of the planner, these functions are pure: they perform no I/O.
 
 use std::time::Duration;
 
@@ -11,19 +17,22 @@ use super::super::model::{Disruption, Observed, Work, waits_until};
 use super::{Action, Outcome, Plan};
 use crate::config::thresholds::EVICTION_GRACE;
 
-/// Grace period of a pod whose object disappeared without one.
+/// The grace period of a pod that has disappeared from the API without a grace period. A grace
+/// period that is running out also never shrinks below this value.
 const SHORT_GRACE: Duration = Duration::from_secs(1);
-/// Default grace period.
+/// The grace period of a pod whose spec has no `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 
-/// Time for which a deleted, ready pod behind a Service keeps running. First its
-/// address must disappear from the rules on every node; otherwise a server that exits
-/// on its signal would refuse new connections. Long enough for a change to pass through
-/// EndpointSlice, watch and ruleset on a busy machine, but short compared with any
-/// grace period.
+/// The time for which a deleted pod keeps running if it is ready and a Service selects it.
+///
+/// Every node must first remove the pod's address from its Service rules. Otherwise new connections
+/// would reach a server that has already exited, and would be refused. This time is long enough to
+/// update the EndpointSlice, the watches and the rules on a busy machine, but it is short compared
+/// with any grace period.
 pub const SETTLE: SignedDuration = SignedDuration::from_millis(500);
 
-/// Plans a deletion: stop containers, clean up, delete the object.
+/// Plans the next step for a deleted pod. The steps are to stop the containers, to clean up the
+/// node, and to delete the Pod object.
 pub(super) fn plan_end(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
 
@@ -56,9 +65,8 @@ pub(super) fn plan_end(pod: &Pod, gone: bool, observed: &Observed, now: Timestam
     plan
 }
 
-/// Plans for a terminal pod whose object remains: stops running containers, and keeps
-/// ended ones for their logs. Containers of an evicted pod are removed to free its
-/// resources, after the API has its last status.
+/// Plans the next step for a pod that has finished, but still exists in the API. Running containers
+/// are stopped. Exited containers are kept for their logs, unless the pod was evicted.
 pub(super) fn plan_finished(
     pod: &Pod,
     outcome: Outcome,
@@ -91,9 +99,10 @@ pub(super) fn plan_finished(
     plan
 }
 
-/// Stops the pod's containers. All preStop hooks start at once. Sidecars get their
-/// signal after the other containers, in reverse order, so that the others can use them
-/// until the end.
+/// Plans a stop for every running container of the pod.
+///
+/// All preStop hooks start at once. Sidecars get their stop signal after the other containers have
+/// exited, and in reverse order, so that the other containers can use the sidecars until the end.
 pub(super) fn stop_all(
     pod: &Pod,
     grace: Duration,
@@ -161,8 +170,8 @@ fn is_ephemeral(pod: &Pod, name: &str) -> bool {
     spec(pod).ephemeral_containers.iter().flatten().any(|container| container.name == name)
 }
 
-/// Time until which a deleted pod keeps running for late requests; `None` if that is
-/// over or not needed.
+/// Returns the time until which a deleted pod keeps running for late requests. Returns `None` if
+/// that time has passed, or if the pod does not need the delay. See [`SETTLE`].
 fn keeps_serving_until(
     pod: &Pod,
     gone: bool,
@@ -175,7 +184,8 @@ fn keeps_serving_until(
     if gets_requests && !is_urgent { Some(until) } else { None }
 }
 
-/// The grace period that a stop would get now; `None` for a pod that should run.
+/// Returns the grace period that the containers of a deleted or finished pod would get now. Returns
+/// `None` if the pod should still run.
 pub(crate) fn grace_left(
     pod: &Pod,
     gone: bool,
@@ -189,6 +199,7 @@ pub(crate) fn grace_left(
     Some(grace_of_finished_pod(pod, outcome, observed, now))
 }
 
+/// Returns the grace period for the containers of a deleted pod.
 fn grace_of_deleted_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Duration {
     let mut grace = deletion_grace_left(pod, gone, observed, now);
 
@@ -202,6 +213,8 @@ fn grace_of_deleted_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timesta
     grace
 }
 
+/// Returns the grace period for the containers of a finished pod. This is the grace period in the
+/// pod's spec, unless an eviction or a shutdown of the machine shortens it.
 fn grace_of_finished_pod(
     pod: &Pod,
     outcome: Outcome,
@@ -210,7 +223,7 @@ fn grace_of_finished_pod(
 ) -> Duration {
     let limit = match &observed.disruption {
         Some(Disruption::Evicted { grace, .. }) => Some(*grace),
-        // Preempted pods get their own grace period, as in the kubelet.
+        // A preempted pod gets its full grace period, as in the kubelet.
         Some(Disruption::Preempted) => None,
         _ if outcome == Outcome::Evicted => Some(EVICTION_GRACE),
         _ => shutdown_grace_left(observed, now),
@@ -221,9 +234,11 @@ fn grace_of_finished_pod(
     }
 }
 
-/// The rest of the deletion's grace period. It counts from when this node noticed the
-/// deletion: the deadline in the object uses the API server's clock, and on a node
-/// whose clock is an hour ahead the pod would get no time.
+/// Returns the remaining part of a deleted pod's grace period.
+///
+/// The grace period counts from the time when this node noticed the deletion. The pod's
+/// `deletionTimestamp` is not used, because it comes from the API server's clock. On a node whose
+/// clock is an hour ahead, the pod would get no time at all.
 fn deletion_grace_left(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Duration {
     let grace = match pod.metadata.deletion_grace_period_seconds {
         Some(0) => return Duration::ZERO,
@@ -235,7 +250,8 @@ fn deletion_grace_left(pod: &Pod, gone: bool, observed: &Observed, now: Timestam
     grace.saturating_sub(time_passed).max(SHORT_GRACE)
 }
 
-/// The rest of the pod's turn while the machine shuts down; `None` otherwise.
+/// Returns the time that the pod has left to stop while the machine shuts down. Returns `None` if
+/// no shutdown with a known deadline is in progress.
 fn shutdown_grace_left(observed: &Observed, now: Timestamp) -> Option<Duration> {
     let Some(Disruption::Shutdown { until: Some(until) }) = observed.disruption else {
         return None;
@@ -243,7 +259,7 @@ fn shutdown_grace_left(observed: &Observed, now: Timestamp) -> Option<Duration> 
     Some(left(until, now).max(SHORT_GRACE))
 }
 
-/// The grace period of the pod's spec.
+/// Returns the pod's `terminationGracePeriodSeconds`, or the default of 30 seconds.
 pub fn spec_grace(pod: &Pod) -> Duration {
     let seconds = spec(pod).termination_grace_period_seconds.unwrap_or(DEFAULT_GRACE_SECONDS);
     Duration::from_secs(u64::try_from(seconds).unwrap_or_default())

@@ -1,9 +1,18 @@
-//! Decides on the next steps for one pod. Pure.
+//! Decides on the next steps for one pod.
 //!
-//! Each call compares the pod with its containers and returns the steps that are
-//! possible now. Steps in progress are in `observed.busy` and are not repeated; when
-//! one ends, the worker plans again. For steps that only need time, such as a back-off,
-//! the plan has a deadline.
+//! A pod cannot be started in one step. The sandbox must run before any container, and the init
+//! containers must succeed before the main containers start. Meanwhile a container can crash, or a
+//! user can delete the pod. A fixed script could not handle all these cases.
+//!
+//! So the worker calls the planner after every change. The planner compares the pod with the
+//! observed containers, and returns a [`Plan`] with the steps that are possible now. The planner is
+//! pure: it performs no I/O, and it remembers nothing between calls.
+//!
+//! Steps that are in progress are listed in `observed.busy`, and are not planned again. When such a
+//! step finishes, the worker asks for a new plan. If a step only has to wait for some time, such as
+//! a back-off, the plan contains a deadline instead.
+//!
+//! This file plans for a pod that should run. `end.rs` plans for a deleted or finished pod.
 
 mod end;
 
@@ -28,92 +37,98 @@ use super::restart_policy::{ended_for_good, is_once, restarts, restarts_after_at
 use crate::probe::KillRequest;
 use crate::runtime::{Limits, State, labels};
 
-/// Steps for now, and the time of the next plan.
+/// The steps that the worker should start now, and the time at which it should plan again.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Plan {
-    /// Independent steps.
+    /// The steps to start now. They do not depend on each other.
     pub actions: Vec<Action>,
-    /// Time of the next plan, if nothing happens before.
+    /// The time at which the worker must plan again, even if nothing has changed.
     pub deadline: Option<Timestamp>,
 }
 
-/// One step.
+/// One step of a plan, such as starting or stopping a container.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Prepare volumes, start a sandbox and connect it to the network.
+    /// Prepare the pod's volumes, start a sandbox, and connect the sandbox to the network.
     SetUp {
-        /// Number of the new sandbox.
+        /// The attempt number of the sandbox.
         attempt: u32,
     },
-    /// Start a container.
+    /// Create and start a new attempt of a container.
     Start {
-        /// Its name.
+        /// The container's name in the pod's spec.
         container: String,
-        /// Attempt number.
+        /// The number of earlier attempts of this container.
         attempt: u32,
-        /// Number of consecutive restarts before it.
+        /// The number of consecutive restarts before this attempt. The back-off grows with this
+        /// number.
         crashes: u32,
     },
-    /// Stop a container: preStop hook, stop signal, kill.
+    /// Stop a container: run its preStop hook, send the stop signal, and kill the container after
+    /// the grace period.
     Stop {
-        /// Its name.
+        /// The container's name in the pod's spec.
         container: String,
-        /// The runtime's id.
+        /// The container's id in the container runtime.
         id: String,
-        /// Time limit.
+        /// The time that the container gets to exit before it is killed.
         grace: Duration,
-        /// The reason for the event; empty for none.
+        /// The reason for the stop, which the Event shows. If it is empty, the Event has a default
+        /// message.
         message: String,
-        /// Ids of containers that must get their signal first.
+        /// The ids of the containers that must exit before this container gets its stop signal.
         after: Vec<String>,
     },
-    /// Change the limits of a running container.
+    /// Change the resource limits of a running container.
     Resize {
-        /// Its name.
+        /// The container's name in the pod's spec.
         container: String,
-        /// The runtime's id.
+        /// The container's id in the container runtime.
         id: String,
-        /// The new limits.
+        /// The container's new resource limits.
         limits: Limits,
     },
-    /// Remove unneeded containers.
+    /// Remove containers that are no longer needed from the container runtime.
     Remove {
-        /// The runtime's ids.
+        /// The ids of the containers in the container runtime.
         ids: Vec<String>,
     },
-    /// Abort jobs that are no longer needed.
+    /// Abort the jobs that are starting containers or the sandbox, because the pod should no longer
+    /// run.
     Abandon,
-    /// Remove sandbox and network; keep ended containers for their logs.
+    /// Remove the sandbox and disconnect the pod from the network. The exited containers are kept,
+    /// so that users can read their logs.
     ReleaseSandbox,
-    /// Remove everything of the pod from this node.
+    /// Remove everything that belongs to the pod from this node.
     CleanUp,
-    /// Delete the pod's object.
+    /// Delete the Pod object from the API.
     DeleteObject,
 }
 
-/// Final state of a pod.
+/// The way in which a pod has finished. A finished pod never runs again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// All containers succeeded and none restarts.
+    /// All containers have succeeded, and no container will be restarted.
     Succeeded,
-    /// Some container failed and none restarts.
+    /// At least one container has failed, and no container will be restarted.
     Failed,
-    /// The pod exceeded its active deadline.
+    /// The pod has run for longer than its `activeDeadlineSeconds`.
     DeadlineExceeded,
-    /// This node refused the pod.
+    /// This node has refused to admit the pod.
     Refused,
-    /// This node evicted the pod.
+    /// This node has evicted or preempted the pod.
     Evicted,
-    /// The machine shut down.
+    /// The pod was stopped because its machine shut down.
     Terminated,
 }
 
-/// Plans the next steps for `pod`. `gone` means that the API has deleted it.
+/// Plans the next steps for `pod`. `gone` means that the pod no longer exists in the API.
 pub fn plan_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Plan {
     plan_pod_with(pod, gone, observed, None, now)
 }
 
-/// Like [`plan_pod`]. An add-on may replace the grace period before restarts.
+/// Plans the next steps for `pod`, like [`plan_pod`]. An add-on can set `restart_grace`, which
+/// replaces the pod's grace period when a container is stopped for a restart.
 pub(crate) fn plan_pod_with(
     pod: &Pod,
     gone: bool,
@@ -140,8 +155,7 @@ pub(crate) fn plan_pod_with(
     plan
 }
 
-/// The final state of the pod; `None` while it is running. A terminal phase in the API
-/// is final.
+/// Returns how the pod has finished, or `None` if the pod should still run.
 pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome> {
     // Once the API shows a terminal phase, the outcome never changes again.
     if let Some(outcome) = outcome_from_status(pod) {
@@ -227,7 +241,8 @@ fn outcome_from_main_containers(pod: &Pod, observed: &Observed) -> Option<Outcom
     if has_failed { Some(Outcome::Failed) } else { Some(Outcome::Succeeded) }
 }
 
-/// The end of the pod's active deadline.
+/// Returns the time at which the pod reaches its `activeDeadlineSeconds`. Returns `None` if the pod
+/// has no such limit, or has no start time yet.
 pub fn deadline_of(pod: &Pod) -> Option<Timestamp> {
     let seconds = spec(pod).active_deadline_seconds?;
     let start = pod.status.as_ref()?.start_time.as_ref()?.0;
@@ -265,7 +280,7 @@ fn plan_run(input: PlanInput<'_>) -> Plan {
     plan
 }
 
-/// Plans the sandbox. Returns whether it is ready for containers.
+/// Plans the set-up of the pod's sandbox. Returns `true` if the sandbox is ready for containers.
 fn plan_sandbox(input: PlanInput<'_>, plan: &mut Plan) -> bool {
     let PlanInput { pod, observed, now, restart_grace } = input;
 
@@ -307,9 +322,10 @@ fn next_sandbox_number(observed: &Observed) -> u32 {
     }
 }
 
-/// Whether later containers wait for this one's postStart hook, as in the kubelet:
-/// service meshes use this to delay applications until the proxy is ready. A container
-/// that cannot start delays no others.
+/// Whether the containers after `container` in the spec must wait for its postStart hook.
+///
+/// The kubelet behaves in the same way. Service meshes use this to delay the application until
+/// their proxy is ready.
 fn delays_later_containers(pod: &Pod, container: &Container, observed: &Observed) -> bool {
     // A container that has no hook, or that cannot start, does not delay other containers.
     let hook = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref());
@@ -332,7 +348,8 @@ fn delays_later_containers(pod: &Pod, container: &Container, observed: &Observed
     }
 }
 
-/// Plans the init containers. Returns whether the main containers may start.
+/// Plans the init containers in the order of the spec. Returns `true` if the main containers may
+/// start.
 fn plan_init(input: PlanInput<'_>, plan: &mut Plan) -> bool {
     let PlanInput { pod, observed, .. } = input;
     let spec = spec(pod);
@@ -399,13 +416,16 @@ fn plan_init_container(input: PlanInput<'_>, container: &Container, plan: &mut P
     false
 }
 
-/// The input of the decisions about single containers.
+/// The inputs that the planner needs for a pod that should be running.
 #[derive(Clone, Copy)]
 struct PlanInput<'a> {
+    /// The pod as it should run.
     pod: &'a Pod,
+    /// The containers and jobs that the pod has on this node.
     observed: &'a Observed,
+    /// The time for which the plan is made.
     now: Timestamp,
-    /// The grace period before a restart in the same pod.
+    /// The grace period of a container that is stopped in order to be restarted.
     restart_grace: Duration,
 }
 
@@ -429,8 +449,7 @@ impl Plan {
         self.actions.push(Action::SetUp { attempt });
     }
 
-    /// Sets the deadline to the next attempt, or to the earlier change of the status
-    /// from "failed" to "waiting".
+    /// Sets the plan's deadline while a failed step waits for its back-off.
     fn wait_for_retry(&mut self, failure: &Failure, now: Timestamp) {
         // After a failed image pull, the status first shows the error and then the back-off.
         // The worker must wake up to report that change.
@@ -510,8 +529,8 @@ impl Plan {
         self.actions.push(Action::Start { container: name.clone(), attempt, crashes });
     }
 
-    /// Stops a running container if a probe requires it or its spec has changed;
-    /// updates its limits if only those differ.
+    /// Plans the next step for a running container. The container is stopped if a probe or hook has
+    /// failed, or if its spec has changed. It is resized if only its resource limits differ.
     fn plan_stop_or_resize(
         &mut self,
         input: PlanInput<'_>,
@@ -572,9 +591,8 @@ impl Plan {
         self.actions.push(Action::Resize { container, id, limits });
     }
 
-    /// Keeps the newest attempt and the one before it for their logs, and removes the
-    /// rest. An earlier attempt that runs again, as after `docker restart`, is removed too:
-    /// it would share ports and volumes with its successor.
+    /// Plans to remove the old attempts of each container. The two newest attempts are kept, so
+    /// that users can read their logs.
     fn remove_old_attempts(&mut self, observed: &Observed) {
         let mut ids = Vec::new();
         for (name, attempts) in &observed.containers {
@@ -627,7 +645,7 @@ fn message_of_kill_request<'a>(
     }
 }
 
-/// Whether a failure concerns a pull, not the creation or start.
+/// Whether `failure` is a failed image pull, and not a failure to create or start a container.
 pub fn is_pull(failure: &Failure) -> bool {
     failure.reason == reasons::ERR_IMAGE_PULL
 }

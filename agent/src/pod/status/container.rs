@@ -1,4 +1,4 @@
-//! Computes parts of a container's status. Pure.
+//! Computes parts of a container's status. The functions here have no side effects.
 
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus,
@@ -13,7 +13,8 @@ use crate::runtime::{State, User, labels};
 use crate::time::to_api_time;
 use crate::volume::is_recursive_read_only;
 
-/// Converts a container's user.
+/// Converts the user and groups that the runtime reports for a container to the type that the API
+/// uses.
 pub(super) fn to_container_user(user: &User) -> ContainerUser {
     let linux = LinuxContainerUser {
         uid: user.uid,
@@ -23,7 +24,8 @@ pub(super) fn to_container_user(user: &User) -> ContainerUser {
     ContainerUser { linux: Some(linux) }
 }
 
-/// The user of the container with this id, if the status has it.
+/// Returns the user and groups that the pod's status reports for the container with this runtime
+/// ID, if any.
 pub fn user_in(status: &PodStatus, id: &str) -> Option<User> {
     let container_id = format!("docker://{id}");
     let mut containers = fields::container_statuses(status);
@@ -36,7 +38,8 @@ pub fn user_in(status: &PodStatus, id: &str) -> Option<User> {
     })
 }
 
-/// The container's mounts, including whether they are recursively read-only.
+/// Returns the status of each of the container's volume mounts. For a read-only mount, the status
+/// tells whether the mount is recursively read-only.
 pub(super) fn volume_mount_statuses(container: &Container) -> Option<Vec<VolumeMountStatus>> {
     let status_of_mount = |mount: &VolumeMount| {
         let recursive_read_only = match mount.read_only {
@@ -55,7 +58,7 @@ pub(super) fn volume_mount_statuses(container: &Container) -> Option<Vec<VolumeM
     Some(mounts.iter().map(status_of_mount).collect())
 }
 
-/// The state of a container that is not running yet.
+/// Builds the `waiting` state of a container that is not running yet. An empty message is left out.
 pub(super) fn waiting_state(reason: &str, message: String) -> ContainerState {
     let waiting = ContainerStateWaiting {
         reason: Some(reason.to_owned()),
@@ -64,7 +67,8 @@ pub(super) fn waiting_state(reason: &str, message: String) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..Default::default() }
 }
 
-/// Marks a container as terminated if its end is unknown or it never started.
+/// Marks a container as terminated with an unknown result, unless its status already shows a
+/// termination. This is for containers that never started, or whose exit nobody observed.
 pub(super) fn mark_as_terminated(status: &mut ContainerStatus) {
     if status.state.as_ref().is_some_and(|state| state.terminated.is_some()) {
         return;
@@ -74,16 +78,19 @@ pub(super) fn mark_as_terminated(status: &mut ContainerStatus) {
     status.started = Some(false);
 }
 
-/// Maximum total size of a pod's termination messages in bytes; as in the kubelet.
+/// The maximum total size of all termination messages of a pod, in bytes. The kubelet has the same
+/// limit.
 const MAX_POD_TERMINATION_MESSAGE_BYTES: usize = 12 << 10;
 
-/// Maximum size of a termination message per container.
+/// Returns the maximum size of one container's termination message. The pod's total is divided
+/// equally among its containers.
 pub(super) fn max_termination_message_bytes(pod: &Pod) -> usize {
     MAX_POD_TERMINATION_MESSAGE_BYTES / all_containers(pod).len().max(1)
 }
 
-/// The container's `imageID`. Containers of early versions lack the label; then it is
-/// the local id.
+/// Returns the `imageID` for the container's status, which is stored in a label of the container.
+/// Containers that early versions of Skiff created lack this label, so the runtime's local image ID
+/// is used for them.
 pub(super) fn image_id(attempt: &Attempt) -> String {
     let label_value = attempt.container.label(labels::IMAGE);
     if label_value.is_empty() {
@@ -92,8 +99,8 @@ pub(super) fn image_id(attempt: &Attempt) -> String {
     label_value.to_owned()
 }
 
-/// The terminated state of an ended container, with at most `max_message_bytes` bytes of its
-/// termination message.
+/// Builds the `terminated` state of an attempt, or returns `None` if the attempt has not exited.
+/// The termination message is cut to at most `max_message_bytes` bytes.
 pub(super) fn terminated_state(
     attempt: &Attempt,
     max_message_bytes: usize,

@@ -1,11 +1,13 @@
-//! Computes a pod's status from its containers. Pure.
+//! Computes a pod's status from the observed state of its containers. The functions here have no
+//! side effects.
 //!
-//! Times have whole seconds, as in the API, so that a recomputed status compares equal
-//! and is written only once. A condition keeps its transition time while its status is
-//! unchanged.
+//! All times are in whole seconds, as in the API. So a status that is computed again is equal to
+//! the stored status, and is not written twice. A condition keeps its transition time as long as
+//! its status does not change.
 //!
-//! Unlike with the kubelet, the phase stays `Running` while init containers run again after a
-//! reboot, and the reason `DeadlineExceeded` appears while containers are still stopping.
+//! Two details differ from the kubelet. The phase stays `Running` while init containers run again
+//! after a reboot. And the reason `DeadlineExceeded` already appears while the containers are still
+//! stopping.
 
 mod container;
 
@@ -40,20 +42,22 @@ use container::{
     to_container_user, volume_mount_statuses, waiting_state,
 };
 
-/// Reasons of containers that wait for their restart, or for another pull.
+/// The waiting reason of a container that is in a back-off before its next restart.
 pub(super) const CRASH_BACK_OFF: &str = reasons::CRASH_LOOP_BACK_OFF;
+/// The waiting reason of a container that is in a back-off before its next image pull.
 pub(super) const PULL_BACK_OFF: &str = reasons::IMAGE_PULL_BACK_OFF;
-/// Condition of a pod whose resize does not fit.
+/// The type of the pod condition which reports that a requested resize does not fit on the node.
 pub const RESIZE_PENDING: &str = "PodResizePending";
-/// Condition of a pod whose resize is in progress.
+/// The type of the pod condition which reports that a resize is being applied.
 pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 
-/// Condition of a pod that ends because of its node or cluster.
+/// The type of the pod condition which reports that the node or the cluster is terminating the pod.
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// Reason if the node ends it.
+/// The reason of the condition `DisruptionTarget` if the node itself terminates the pod.
 const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 
-/// The disruption in a pod's status, from before the agent was restarted.
+/// Reads from the pod's status why this node is terminating the pod, if it is. With this, a
+/// restarted agent continues an eviction or a shutdown.
 pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
     let disruption_target = condition(pod, DISRUPTION_TARGET)?;
     let is_set_by_node = disruption_target.status == "True"
@@ -65,19 +69,22 @@ pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
     Some(Disruption::from_condition(message))
 }
 
-/// Computes the status of `pod`. `node_ips` are the addresses of its node.
+/// Computes the status of `pod` from the observed state of its containers. `node_ips` are the IP
+/// addresses of the pod's node.
 pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timestamp) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
     let builder = StatusBuilder { pod, observed, outcome: outcome(pod, observed, now), now };
 
-    // The phase comes first: the other parts depend on whether the pod is done.
+    // Compute the phase first, because the other parts of the status depend on whether the pod has
+    // finished.
     let phase = builder.phase();
     let is_finished = is_terminal_phase(phase) && observed.running().next().is_none();
     let ips = builder.pod_ips(node_ips, is_finished, &old);
     let [init_statuses, main_statuses, ephemeral_statuses] =
         builder.container_statuses(is_finished, &old);
     let (reason, message) = builder.reason_and_message(is_finished).unzip();
-    // Reason and message explain one phase. A static pod runs again after a shutdown.
+    // The old reason and message explain the old phase, so they are dropped when the phase changes.
+    // For example, a static pod runs again after a shutdown.
     let is_same_phase = old.phase.as_deref() == Some(phase);
     PodStatus {
         conditions: Some(
@@ -96,19 +103,22 @@ pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timesta
         qos_class: Some(old.qos_class.clone().unwrap_or_else(|| qos_class(spec(pod)).to_owned())),
         reason: reason.or(old.reason.filter(|_| is_same_phase)),
         start_time: Some(old.start_time.clone().unwrap_or_else(|| to_api_time(now))),
-        // Other fields belong to other clients.
+        // The remaining fields are written by other clients, so they keep their values.
         ..old
     }
 }
 
+/// The inputs from which the parts of a pod's status are computed.
 struct StatusBuilder<'a> {
     pod: &'a Pod,
     observed: &'a Observed,
+    /// The pod's final result, or `None` while the pod is still meant to run.
     outcome: Option<Outcome>,
     now: Timestamp,
 }
 
 impl StatusBuilder<'_> {
+    /// Returns the pod's phase: `Pending`, `Running`, `Succeeded` or `Failed`.
     fn phase(&self) -> &'static str {
         if let Some(phase) = self.terminal_phase() {
             return phase;
@@ -161,6 +171,8 @@ impl StatusBuilder<'_> {
         }
     }
 
+    /// Returns the IP addresses for the pod's status. A pod with `hostNetwork` has the addresses of
+    /// its node.
     fn pod_ips(&self, node_ips: &[IpAddr], is_finished: bool, old: &PodStatus) -> Vec<PodIP> {
         let is_active_or_has_sandbox = self.outcome.is_none() || self.observed.sandbox.is_some();
         let uses_node_ips = spec(self.pod).host_network == Some(true) && is_active_or_has_sandbox;
@@ -178,7 +190,8 @@ impl StatusBuilder<'_> {
         ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect()
     }
 
-    /// The statuses of init, regular and ephemeral containers.
+    /// Returns the statuses of the init containers, the main containers and the ephemeral
+    /// containers, in this order. An empty list is returned as `None`.
     fn container_statuses(
         &self,
         is_finished: bool,
@@ -219,7 +232,8 @@ impl StatusBuilder<'_> {
         lists.map(|statuses| (!statuses.is_empty()).then_some(statuses))
     }
 
-    /// Reason and message, if the agent has ended the pod.
+    /// Returns the reason and the message for the pod's status, if the agent has rejected or
+    /// terminated the pod.
     fn reason_and_message(&self, is_finished: bool) -> Option<(String, String)> {
         match self.outcome? {
             Outcome::DeadlineExceeded => {
@@ -230,7 +244,8 @@ impl StatusBuilder<'_> {
                 let refusal = self.observed.refused.as_ref()?;
                 Some((refusal.reason.to_string(), format!("Pod was rejected: {}", refusal.message)))
             }
-            // While containers are running, only the condition shows the disruption.
+            // While the pod's containers are still running, only the condition `DisruptionTarget`
+            // shows the disruption.
             Outcome::Evicted | Outcome::Terminated if is_finished => {
                 let disruption = self.observed.disruption.as_ref()?;
                 Some((disruption.reason().to_owned(), disruption.message().to_owned()))
@@ -239,6 +254,8 @@ impl StatusBuilder<'_> {
         }
     }
 
+    /// Returns the pod conditions that the agent maintains. `old` contains the conditions of the
+    /// previous status.
     fn pod_conditions(&self, phase: &str, old: &[PodCondition]) -> Vec<PodCondition> {
         let containers_ready = self.containers_ready_state(phase);
         // The pod is ready if its containers are ready and all its readiness gates are true.
@@ -332,7 +349,9 @@ impl StatusBuilder<'_> {
         ConditionState::true_unless_waiting_for("ContainersNotReady", "unready", &unready)
     }
 
-    /// Whether some container's limits are not up to date, or it must restart for them.
+    /// Returns the state of the condition `PodResizeInProgress`, or `None` if no resize is in
+    /// progress. A resize is in progress while a running container has outdated limits, or must
+    /// still restart to get its new resources.
     fn resize_in_progress_state(&self) -> Option<ConditionState> {
         if self.outcome.is_some() || self.pod.metadata.deletion_timestamp.is_some() {
             return None;
@@ -365,7 +384,8 @@ impl StatusBuilder<'_> {
         })
     }
 
-    /// A message for each readiness gate that is not true.
+    /// Returns a message for each of the pod's readiness gates whose condition is missing or not
+    /// true.
     fn unmet_readiness_gate_messages(&self, old: &[PodCondition]) -> Vec<String> {
         let message_if_unmet = |gate: &str| {
             let Some(gate_condition) = conditions::find(old, gate) else {
@@ -383,6 +403,8 @@ impl StatusBuilder<'_> {
         gates.filter_map(|gate| message_if_unmet(&gate.condition_type)).collect()
     }
 
+    /// Builds the pod condition of the type `kind`. If its status is the same as in `old`, the
+    /// condition keeps its transition time.
     fn build_condition(
         &self,
         kind: &str,
@@ -401,9 +423,11 @@ impl StatusBuilder<'_> {
         conditions::keeping_time(old, new)
     }
 
+    /// Whether this init container no longer delays the pod. A sidecar must have started, and any
+    /// other init container must have succeeded.
     fn is_initialized(&self, init: &Container) -> bool {
         let spec = spec(self.pod);
-        // After a main container has run, initialization is complete.
+        // Once a main container has run, the pod's initialization counts as complete.
         let has_run = |name: &str| {
             self.observed.latest(name).is_some() || known_restarts(self.pod, name).is_some()
         };
@@ -416,6 +440,7 @@ impl StatusBuilder<'_> {
         }
     }
 
+    /// Computes the status of one container. `is_init` tells whether it is an init container.
     fn container_status(&self, container: &Container, is_init: bool) -> ContainerStatus {
         let latest = self.observed.latest(&container.name);
 
@@ -494,8 +519,9 @@ impl StatusBuilder<'_> {
         }
     }
 
-    /// The container's enforced resources: the requested ones, or the earlier ones
-    /// until the runtime has applied the change.
+    /// Returns the resources that are in effect for the container. Normally these are the resources
+    /// in its spec. During a resize, they are the previous resources until the runtime has applied
+    /// the change.
     fn enforced_resources(
         &self,
         container: &Container,
@@ -509,8 +535,9 @@ impl StatusBuilder<'_> {
         old_status.resources.clone()
     }
 
-    /// In an ended pod no container waits: one without a result has failed, unless it
-    /// was not due to start.
+    /// Marks the containers of a finished pod as terminated, so that a container without a result
+    /// counts as failed. Containers that were not yet due to start, because an earlier init
+    /// container did not complete, are left unchanged.
     fn mark_due_containers_terminated(
         &self,
         init_statuses: &mut [ContainerStatus],
@@ -527,7 +554,8 @@ impl StatusBuilder<'_> {
         }
     }
 
-    /// The state of a container that has not started.
+    /// Returns the `waiting` state of a container that has not started yet, with the reason for the
+    /// wait.
     fn state_before_start(&self, container: &Container) -> ContainerState {
         if let Some(failure) = self.observed.failures.get(&container.name) {
             return self.state_after_failure(container.image.as_deref(), failure);
@@ -545,8 +573,9 @@ impl StatusBuilder<'_> {
         } else {
             reasons::POD_INITIALIZING
         };
-        // The kubelet reports a volume's missing ConfigMap or Secret only in an Event. The
-        // StatefulSet controller needs it in the status, to tell this pod from a slow one.
+        // If a volume's ConfigMap or Secret is missing, the kubelet reports this only in an Event.
+        // Skiff also puts it into the status, so that the StatefulSet controller can tell a stuck
+        // pod from a slow pod.
         let message = match &self.observed.setup_failure {
             Some(failure) if messages::lacks_configuration(&failure.message) => {
                 failure.message.clone()
@@ -556,9 +585,10 @@ impl StatusBuilder<'_> {
         waiting_state(reason, message)
     }
 
-    /// The waiting state for a failure. `image` is the container's; `None` for a
-    /// volume's.
+    /// Returns the `waiting` state of a container whose start has failed. `image` is the
+    /// container's image, or `None` if the failure concerns the image of a volume.
     fn state_after_failure(&self, image: Option<&str>, failure: &Failure) -> ContainerState {
+        // A failed pull shows its own error for a short time, and then shows the back-off.
         let error_shown_until = waits_until(failure.at, PULL_ERROR_SHOWN, self.now);
         if is_pull(failure) && error_shown_until.is_none() {
             let Failure { reason, message, .. } = failure;
@@ -568,8 +598,9 @@ impl StatusBuilder<'_> {
         waiting_state(failure.reason, failure.message.clone())
     }
 
-    /// The reason why an ended container has not restarted yet; `None` if it will not,
-    /// or restarts at once.
+    /// Returns the `waiting` state that explains why an exited container has not restarted yet.
+    /// Returns `None` if the container must show as terminated instead, because it will not
+    /// restart, or because it restarts at once.
     fn state_before_restart(
         &self,
         container: &Container,
@@ -616,7 +647,8 @@ impl StatusBuilder<'_> {
     }
 }
 
-/// Begins the message of a container that waits for `image`; `None` stands for a volume's.
+/// Returns the message about a back-off before the next pull of `image`. If `image` is `None`, the
+/// message is about the image of a volume.
 pub(super) fn pull_back_off_message(image: Option<&str>) -> String {
     match image {
         Some(image) => format!("Back-off pulling image \"{image}\""),
@@ -624,6 +656,7 @@ pub(super) fn pull_back_off_message(image: Option<&str>) -> String {
     }
 }
 
+/// The status, reason and message of a pod condition, without its type and its times.
 #[derive(Clone)]
 struct ConditionState {
     is_true: bool,
@@ -636,7 +669,8 @@ impl ConditionState {
         Self { is_true: true, reason: None, message: String::new() }
     }
 
-    /// Holds unless there are `containers` with this status.
+    /// Returns a true state if `containers` is empty. Otherwise the state is false, and its message
+    /// lists these containers as having `status`, such as "unready".
     fn true_unless_waiting_for(reason: &'static str, status: &str, containers: &[&str]) -> Self {
         if containers.is_empty() {
             return Self::true_without_reason();

@@ -1,4 +1,4 @@
-//! Tests of pod statuses for given containers.
+//! Tests of the pod status that is computed from the observed containers.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ fn status_json(spec: Value, observed: &Observed) -> Value {
         .unwrap()
 }
 
-/// The phase and the initials of all true conditions.
+/// Returns the pod's phase, followed by the types of all conditions that are true.
 fn phase_and_true_conditions(status: &Value) -> String {
     let true_conditions = status["conditions"]
         .as_array()
@@ -395,7 +395,7 @@ fn results_of_removed_containers_are_kept() {
     assert_eq!(whole.phase.as_deref(), Some("Failed"));
     let mut known = pod(spec());
     known.status = Some(whole.clone());
-    // A user removed the containers.
+    // A user has removed the containers from the runtime, so only the API knows their results.
     let left = compute(&known, &Observed::default(), &[], at(2000));
     assert_eq!(left.container_statuses, whole.container_statuses);
     assert_eq!(left.init_container_statuses, whole.init_container_statuses);
@@ -431,7 +431,7 @@ fn evictions_set_a_condition_and_survive_a_restart() {
         reported(&observed_with_sandbox(vec![container("a", 0, RUNNING)])),
         ("Running".into(), None, None)
     );
-    // After a restart the agent does not know the deadline.
+    // After a restart, the agent no longer knows the deadline of the shutdown.
     let until = Some(at(2000));
     let shut_down = Observed {
         disruption: Some(Disruption::Shutdown { until }),

@@ -10,7 +10,7 @@ use crate::runtime::fake::FakeRuntime;
 const OTHER: &str = "/api/v1/namespaces/ns/pods/other";
 const NODE: &str = "/api/v1/nodes/n1";
 
-/// A container `name` that requests `cpu`; the node has four CPUs.
+/// Returns a pod spec with one container `name` that requests `cpu`. The test node has four CPUs.
 fn spec_requesting_cpu(name: &str, cpu: &str) -> Value {
     let mut spec = one_container_spec();
     spec["containers"][0]["name"] = json!(name);
@@ -41,7 +41,7 @@ async fn pods_that_do_not_fit_fail_with_a_reason() {
     );
     assert_eq!(other["status"]["containerStatuses"], Value::Null);
     node.wait_for_event("OutOfcpu").await;
-    // The refused pod does not use resources.
+    // The rejected pod uses no resources, so a small pod still fits.
     node.apply_pod("small", spec_requesting_cpu("c", "1"));
     node.wait_for_object("/api/v1/namespaces/ns/pods/small", "Ready", is_ready).await;
     node.stop_agent().await;
@@ -50,7 +50,7 @@ async fn pods_that_do_not_fit_fail_with_a_reason() {
 #[tokio::test]
 async fn critical_pods_preempt_others() {
     let mut node = nearly_full_node().await;
-    // Preempted pods end slowly, but their resources count as free.
+    // The preempted pod stops slowly, but its resources count as free at once.
     node.runtime.slow_stops(Duration::from_secs(2));
     let mut critical = spec_requesting_cpu("b", "2");
     critical["priority"] = json!(2_000_000_000);
@@ -67,7 +67,7 @@ async fn critical_pods_preempt_others() {
     node.wait_for_event("Preempting").await;
     node.wait_for_container_count(2).await;
 
-    // A less important pod preempts none; its refusal names the missing resource.
+    // A pod that is not critical preempts no other pod. Its status tells which resource is missing.
     let late = "/api/v1/namespaces/ns/pods/late";
     let mut spec = spec_requesting_cpu("c", "3");
     spec["priority"] = json!(1_999_999_999);
@@ -80,7 +80,7 @@ async fn critical_pods_preempt_others() {
 #[tokio::test]
 async fn resources_of_terminal_and_deleted_pods_are_free() {
     let mut node = nearly_full_node().await;
-    // Its containers end slowly.
+    // The containers of the deleted pod take a long time to stop.
     node.runtime.slow_stops(Duration::from_secs(3600));
     node.api.remove(POD);
     node.apply_pod("other", spec_requesting_cpu("b", "3"));
@@ -103,8 +103,8 @@ async fn resources_of_terminal_and_deleted_pods_are_free() {
 async fn running_pods_are_adopted_before_new_ones_are_admitted() {
     let mut node = nearly_full_node().await;
     node.stop_agent().await;
-    // Meanwhile another pod arrives, which precedes it in the list, and the node no
-    // longer matches the running pod's selector.
+    // While the agent is stopped, a new pod arrives that comes before the running pod in the list.
+    // Also, the node no longer matches the running pod's `nodeSelector`.
     let mut pod = node.api.get(POD).unwrap();
     pod["spec"]["nodeSelector"] = json!({"disk": "ssd"});
     node.api.put(POD, pod);

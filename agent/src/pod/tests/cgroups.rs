@@ -1,4 +1,4 @@
-//! Tests of pod-level limits.
+//! Tests of pod-level limits and of the cgroups that enforce them.
 
 use super::*;
 use crate::cgroup::PodCgroups as _;
@@ -23,7 +23,7 @@ async fn pods_with_pod_level_limits_have_a_cgroup() {
     let expected =
         Limits { cpu_shares: Some(2), memory_bytes: Some(64 << 20), ..Limits::default() };
     assert_eq!(node.cgroups.limits("uid-p"), Some(expected));
-    // The next agent neither changes the cgroup nor restarts containers.
+    // After a restart, the agent neither changes the cgroup nor restarts the containers.
     let before = node.latest_container("a").await.id;
     node.stop_agent().await;
     node.cgroups.fail(Some("nobody asks"));
@@ -42,7 +42,7 @@ async fn a_limit_without_its_controller_is_reported_and_is_no_resize() {
     node.wait_for_pod("Ready", is_ready).await;
     node.wait_for_event("LimitNotEnforced").await;
     node.stop_agent().await;
-    // Docker discards the limit.
+    // Without the memory controller, Docker discards the memory limit. Simulate this.
     let app = node.latest_container("a").await;
     let discarded = Limits { memory_bytes: None, ..app.limits };
     assert_eq!(discarded.to_string(), "cpu limit none, cpu shares 2, memory limit none");

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{POD, TestNode, find_condition, is_ready, node_with_fake_runtime, one_container_spec};
 use crate::runtime::fake::FakeRuntime;
 
-/// Changes the pod's object as a user would.
+/// Changes the pod `p` in the API as a user would, which also increases its generation.
 fn edit_pod(node: &TestNode<FakeRuntime>, change: impl FnOnce(&mut Value)) {
     let mut pod = node.api.get(POD).unwrap();
     change(&mut pod);
@@ -29,7 +29,7 @@ async fn ephemeral_containers_run_once() {
     node.wait_for_pod("running", |pod| state(pod, 0)["running"].is_object()).await;
     let ephemeral = node.latest_container("d").await;
     assert_eq!(node.runtime.spec(&ephemeral.id).unwrap().pid, format!("container:{target}"));
-    // A missing target is reported and retried.
+    // If the target container does not exist, the agent reports this and retries.
     edit_pod(&node, |pod| {
         pod["spec"]["ephemeralContainers"] = json!([debug("d", "a"), debug("e", "none")]);
     });
@@ -62,7 +62,7 @@ async fn a_refused_pod_fails_and_starts_nothing() {
     );
     node.wait_for_event("SysctlForbidden").await;
     assert!(node.containers().await.is_empty());
-    // Later status updates, also of the next agent, change nothing.
+    // Later status updates add no container statuses, not even after a restart of the agent.
     for generation in [2, 3] {
         edit_pod(&node, |pod| pod["metadata"]["generation"] = json!(generation - 1));
         let pod = node
@@ -101,7 +101,8 @@ async fn a_resize_changes_the_running_container() {
     assert_eq!((after.id, after.limits.cpu_quota_us), (before.id.clone(), Some(200_000)));
     node.wait_for_event("ResizeCompleted").await;
 
-    // More than the node has: the resize waits, and the pod keeps its resources.
+    // Request more CPU than the node has. The resize stays pending, and the pod keeps its
+    // resources.
     resize("9");
     let pod = node
         .wait_for_pod("refused", |pod| find_condition(pod, "PodResizePending")["status"] == "True")
@@ -110,7 +111,7 @@ async fn a_resize_changes_the_running_container() {
     assert!(has_cpu(&pod, "2"), "{pod:#}");
     assert_eq!(node.latest_container("a").await.limits.cpu_quota_us, Some(200_000));
 
-    // Resources that fit again, on a runtime that fails at first.
+    // Request resources that fit again, while the runtime fails to apply them at first.
     node.runtime.fail_updates(Some("device or resource busy"));
     resize("3");
     let pod = node
@@ -141,7 +142,8 @@ async fn memory_limits_never_fall_below_usage() {
     let resize = |memory: &str| {
         edit_pod(&node, |pod| pod["spec"]["containers"][0]["resources"] = resources_with(memory));
     };
-    // Below the runtime's minimum, which is checked later.
+    // This limit is also below the runtime's minimum, but the comparison with the usage comes
+    // first.
     resize("10Ki");
     let pod = node
         .wait_for_pod("failed", |pod| {
@@ -201,7 +203,7 @@ async fn the_resize_policy_may_restart_containers() {
     node.wait_for_pod("restarted", |pod| restarts(pod) == 1 && is_ready(pod)).await;
     assert_eq!(node.latest_container("a").await.limits.memory_bytes, Some(128 << 20));
 
-    // A request changes no limit, and still is not applied before the restart.
+    // A new memory request changes no limit, but it too takes effect only after a restart.
     node.runtime.slow_stops(Duration::from_millis(300));
     edit_pod(&node, |pod| {
         pod["spec"]["containers"][0]["resources"]["requests"] = json!({"memory": "32Mi"});
@@ -231,7 +233,7 @@ async fn image_volumes_contain_the_images_files() {
     );
     let mut later = node.api.get(POD).unwrap();
     node.runtime.add_image("tool:1");
-    // A corrected image name is a new pod.
+    // Now that the image exists, create a second pod that uses it.
     later["metadata"] = json!({"name": "q", "namespace": "ns", "uid": "uid-q", "generation": 1});
     later["status"] = Value::Null;
     let path = "/api/v1/namespaces/ns/pods/q";
@@ -244,7 +246,7 @@ async fn image_volumes_contain_the_images_files() {
     let mounts = node.runtime.spec(&container.unwrap().id).unwrap().mounts;
     let tool = mounts.iter().find(|mount| mount.target == "/tool").unwrap();
     assert!(tool.read_only);
-    // The images of the fake hold one file with their name in it.
+    // Each image of the fake runtime contains one file, whose content is the image's name.
     let file = std::path::Path::new(&tool.source).join("pause");
     assert_eq!(std::fs::read_to_string(file).unwrap(), "sha256:tool:1");
     node.stop_agent().await;
@@ -257,7 +259,7 @@ async fn unmounted_image_volumes_are_not_pulled() {
     spec["volumes"] = json!([{"name": "v", "image": {"reference": "tool:1"}}]);
     node.apply_pod("p", spec);
     node.wait_for_pod("Ready", is_ready).await;
-    // An ephemeral container mounts it.
+    // Add an ephemeral container that mounts the image volume.
     node.runtime.add_image("tool:1");
     edit_pod(&node, |pod| {
         pod["spec"]["ephemeralContainers"] = json!([{

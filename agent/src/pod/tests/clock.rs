@@ -1,11 +1,11 @@
-//! Pods on a machine whose clock jumps.
+//! Tests of pods on a machine whose clock jumps forwards or backwards.
 
 use super::*;
 
 #[tokio::test]
 async fn tokens_and_deadlines_follow_the_wall_clock() {
     const TOKEN: &str = "/api/v1/namespaces/ns/serviceaccounts/default/token";
-    // The token's volume is a mount.
+    // The test needs root, because the agent mounts a file system for the token's volume.
     if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
         return;
     }

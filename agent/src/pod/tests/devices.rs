@@ -1,4 +1,4 @@
-//! Tests of pods with GPUs, built in or of a device plug-in.
+//! Tests of pods that use GPUs, through Skiff's built-in support or through a device plug-in.
 
 use serde_json::{Value, json};
 
@@ -33,7 +33,8 @@ fn with_container_name(mut spec: Value, name: &str) -> Value {
     spec
 }
 
-/// The devices of a container, and its environment variable for visible GPUs.
+/// Returns the IDs of a container's devices, and the value of its variable
+/// `NVIDIA_VISIBLE_DEVICES`.
 async fn assigned_devices(node: &TestNode<FakeRuntime>, container: &str) -> (Vec<String>, String) {
     let spec = node.runtime.spec(&node.latest_container(container).await.id).unwrap();
     let visible_gpus =
@@ -52,7 +53,8 @@ async fn each_gpu_is_assigned_to_one_pod() {
     node.wait_for_object(OTHER, "the other is Ready", is_ready).await;
     assert_eq!(assigned_devices(&node, "b").await.0, ["GPU-b"]);
 
-    // A pod that bypassed the scheduler; and a pod without a request sees no GPU.
+    // A third pod bypasses the scheduler, and is rejected because no GPU is left. A pod that
+    // requests no GPU sees none.
     let late = "/api/v1/namespaces/ns/pods/late";
     node.apply_pod("late", spec_requesting_gpus(1));
     let late =
@@ -65,7 +67,7 @@ async fn each_gpu_is_assigned_to_one_pod() {
     node.wait_for_object("/api/v1/namespaces/ns/pods/plain", "Ready", is_ready).await;
     assert_eq!(assigned_devices(&node, "c").await, (vec![], "void".into()));
 
-    // A restarted container keeps its GPU, also with a restarted agent.
+    // A restarted container keeps its GPU, even if the agent has restarted too.
     node.stop_agent().await;
     node.start_agent();
     node.runtime.exit(&node.latest_container("a").await.id, 1);
@@ -88,7 +90,7 @@ async fn gpus_of_ended_and_deleted_pods_are_released() {
     node.wait_for_phase("Succeeded").await;
     node.apply_pod("other", with_container_name(spec_requesting_gpus(2), "b"));
     node.wait_for_object(OTHER, "the other is Ready", is_ready).await;
-    // The next agent does not assign GPUs to the ended pod.
+    // After a restart, the agent does not assign GPUs to the pod that has finished.
     node.stop_agent().await;
     node.start_agent();
     node.api.remove(OTHER);
@@ -120,7 +122,7 @@ async fn a_plugin_takes_over_the_gpus_and_its_assignments_outlive_restarts() {
     let refused = |pod: &Value| pod["status"]["reason"] == "UnexpectedAdmissionError";
     node.wait_for_object("/api/v1/namespaces/ns/pods/late", "refused", refused).await;
 
-    // The next agent waits for the plug-in, and knows the devices that are taken.
+    // After a restart, the agent waits for the plug-in, and still knows which devices are in use.
     node.stop_agent().await;
     node.runtime.exit(&node.latest_container("a").await.id, 1);
     node.apply_pod("next", with_container_name(spec_requesting_gpus(1), "c"));

@@ -1,5 +1,5 @@
-//! Tests with a Docker that hangs or fails, simulated by a proxy in front of its
-//! socket.
+//! Tests with a Docker daemon that hangs or fails. A proxy in front of Docker's socket simulates
+//! these faults.
 
 use skiff_test_needs::{self as needs, skipped};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -12,15 +12,16 @@ const DOCKER: &str = "/var/run/docker.sock";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProxyMode {
-    /// Forwards everything.
+    /// The proxy forwards all traffic to Docker.
     Forwarding,
-    /// Forwards nothing.
+    /// The proxy keeps connections open, but forwards no traffic.
     Hanging,
-    /// Closes open connections and answers new requests with status 500.
+    /// The proxy closes open connections, and responds to new requests with status 500.
     Failing,
 }
 
-/// Copies bytes while Docker is available.
+/// Copies bytes from one side of a connection to the other. Pauses while the proxy is `Hanging`,
+/// and stops if it is `Failing`.
 async fn forward_bytes(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -28,18 +29,18 @@ async fn forward_bytes(
 ) {
     let mut buffer = [0; 8192];
     while let Ok(read) = from.read(&mut buffer).await {
-        // The proxy stops when the test ends.
+        // The wait fails when the test ends and drops the sender, which stops the forwarding.
         let mode = mode.wait_for(|mode| *mode != ProxyMode::Hanging).await.map(|mode| *mode);
         let is_forwarding = matches!(mode, Ok(ProxyMode::Forwarding));
         if read == 0 || !is_forwarding || to.write_all(&buffer[..read]).await.is_err() {
             break;
         }
     }
-    // The other side may have disconnected.
+    // Ignore errors, because the other side may already have disconnected.
     let _ = to.shutdown().await;
 }
 
-/// Answers one request with an error.
+/// Responds to one request with HTTP status 500.
 async fn respond_with_error(mut client: UnixStream) {
     let body = r#"{"message":"the disk is on fire"}"#;
     let response = format!(
@@ -47,12 +48,12 @@ async fn respond_with_error(mut client: UnixStream) {
          Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
         body.len()
     );
-    // The client may have disconnected.
+    // Ignore errors, because the client may already have disconnected.
     let _ = client.read(&mut [0; 8192]).await;
     let _ = client.write_all(response.as_bytes()).await;
 }
 
-/// Starts the proxy, and returns a sender that changes its behaviour.
+/// Starts the proxy on this socket. Returns the proxy's task, and a sender that switches its mode.
 fn start_docker_proxy(socket: &std::path::Path) -> (JoinSet<()>, watch::Sender<ProxyMode>) {
     let (switch, mode) = watch::channel(ProxyMode::Forwarding);
     let listener = UnixListener::bind(socket).unwrap();
@@ -74,7 +75,8 @@ fn start_docker_proxy(socket: &std::path::Path) -> (JoinSet<()>, watch::Sender<P
     (tasks, switch)
 }
 
-/// A node behind the proxy with one running pod; `None` without Docker.
+/// Starts a node that reaches Docker through the proxy, and runs one pod on it. Returns `None` if
+/// the test is skipped because Docker is missing.
 async fn node_behind_proxy(
     dir: &tempfile::TempDir,
 ) -> Option<(TestNode<Docker>, JoinSet<()>, watch::Sender<ProxyMode>)> {
@@ -97,7 +99,7 @@ fn pause_pod_spec() -> Value {
 
 const OTHER: &str = "/api/v1/namespaces/ns/pods/other";
 
-/// Checks that both pods run without restarts, and removes them.
+/// Checks that both pods run and that no container was created twice. Then deletes the pods.
 async fn assert_recovered_and_clean_up(mut node: TestNode<Docker>) {
     node.wait_for_object(OTHER, "the other is Ready", is_ready).await;
     let containers = node.containers().await;

@@ -1,4 +1,4 @@
-//! Tests of the life cycle of a driver's volume, with a fake driver.
+//! Tests of the life cycle of a volume that a driver provides. They use a fake driver.
 
 use std::sync::Mutex;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::error::StepError;
 use crate::volume::driver::{Driver, MountedVolume, SetUpRequest, VolumeLocation, VolumeSource};
 
-/// Serves inline `csi` volumes as plain directories.
+/// A fake volume driver that provides inline `csi` volumes as plain directories.
 #[derive(Default)]
 pub(super) struct FakeDriver {
     calls: Mutex<Vec<&'static str>>,

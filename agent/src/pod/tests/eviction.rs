@@ -1,4 +1,4 @@
-//! Tests of evictions.
+//! Tests of evictions because of resource pressure or disk limits.
 
 use super::*;
 use crate::config::thresholds::Signal;
@@ -6,7 +6,7 @@ use crate::node::Shortage;
 
 const OTHER: &str = "/api/v1/namespaces/ns/pods/other";
 
-/// Starts or ends memory pressure on the node.
+/// Switches memory pressure on the node on or off.
 fn set_memory_pressure(node: &TestNode<FakeRuntime>, has_pressure: bool) {
     let shortage =
         Shortage { signal: Signal::Memory, least: 2 << 20, left: 1 << 20, is_hard: true };
@@ -14,7 +14,7 @@ fn set_memory_pressure(node: &TestNode<FakeRuntime>, has_pressure: bool) {
     node.pressures.send_replace(Pressures { memory: has_pressure, urgent, ..Pressures::default() });
 }
 
-/// Runs the pod `p` with 1 MiB of ephemeral storage.
+/// Runs the pod `p` with a limit of 1 MiB for ephemeral storage.
 async fn run_pod_with_storage_limit(node: &TestNode<FakeRuntime>) {
     let mut spec = one_container_spec();
     spec["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
@@ -58,7 +58,7 @@ async fn the_pod_that_exceeds_its_request_most_is_evicted() {
     let other = node.api.get(OTHER).unwrap();
     assert_eq!(other["status"]["phase"], "Running", "{other:#}");
 
-    // A new pod without requests is refused meanwhile.
+    // While the memory pressure lasts, a new pod without resource requests is rejected.
     node.apply_pod("late", one_container_spec());
     let late = "/api/v1/namespaces/ns/pods/late";
     let late =
@@ -69,7 +69,7 @@ async fn the_pod_that_exceeds_its_request_most_is_evicted() {
         "Pod was rejected: The node had condition: [MemoryPressure]. "
     );
 
-    // The next agent keeps the result, and the object can be deleted.
+    // The evicted pod can still be deleted after a restart of the agent.
     set_memory_pressure(&node, false);
     node.stop_agent().await;
     node.start_agent();
@@ -125,7 +125,7 @@ async fn evictions_free_disk_space_without_the_api() {
     node.api.set_down(true);
     let shortage =
         Shortage { signal: Signal::Nodefs, least: 2 << 20, left: 1 << 20, is_hard: true };
-    // Repeated with each heartbeat during a shortage.
+    // During a real shortage, the pressure is reported again with each heartbeat.
     while file.exists() {
         node.pressures.send_replace(Pressures {
             disk: true,
@@ -227,7 +227,8 @@ async fn a_slow_disk_is_measured_again_and_delays_no_eviction() {
     let mut node = node_with_fake_runtime().await;
     node.runtime.slow_disk_use(Duration::from_secs(100));
     run_pod_with_storage_limit(&node).await;
-    // The first pass takes 200 s for sandbox and container; the second begins 120 s later.
+    // The first measurement of the sandbox and the container takes 200 s. The second measurement
+    // begins 120 s later.
     tokio::time::sleep(Duration::from_secs(350)).await;
     assert_eq!(node.runtime.calls().iter().filter(|call| call.starts_with("disk_use")).count(), 3);
     set_memory_pressure(&node, true);
@@ -286,7 +287,7 @@ async fn a_late_measurement_of_an_ended_pod_evicts_no_other() {
         let used = crate::runtime::DiskUse { layer_bytes: 2 << 20, log_bytes: 0 };
         node.runtime.set_disk_use(&container.id, used);
     }
-    pause(195).await; // The verdict on p comes at 215 s.
+    pause(195).await; // The measurement of p is complete at 215 s.
     set_memory_pressure(&node, true);
     node.wait_for_phase("Failed").await;
     set_memory_pressure(&node, false);
@@ -298,7 +299,7 @@ async fn a_late_measurement_of_an_ended_pod_evicts_no_other() {
     pause(10).await;
     let stop = format!("stop {}", node.latest_container("c").await.id);
     node.runtime.slow_stops(Duration::from_secs(25));
-    set_memory_pressure(&node, true); // b goes, with 31 s of patience.
+    set_memory_pressure(&node, true); // This evicts b. The evictor waits up to 31 s for it.
     pause(15).await;
     set_memory_pressure(&node, true);
     pause(2).await;
@@ -306,7 +307,8 @@ async fn a_late_measurement_of_an_ended_pod_evicts_no_other() {
     node.stop_agent().await;
 }
 
-/// Returns whether a shortage evicts a bystander, and the number of full volumes that are left.
+/// Runs pods whose volumes exceed their limits, and then causes a shortage while the API is down.
+/// Returns whether an unrelated pod was evicted, and the number of full volumes that are left.
 async fn overfill_volumes_without_api(names: &[&str], signal: Signal) -> (bool, usize) {
     let pause = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
     let mut node = node_with_fake_runtime().await;

@@ -1,4 +1,4 @@
-//! Tests of faults and of interference by other clients and users.
+//! Tests of how pod workers handle faults, and changes that other clients or users make.
 
 use super::*;
 
@@ -7,7 +7,7 @@ async fn statuses_changed_by_others_are_written_again() {
     let mut node = node_with_fake_runtime().await;
     node.apply_pod("p", one_container_spec());
     let mut pod = node.wait_for_pod("Ready", is_ready).await;
-    // As controllers do while a node is silent.
+    // Set the pod to not ready, as controllers do when a node stops sending heartbeats.
     for condition in pod["status"]["conditions"].as_array_mut().unwrap() {
         if condition["type"] == "Ready" {
             condition["status"] = json!("False");
@@ -41,8 +41,8 @@ async fn no_step_is_planned_while_the_runtime_is_down() {
     node.wait_for_pod("Ready", is_ready).await;
     let app = node.latest_container("a").await;
     let sandbox = node.latest_container(labels::SANDBOX).await;
-    // A probe requests the end of a container that no longer exists, nor does the
-    // sandbox that the next one would join.
+    // The failing probe asks for the container to be killed. But the container has already exited,
+    // and so has the sandbox that its replacement would join.
     node.runtime.set_down(true);
     drop(served);
     node.runtime.exit(&app.id, 137);
@@ -74,7 +74,8 @@ async fn probes_do_not_fail_while_the_runtime_is_down() {
     node.runtime.set_down(true);
     node.wait_for_event("Unhealthy").await;
     node.runtime.set_down(false);
-    // Probes that cannot run do not count; later ones do.
+    // A probe that cannot run does not count as a failure. Once the runtime is back, failed probes
+    // count again.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(node.latest_container("a").await.id, before.id);
     assert!(node.containers().await.iter().all(crate::runtime::Container::is_running));
@@ -213,7 +214,8 @@ async fn removed_containers_of_finished_pods_do_not_run_again() {
     node.runtime.exit(&first.id, 3);
     node.wait_for_pod("a has ended", ended(0)).await;
     node.runtime.remove(&first.id).await.unwrap();
-    // A restarted agent knows of it only through the API.
+    // After a restart, the agent knows about the removed container only from the pod's status in
+    // the API.
     node.stop_agent().await;
     node.start_agent();
     node.runtime.exit(&node.latest_container("b").await.id, 0);
@@ -230,7 +232,7 @@ async fn the_final_status_is_reported_before_the_clean_up() {
     let mut node = node_with_fake_runtime().await;
     node.apply_pod("p", one_container_spec());
     let mut pod = node.wait_for_pod("Ready", is_ready).await;
-    // The finalizer waits for the final status, as a Job does.
+    // A Job's finalizer keeps the Pod object until the Job has seen the final status.
     pod["metadata"]["finalizers"] = json!(["batch.kubernetes.io/job-tracking"]);
     node.api.put(POD, pod);
     node.delete_pod("p").await;
@@ -249,7 +251,7 @@ async fn a_renamed_node_stops_old_pods_before_removing_their_files() {
     node.apply_pod("p", one_container_spec());
     node.wait_for_pod("Ready", is_ready).await;
     node.stop_agent().await;
-    // Under the new name the node has no such pod.
+    // The API has no such pod for the node's new name.
     node.api.remove(POD);
     node.name = "n2";
     node.start_agent();

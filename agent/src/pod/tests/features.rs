@@ -1,4 +1,5 @@
-//! Tests of single fields in a pod's spec.
+//! Tests of individual fields of a pod's spec, such as `runtimeClassName` and
+//! `activeDeadlineSeconds`.
 
 use super::*;
 
@@ -103,7 +104,8 @@ async fn the_status_shows_the_containers_user() {
     let merged = json!({"uid": 1000, "gid": 3000, "supplementalGroups": [3000, 50000, 60000]});
     assert_eq!(user(&other), merged);
 
-    // The first reported user stays, even if the process changes its user.
+    // The status keeps the user that was reported first, even if the process later changes its
+    // user.
     let first_user = json!({"uid": 5, "gid": 5, "supplementalGroups": [5]});
     node.stop_agent().await;
     let mut edited = node.api.get(POD).unwrap();

@@ -85,7 +85,7 @@ async fn a_restarted_agent_adopts_and_writes_nothing() {
     let before = node.containers().await;
     let writes = node.api.status_writes();
     node.start_agent();
-    // Only the network is checked again.
+    // The restarted agent only connects the pod to the network again. Wait for that call.
     while node.network.attached.load(Ordering::Relaxed) < 2 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -95,7 +95,7 @@ async fn a_restarted_agent_adopts_and_writes_nothing() {
     };
     assert_eq!(ids(&before), ids(&node.containers().await));
     assert_eq!(node.api.status_writes(), writes, "{:#}", node.api.get(POD).unwrap());
-    // The restart count continues.
+    // The restarted agent continues the container's restart count.
     node.runtime.exit(&node.latest_container("a").await.id, 1);
     let backing_off = |pod: &Value| {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "CrashLoopBackOff"
@@ -251,7 +251,8 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
     }
     let docker = Arc::new(Docker::new("/var/run/docker.sock"));
     let mut node = TestNode::new(docker).await;
-    // The sandbox's program is the application: it waits for SIGTERM.
+    // The test uses the sandbox image as its application, because that binary simply waits for
+    // SIGTERM.
     let image = sandbox_image::name();
     let began = std::time::Instant::now();
     for index in 0..PODS {
@@ -282,7 +283,8 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
     assert_eq!(containers.len(), 2 * PODS);
     eprintln!("{PODS} pods on Docker in {took:?}");
 
-    // After a kill by a user it restarts, and the pod shows the reason.
+    // If a user kills a container, the container restarts, and the pod's status shows its exit
+    // code.
     let victim =
         containers.iter().find(|container| container.label(labels::CONTAINER) == "a").unwrap();
     let path = format!("/api/v1/namespaces/ns/pods/{}", victim.label(labels::POD_NAME));

@@ -1,5 +1,5 @@
-//! Integration tests of manager and workers, with a fake API and with the fake runtime
-//! or Docker.
+//! Integration tests of the pod manager and the pod workers. They use a fake API server, and either
+//! the fake container runtime or real Docker.
 
 mod admission;
 mod cgroups;
@@ -57,14 +57,14 @@ use crate::runtime::{Runtime, labels, sandbox_image};
 use crate::shutdown::Shutdown;
 use crate::shutdown::fake_logind::FakeLogind;
 
-/// Fake network that only assigns addresses.
+/// A fake pod network that gives every pod the same IP address, and counts the calls.
 #[derive(Default)]
 struct FakeNetwork {
     attached: AtomicUsize,
     detached: AtomicUsize,
-    /// Number of attachments that will panic.
+    /// The number of upcoming calls of `attach` that will panic.
     panics: AtomicUsize,
-    /// Whether attachments fail.
+    /// Whether calls of `attach` return an error.
     fails: AtomicBool,
 }
 
@@ -94,25 +94,25 @@ impl Network for FakeNetwork {
     }
 }
 
-/// A node whose agent can be stopped and started.
+/// A simulated node for tests, whose agent can be stopped and started again.
 struct TestNode<R> {
     api: FakeApi,
     runtime: Arc<R>,
     network: Arc<FakeNetwork>,
     driver: Arc<drivers::FakeDriver>,
     cgroups: Arc<cgroup::FakeCgroups>,
-    /// Limit of processes per pod.
+    /// The maximum number of processes per pod.
     pod_pids: Option<i64>,
-    /// Resource pressure of the node.
+    /// Tells the agent which resources the node is short of.
     pressures: watch::Sender<Pressures>,
-    /// Labels and taints of the Node.
+    /// Tells the agent the labels and taints of the Node.
     facts: watch::Sender<NodeFacts>,
     runtime_hangs: watch::Sender<bool>,
-    /// Grace periods for a machine shutdown.
+    /// The grace periods that pods get when the machine shuts down.
     shutdown_grace: GracePeriods,
-    /// Largest grace period for evictions by a soft threshold.
+    /// The longest grace period, in seconds, for a pod that is evicted because of a soft threshold.
     soft_pod_grace: i64,
-    /// Address of a D-Bus without logind.
+    /// The address of a D-Bus on which no logind runs. It is used if `logind` is `None`.
     bus_address: Option<String>,
     logind: Option<FakeLogind>,
     offers: Offers,
@@ -124,7 +124,7 @@ struct TestNode<R> {
 const POD: &str = "/api/v1/namespaces/ns/pods/p";
 
 impl<R> Drop for TestNode<R> {
-    /// Unmounts the volumes of pods that still run.
+    /// Removes the node's directory, and unmounts the volumes of pods that are still running.
     fn drop(&mut self) {
         let _ = crate::volume::mounts::unmount_and_remove_tree(self.dir.path());
     }
@@ -203,7 +203,8 @@ impl<R: Runtime> TestNode<R> {
         let shutdown =
             Shutdown::new(&self.config(), workers.clone(), recorder.clone(), shutdown_tx);
         let bus = self.logind.as_ref().map(|logind| &logind.address).or(self.bus_address.as_ref());
-        // Never uses the machine's own bus.
+        // The fallback is a path that does not exist, so that a test never uses the machine's real
+        // D-Bus.
         let shutdown = shutdown.on_bus(bus.map_or("unix:path=/nonexistent", String::as_str));
         tasks.spawn(shutdown.run(cancel.clone()));
         let devices = Arc::new(Devices::open(&self.config(), self.offers.clone()));
@@ -239,7 +240,7 @@ impl<R: Runtime> TestNode<R> {
             metrics: Metrics::new().unwrap(),
         });
         let (runtime_tx, _) = watch::channel(None);
-        // Static pods are enabled if the test created their directory.
+        // Static pods are enabled only if the test has created their directory.
         let manifests = Some(self.static_dir()).filter(|dir| dir.exists());
         let manifests = manifests.map(|dir| ManifestDir::open(&dir, "n1").unwrap());
         let manager = Manager::new(ctx, workers, runtime_tx, Arc::default(), cancel.clone());
@@ -268,19 +269,22 @@ impl<R: Runtime> TestNode<R> {
         pods.delete(name, &Default::default()).await.unwrap();
     }
 
-    /// Waits until the pod's object satisfies `wanted`.
+    /// Waits until the pod `p` in the API satisfies `wanted`, and returns the pod. `what` describes
+    /// the wait in the failure message.
     async fn wait_for_pod(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         self.wait_for_object(POD, what, wanted).await
     }
 
-    /// Waits until the object at a path satisfies `wanted`.
+    /// Waits until the object at this URL path satisfies `wanted`, and returns the object. A
+    /// missing object is `null`.
     async fn wait_for_object(
         &self,
         path: &str,
         what: &str,
         wanted: impl Fn(&Value) -> bool,
     ) -> Value {
-        // Real time, because workers plan by the wall clock even if Tokio's is paused.
+        // The timeout uses real time, because the workers plan by the wall clock even if Tokio's
+        // clock is paused.
         let began = std::time::Instant::now();
         loop {
             let pod = self.api.get(path).unwrap_or_default();
@@ -308,7 +312,7 @@ impl<R: Runtime> TestNode<R> {
         self.wait_for_container_count(0).await;
     }
 
-    /// Waits for this number of containers, including sandboxes.
+    /// Waits until the node has exactly this number of containers, including sandboxes.
     async fn wait_for_container_count(&self, count: usize) {
         for _ in 0..max_polls() {
             if self.containers().await.len() == count {
@@ -319,6 +323,7 @@ impl<R: Runtime> TestNode<R> {
         panic!("not {count} containers: {:?}", self.containers().await);
     }
 
+    /// Returns the newest attempt of the container with this name.
     async fn latest_container(&self, name: &str) -> crate::runtime::Container {
         let mut attempts = self.containers().await;
         attempts.retain(|container| container.label(labels::CONTAINER) == name);
@@ -342,7 +347,7 @@ impl<R: Runtime> TestNode<R> {
     }
 }
 
-/// Limit of a loop that polls every five or ten milliseconds.
+/// Returns the maximum number of iterations for a loop that polls every five or ten milliseconds.
 fn max_polls() -> u128 {
     scaled(Duration::from_secs(10)).as_millis() / 5
 }
@@ -370,7 +375,8 @@ fn is_ready(pod: &Value) -> bool {
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// A node with a ready pod whose container has the liveness probe `check`.
+/// Starts a node with a ready pod, whose container has a liveness probe that runs the command
+/// `check`.
 async fn node_with_probed_pod() -> TestNode<FakeRuntime> {
     let node = node_with_fake_runtime().await;
     let probe = json!({"exec": {"command": ["check"]}, "periodSeconds": 1, "failureThreshold": 1});

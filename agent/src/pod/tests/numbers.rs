@@ -1,9 +1,10 @@
-//! Runs pods with extreme numbers in all fields. A number that makes the agent panic
-//! would do so again at every start.
+//! Runs pods that have extreme values in all numeric fields. If such a value made the agent panic,
+//! the agent would panic again after every restart.
 
 use super::*;
 
-/// Sets `value` at `path` and creates missing parents.
+/// Sets the field at `path` to `value`, and creates any missing parent fields. The parts of `path`
+/// are separated by slashes.
 fn set_at_path(spec: &mut Value, path: &str, value: Value) {
     let mut current = spec;
     for part in path.split('/') {
@@ -19,7 +20,7 @@ fn set_at_path(spec: &mut Value, path: &str, value: Value) {
     *current = value;
 }
 
-/// A pod with all numeric fields.
+/// Returns a pod spec with the probes, volumes and other parts that contain the numeric fields.
 fn full_spec() -> Value {
     let probe = || json!({"exec": {"command": ["check"]}});
     json!({
@@ -38,8 +39,8 @@ fn full_spec() -> Value {
     })
 }
 
-/// Runs a pod with `value` at `path` until its status is reported, ends its container,
-/// and deletes it.
+/// Takes a pod that has `value` at `path` through its life cycle: waits until its status is
+/// reported, makes its container exit, and deletes the pod.
 async fn run_life_cycle(node: &mut TestNode<FakeRuntime>, path: &str, value: &Value) {
     let what = format!("{path}: {value}");
     let mut spec = full_spec();

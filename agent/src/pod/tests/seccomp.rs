@@ -37,7 +37,8 @@ async fn a_sandbox_falls_back_to_dockers_filter_and_is_adopted_with_it() {
     node.stop_agent().await;
 }
 
-/// The fallback would hide a filter that never works.
+/// If the short seccomp filter fails, the sandbox falls back to Docker's filter. That would hide a
+/// short filter that never works, so this test inspects a real sandbox.
 #[tokio::test]
 async fn a_real_sandbox_runs_under_the_short_filter() {
     if skipped(needs::DOCKER) {

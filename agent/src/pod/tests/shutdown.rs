@@ -9,8 +9,8 @@ use crate::shutdown::fake_logind::FakeLogind;
 const OTHER: &str = "/api/v1/namespaces/ns/pods/other";
 const LATE: &str = "/api/v1/namespaces/ns/pods/late";
 
-/// A node whose logind delays shutdowns by at most `delay` seconds. Pods have two
-/// seconds to end, one of them for critical ones.
+/// Starts a node whose logind delays shutdowns by at most `delay` seconds. The pods have two
+/// seconds to stop, and one of these seconds is reserved for critical pods.
 async fn node_with_logind(delay: u64) -> TestNode<FakeRuntime> {
     let mut node = node_with_fake_runtime().await;
     node.stop_agent().await;
@@ -23,7 +23,7 @@ async fn node_with_logind(delay: u64) -> TestNode<FakeRuntime> {
     node
 }
 
-/// A pod that takes some time to end.
+/// Returns the spec of a pod that needs one second to stop, because of its `preStop` hook.
 fn slowly_stopping_spec() -> Value {
     let mut spec = one_container_spec();
     spec["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 1}}});
@@ -89,13 +89,13 @@ async fn pods_end_in_order_before_the_shutdown_continues() {
     let stopped = |id: &str| calls.iter().position(|call| *call == format!("stop {id}")).unwrap();
     assert!(stopped(&plain) < stopped(&critical), "{calls:?}");
 
-    // The shutdown is cancelled.
+    // Cancel the shutdown. The node then accepts pods again.
     logind(&node).prepare_for_shutdown(false).await;
     logind(&node).until_locks(1).await;
     node.apply_pod("again", one_container_spec());
     node.wait_for_object("/api/v1/namespaces/ns/pods/again", "pods come again", is_ready).await;
 
-    // After another start, as after a boot, they stay ended.
+    // The terminated pods do not run again when the agent restarts, as it would after a boot.
     node.stop_agent().await;
     logind(&node).until_locks(0).await;
     node.start_agent();
@@ -157,7 +157,7 @@ async fn pods_run_without_logind() {
     }
     let mut node = node_with_logind(60).await;
     node.stop_agent().await;
-    // The bus ends with logind; its socket file remains.
+    // Dropping the fake logind also stops its D-Bus, but the socket file remains.
     let address = logind(&node).address.clone();
     node.logind = None;
     assert!(crate::shutdown::logind::Logind::connect(Some(&address)).await.is_err());

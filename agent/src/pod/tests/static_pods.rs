@@ -1,4 +1,4 @@
-//! Tests of static pods and their mirrors.
+//! Tests of static pods and their mirror pods.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ async fn static_pods_run_independently_of_their_mirror() {
     let hash = mirror["metadata"]["annotations"]["kubernetes.io/config.mirror"].clone();
     assert_eq!(first.label(crate::runtime::labels::POD_UID), hash.as_str().unwrap());
 
-    // A deleted mirror is recreated without affecting the pod.
+    // If the mirror pod is deleted, the agent creates it again, and the static pod is not affected.
     let pods: skiff_client::Api<k8s_openapi::api::core::v1::Pod> =
         skiff_client::Api::namespaced(node.api.client(), "ns");
     pods.delete("web-n1", &Default::default()).await.unwrap();
@@ -40,7 +40,7 @@ async fn static_pods_run_independently_of_their_mirror() {
     node.wait_for_object(MIRROR, "another mirror", is_recreated).await;
     assert_eq!(node.latest_container("a").await.id, first.id);
 
-    // A restarted agent adopts the pod; a changed file is a new pod.
+    // A restarted agent adopts the static pod. An edited manifest then defines a new pod.
     node.stop_agent().await;
     node.start_agent();
     std::fs::write(&file, MANIFEST.replace("name: a", "name: b")).unwrap();
@@ -71,7 +71,7 @@ async fn mirrors_without_a_static_pod_are_removed() {
     node.stop_agent().await;
 }
 
-/// A node with a running static pod whose containers end slowly.
+/// Starts a node with a running static pod whose containers stop slowly.
 async fn node_with_slow_static_pod() -> TestNode<FakeRuntime> {
     let mut node = node_with_fake_runtime().await;
     node.stop_agent().await;
@@ -83,7 +83,8 @@ async fn node_with_slow_static_pod() -> TestNode<FakeRuntime> {
     node
 }
 
-/// Waits until another container than `old` is running.
+/// Waits until a container other than `old` is running. Fails if two of the pod's containers run at
+/// the same time.
 async fn wait_for_replacement(node: &TestNode<FakeRuntime>, old: &str) {
     for _ in 0..max_polls() {
         let containers = node.containers().await;
@@ -124,7 +125,7 @@ async fn a_changed_static_pod_waits_for_the_old_one() {
     let shows_new_pod = |pod: &Value| pod["spec"]["containers"][0]["name"] == "b" && is_ready(pod);
     node.wait_for_object(MIRROR, "the new pod's mirror", shows_new_pod).await;
 
-    // Also if it was changed while no agent was running.
+    // The new pod also waits for the old pod if the manifest was edited while no agent was running.
     let second = node.latest_container("b").await;
     node.stop_agent().await;
     std::fs::write(&file, MANIFEST).unwrap();

@@ -7,7 +7,8 @@ use super::*;
 
 const LABELS_FILE: &str = "volumes/labels/labels";
 
-/// A pod whose last volume contains its labels.
+/// Returns a pod spec that mounts these volumes, and one more volume that contains the pod's
+/// labels.
 fn spec_with_labels_volume(mut volumes: Vec<Value>) -> Value {
     let items = json!([{"path": "labels", "fieldRef": {"fieldPath": "metadata.labels"}}]);
     volumes.push(json!({"name": "labels", "downwardAPI": {"items": items}}));
@@ -32,7 +33,7 @@ async fn wait_for_file_text(node: &TestNode<FakeRuntime>, file: &str, wanted: &s
     panic!("{file} has no {wanted:?} but {:?}", read_pod_file(node, file));
 }
 
-/// Changes a label and waits until the volumes contain it.
+/// Changes a label of the pod, and waits until the agent has updated the pod's volumes.
 async fn change_label_and_wait(node: &TestNode<FakeRuntime>, label: &str) {
     let mut pod = node.api.get(POD).unwrap();
     pod["metadata"]["labels"] = json!({"tier": label});
@@ -46,7 +47,8 @@ fn put_config_map(node: &TestNode<FakeRuntime>, value: &str) {
     node.api.put("/api/v1/namespaces/ns/configmaps/conf", map);
 }
 
-/// A claim `c` for an existing directory.
+/// Creates the claim `c`, bound to a local volume for an existing directory. Returns a pod volume
+/// that uses the claim.
 fn create_claim(node: &TestNode<FakeRuntime>, path: &Path) -> Value {
     let volume = json!({"kind": "PersistentVolume", "apiVersion": "v1", "metadata": {"name": "v"},
         "spec": {"local": {"path": path}, "claimRef": {"name": "c", "uid": "c"}}});
@@ -77,7 +79,8 @@ async fn a_restored_pod_waits_for_the_orderly_end_of_a_vanished_one() {
     assert!(
         json!(node.api.objects_under("/events/")).to_string().contains("still has the claim c")
     );
-    // The next agent sees no restore.
+    // After another restart, the agent no longer detects the restore, but the new pod must still
+    // wait.
     node.stop_agent().await;
     node.start_agent();
     let has_started = |_: &Value| node.config().pod_dir("uid-older").exists();
@@ -113,7 +116,7 @@ async fn fs_group_is_applied_once_per_pod() {
     node.wait_for_pod("Ready", is_ready).await;
     let mode = || std::fs::metadata(&key).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode() & 0o660, 0o660);
-    // As databases and ssh require.
+    // Make the file private again, as databases and ssh require for their keys.
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     change_label_and_wait(&node, "a").await;
     assert_eq!(mode(), 0o600, "the volume is in use");
@@ -121,7 +124,7 @@ async fn fs_group_is_applied_once_per_pod() {
     node.start_agent();
     change_label_and_wait(&node, "b").await;
     assert_eq!(mode(), 0o600, "the next agent knows");
-    // As with a disk, the second pod has another path to the volume.
+    // The second pod reaches the same volume through a different path, as happens with a disk.
     std::os::unix::fs::symlink(".", data.path().join("alias")).unwrap();
     create_claim(&node, &data.path().join("alias"));
     spec["securityContext"] = json!({"fsGroup": 4242});
@@ -184,14 +187,14 @@ async fn pods_restart_while_the_api_is_unavailable() {
     let sandbox = node.latest_container(labels::SANDBOX).await;
     let app = node.latest_container("a").await;
     node.api.set_down(true);
-    // As during an upgrade of Docker.
+    // Both containers exit, as happens during an upgrade of Docker.
     node.runtime.exit(&app.id, 137);
     node.runtime.exit(&sandbox.id, 137);
     for _ in 0..max_polls() {
         let current = node.latest_container("a").await;
         if current.is_running() && current.id != app.id {
             node.stop_agent().await;
-            // The token's volume is a mount.
+            // Remove the volumes explicitly, because the token's volume is a mounted file system.
             crate::volume::remove(&node.config().pod_dir("uid-p")).await.unwrap();
             return;
         }
@@ -200,7 +203,8 @@ async fn pods_restart_while_the_api_is_unavailable() {
     panic!("it is not started again: {:?}", node.containers().await);
 }
 
-/// Pods of an older agent lack the file, and Docker restarts no container without it.
+/// Pods that an older version of the agent started have no `hostname` file. Without this file,
+/// Docker cannot restart their containers.
 #[tokio::test]
 async fn adopted_pods_get_a_missing_hostname_file() {
     for (host_network, text) in [(false, "p\n"), (true, "\n")] {
@@ -235,7 +239,7 @@ async fn changes_to_resolv_conf_are_kept() {
     for file in &files {
         assert_eq!(std::fs::read_to_string(file).unwrap(), "of a VPN", "{}", file.display());
     }
-    // A new sandbox starts the pod again.
+    // If the pod gets a new sandbox, the agent generates its files again.
     node.runtime.exit(&node.latest_container(labels::SANDBOX).await.id, 137);
     wait_for_file_text(&node, "resolv.conf", "nameserver").await;
     node.stop_agent().await;

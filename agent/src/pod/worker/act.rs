@@ -1,4 +1,12 @@
-//! Starts jobs of a worker: steps of its plan, volume refreshes, and probes.
+//! Starts the steps of a pod worker's plan.
+//!
+//! Most steps are slow: an image pull can take minutes, and a stop can take the whole grace period.
+//! The worker must react to changes meanwhile, so it does not wait for these steps.
+//!
+//! Each `spawn_*` function in this file follows the same pattern. It records in `observed.busy`
+//! that the step is in progress, so that the next plan does not repeat the step. It copies the data
+//! that the step needs. Then it spawns a job, which does the work by calling `pod/apply` or the API
+//! server. `results.rs` handles the job's result later.
 
 use jiff::Timestamp;
 use skiff_api::pod::{spec, uid};
@@ -18,16 +26,20 @@ use crate::runtime::{Limits, labels};
 use crate::volume;
 
 impl Worker {
-    /// Starts the steps of the plan. Returns whether to plan again.
+    /// Starts the steps of the plan, and keeps the pod's volumes up to date. Returns `true` if the
+    /// worker must plan again at once, because it has aborted jobs.
     pub(super) async fn act(&mut self, plan: &Plan, now: Timestamp) -> bool {
         for action in &plan.actions {
             match action {
                 Action::SetUp { attempt } => self.spawn_set_up(*attempt),
+                // An add-on can delay the start of all containers.
                 Action::Start { .. } if self.wishes.holds_starts => {}
                 Action::Start { container, attempt, crashes } => {
                     self.spawn_start(container, *attempt, *crashes)
                 }
                 Action::Stop { container, id, grace, message, after } => {
+                    // A failing liveness probe no longer matters for a container that is being
+                    // stopped.
                     self.ctx.probes.end(id).await;
                     let stop = apply::Stop {
                         name: container.clone(),
@@ -47,7 +59,7 @@ impl Worker {
                     self.abort_start_jobs().await;
                     return true;
                 }
-                // The end of the pod. After a failure, its steps wait for their retry.
+                // The remaining steps remove the pod. After a failure, they wait for the back-off.
                 Action::ReleaseSandbox | Action::CleanUp | Action::DeleteObject
                     if self.end_retry.is_waiting(now) => {}
                 Action::ReleaseSandbox => self.spawn_sandbox_release(),
@@ -72,7 +84,8 @@ impl Worker {
         }
     }
 
-    /// Removes unneeded containers, even if a user has started them again.
+    /// Removes containers that are no longer needed, even if a user has started them again. The
+    /// worker waits for this step instead of spawning a job.
     async fn remove_containers(&mut self, ids: &[String]) {
         for id in ids {
             let Some((name, attempt)) = self.observed.find(id) else { continue };
@@ -208,7 +221,9 @@ impl Worker {
         self.jobs.starts.insert(name.to_owned(), job);
     }
 
-    /// The container whose process namespace an ephemeral container shares.
+    /// Returns the id of the container whose process namespace the ephemeral container `name`
+    /// shares. Returns `Ok(None)` if there is no `targetContainerName`, and an error if the target
+    /// is not running.
     fn target_container_id(&self, name: &str) -> Result<Option<String>, String> {
         let ephemeral_containers = spec(&self.pod).ephemeral_containers.iter().flatten();
         let target = ephemeral_containers
@@ -268,14 +283,16 @@ impl Worker {
         }
     }
 
-    /// Records the first reason for killing a container.
+    /// Records why the container `id` must be killed. If a reason is already recorded, the first
+    /// reason is kept.
     pub(super) fn record_kill_request(&mut self, id: &str, message: &str) {
         let request = KillRequest { message: message.to_owned(), grace_seconds: None };
         let health = self.observed.health.entry(id.to_owned()).or_default();
         health.kill_request.get_or_insert(request);
     }
 
-    /// Aborts all starts and lists the containers that they created.
+    /// Aborts all jobs that are starting containers or the sandbox, and finds the containers that
+    /// these jobs have already created.
     async fn abort_start_jobs(&mut self) {
         for (name, job) in std::mem::take(&mut self.jobs.starts) {
             job.abort();
@@ -287,7 +304,7 @@ impl Worker {
         self.jobs.shared.created().await;
         match apply::containers_of(&self.ctx, &self.pod).await {
             Ok(containers) => self.observe_container_list(containers).await,
-            // The clean-up lists containers again.
+            // This error does no harm, because the clean-up lists the containers again.
             Err(error) => debug!(%error, "containers not listed"),
         }
     }

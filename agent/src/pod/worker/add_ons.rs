@@ -1,4 +1,9 @@
-//! Shows the pod's sandbox to the add-ons that follow it, and gathers their wishes.
+//! Lets the agent's add-ons influence the plan for a pod.
+//!
+//! An add-on may need to delay a pod's containers, for example until the add-on has prepared the
+//! pod's network. The planner should not know about any particular add-on. So each add-on can give
+//! the worker a companion. Before each plan, the worker shows the pod's sandbox to every companion,
+//! and combines their requests into plain data.
 
 use std::sync::Arc;
 
@@ -12,6 +17,8 @@ use crate::add_on::{Companion, CompanionRequests, Sandbox, WakeWorker};
 use crate::events::Severity;
 use crate::runtime::{State, labels};
 
+/// Creates a companion for each add-on that wants to follow a pod. A companion can wake the pod's
+/// worker through `inbox`.
 pub(super) fn create_companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn Companion>> {
     let inbox = inbox.clone();
     let wake: WakeWorker = Arc::new(move || inbox.wake.notify_one());
@@ -20,6 +27,8 @@ pub(super) fn create_companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dy
 }
 
 impl Worker {
+    /// Shows the pod's sandbox to each add-on, and stores the add-ons' combined requests for the
+    /// next plan.
     pub(super) fn collect_add_on_requests(&mut self, now: Timestamp) {
         // Describe the sandbox for the add-ons.
         let observed = &self.observed;

@@ -1,4 +1,9 @@
-//! Maintains the mirror of a static pod in the API, and recreates it after a deletion.
+//! Maintains the mirror pod of a static pod.
+//!
+//! A static pod is defined by a file on its node, so the API does not know it. To make the pod
+//! visible, the worker creates a mirror pod in the API, and writes the pod's status to that mirror
+//! pod. If somebody deletes the mirror pod, the static pod keeps running, and the worker creates
+//! the mirror pod again.
 
 use std::sync::Arc;
 
@@ -55,7 +60,8 @@ impl MirrorTracker {
 }
 
 impl Worker {
-    /// The object in the API that shows the pod's status; `None` without one.
+    /// Returns the object in the API that shows the pod's status. That is the pod itself, or the
+    /// mirror pod of a static pod. Returns `None` if a static pod has no known mirror pod.
     pub(in crate::pod) fn api_pod(&self) -> Option<Arc<Pod>> {
         match &self.mirror.state {
             MirrorState::NotNeeded => Some(self.pod.clone()),
@@ -64,7 +70,7 @@ impl Worker {
         }
     }
 
-    /// Updates the state of the mirror.
+    /// Records the newest version of the mirror pod. `None` means that the API has no mirror pod.
     pub(super) fn observe_mirror(&mut self, mirror: Option<Arc<Pod>>) {
         let Some(mirror) = mirror else {
             self.mirror.state = MirrorState::Missing;
@@ -88,7 +94,8 @@ impl Worker {
         self.mirror.state = MirrorState::Present(Arc::new(api_pod));
     }
 
-    /// Creates a missing mirror.
+    /// Spawns the job that creates the mirror pod, if this is a static pod whose mirror pod is
+    /// missing.
     pub(super) fn ensure_mirror(&mut self, now: Timestamp) {
         let is_missing = matches!(self.mirror.state, MirrorState::Missing);
         if !is_missing || self.gone || self.mirror.retry.is_waiting(now) {
@@ -103,7 +110,8 @@ impl Worker {
         );
     }
 
-    /// Handles the result of a creation.
+    /// Handles the result of the job that creates the mirror pod. `Ok(None)` means that a mirror
+    /// pod already existed.
     pub(super) fn on_mirror_created(
         &mut self,
         result: Result<Option<Arc<Pod>>, StepError>,
@@ -129,11 +137,11 @@ impl Worker {
         }
     }
 
-    /// Deletes the mirror of a removed static pod.
+    /// Deletes the mirror pod from the API, after the static pod has been removed from the node.
     pub(super) async fn delete_mirror_pod(&self) {
         let MirrorState::Present(api_pod) = &self.mirror.state else { return };
         if let Err(error) = api::delete_object(&self.ctx.client, api_pod).await {
-            // The agent deletes it after its next start.
+            // There is no retry here. The agent deletes the mirror pod after its next start.
             tracing::warn!(error, "mirror not deleted");
         }
     }

@@ -1,26 +1,38 @@
-//! Worker of one pod: observes, plans, runs jobs, and reports the status.
+//! The pod worker, which is the task that manages one pod on this node.
 //!
-//! The worker wakes for changes in the API, events of the runtime, probe results,
-//! finished jobs and deadlines, and plans again each time. Slow steps run as `jobs`, so
-//! a pod can be deleted while it pulls an image for minutes. Messages that arrive
-//! meanwhile are kept in the [`super::inbox::Inbox`].
+//! A pod's containers must match its spec, although containers can crash and users can change or
+//! delete the pod at any time. The worker ensures this with the loop in `reconcile`. Each pass of
+//! the loop has four steps:
 //!
-//! Each pass of the loop has four steps: `observe` updates what the worker knows, `plan`
-//! decides, `act` starts jobs, whose `results` come back later, and `report` writes the status.
+//! 1. Observe: complete the worker's knowledge of the pod and its containers.
+//! 2. Plan: decide on the next steps (see [`super::plan`]).
+//! 3. Apply: start the steps (`act.rs`).
+//! 4. Report: write the pod's status to the API.
 //!
-//! Invariants:
+//! Then the worker sleeps until something happens. It wakes up for a deadline, for a finished job
+//! (`results.rs`), or for a message in its [`super::inbox::Inbox`] (`observe.rs`). Messages report
+//! changes in the API, events of the container runtime, and probe results.
 //!
-//! - Only the worker changes its state. A job gets copies and returns a `JobResult`. Of that
-//!   state, jobs share just the pod's tokens, the pending creations and the running containers.
-//! - A plan depends on the pod, the observed state, the add-ons and the time, never on what woke
-//!   the worker. So messages may be merged, and a new worker can adopt an old one's containers.
-//! - A container or sandbox that a job changes is in `observed.busy` until the job's result is
-//!   handled. The plan leaves it alone, except to abandon a start or to shorten a stop.
-//! - At most one status write is in flight, so an older status never overtakes a newer one.
-//! - If the API has the pod, it gets the final status before the clean-up removes the containers.
-//!   The worker deletes the pod's object only after the clean-up.
-//! - While the runtime is down, the plan is empty: containers are unknown, not gone.
-//! - If a job panics, so does the worker; `recover` then replaces it.
+//! Slow steps run as *jobs*, which are separate tasks. So the worker can react to a deletion even
+//! while an image pull takes minutes.
+//!
+//! The worker keeps these invariants:
+//!
+//! - Only the worker changes the worker's state. A job gets copies of the data that it needs, and
+//!   returns a `JobResult`. Jobs share only the pod's tokens, the pending calls that create
+//!   containers, and the list of running containers.
+//! - A plan depends on the pod, the observed state, the add-ons and the time. It never depends on
+//!   what woke the worker. So messages can be merged, and a new worker can adopt the containers of
+//!   an old worker.
+//! - While a job changes a container or the sandbox, that container or sandbox is listed in
+//!   `observed.busy`, until the worker has handled the job's result. The plan does not touch it,
+//!   except to abort a start or to shorten a stop.
+//! - At most one status write is in progress, so an older status never overwrites a newer status.
+//! - If the pod exists in the API, its final status is written before the clean-up removes the
+//!   containers. The worker deletes the Pod object only after the clean-up.
+//! - While the container runtime is down, the plan is empty. The containers are then unknown, which
+//!   does not mean that they are gone.
+//! - If a job panics, the worker panics too, and `recover.rs` replaces the worker.
 
 mod act;
 mod add_ons;
@@ -65,7 +77,7 @@ use skiff_api::pod::{spec, uid};
 use skiff_clock::WallTimer;
 use volumes::VolumeState;
 
-/// The worker of one pod.
+/// The worker that manages one pod on this node.
 pub struct Worker {
     // These fields connect the worker to the rest of the agent.
     /// The services that all workers share, such as the API client and the container runtime.
@@ -148,8 +160,10 @@ struct Jobs {
 }
 
 impl Worker {
-    /// Creates a worker for `pod`. `containers` are its containers on this node; `refused`
-    /// is set if it was not admitted.
+    /// Creates a worker for `pod`.
+    ///
+    /// `gone` means that the pod no longer exists in the API. `containers` are the containers that
+    /// the pod already has on this node. `refused` is set if the node has not admitted the pod.
     pub fn new(
         ctx: Arc<Context>,
         inbox: Arc<Inbox>,
@@ -196,7 +210,8 @@ impl Worker {
         }
     }
 
-    /// The loop of the worker. Ends with the pod, or when cancelled.
+    /// Runs the worker's loop until the pod is removed from the API and from this node, or until
+    /// `cancel` is cancelled.
     async fn reconcile(&mut self, cancel: &CancellationToken) {
         self.read_container_details().await;
         loop {
@@ -291,7 +306,8 @@ impl Worker {
         self.volumes.is_stale |= !tokens.is_empty();
     }
 
-    /// The time of the next plan, if nothing happens before.
+    /// Returns the time at which the worker must run its next pass, even if nothing has changed.
+    /// This is the earliest of all deadlines and retries.
     fn next_pass_deadline(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
         let deadlines = [
             plan.deadline,
@@ -306,8 +322,8 @@ impl Worker {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Waits for a message, a finished job or the time `deadline`, and takes in what has come. Breaks
-    /// when cancelled.
+    /// Waits for a message, for a finished job or until `deadline`, and updates the observed state
+    /// with the news. Returns `Break` if the worker was cancelled.
     async fn wait_for_change(
         &mut self,
         deadline: Option<Timestamp>,
@@ -331,8 +347,9 @@ impl Worker {
         ControlFlow::Continue(())
     }
 
-    /// Releases the pod's devices when no container can use them any more: before its
-    /// end is reported or its object deleted, because the next pod may need them then.
+    /// Releases the pod's devices, such as GPUs, if no container can use them any more. This must
+    /// happen before the worker writes the final status or deletes the Pod object, because the next
+    /// pod may then need the devices.
     fn release_unused_devices(&self, now: Timestamp) {
         let has_finished = self.is_idle() && outcome(&self.pod, &self.observed, now).is_some();
         if has_finished || self.observed.cleaned {
@@ -346,14 +363,15 @@ impl Worker {
         self.observed.busy.is_empty() && !self.observed.has_running_containers()
     }
 
-    /// Informs running stops about the remaining containers.
+    /// Tells the stop jobs which containers are still running, because the stop of a sidecar waits
+    /// for other containers.
     fn publish_running_containers(&self) {
         let running_ids = self.observed.running().map(|(_, attempt)| attempt.id().to_owned());
         publish_if_changed(&self.jobs.running_tx, running_ids.collect());
     }
 
-    /// Records when the pod's deletion was noticed, and whether a Service selected it
-    /// then.
+    /// If the pod has just become terminating, records the current time, which starts the grace
+    /// period. Also records whether a Service selects the pod at this time.
     fn record_start_of_deletion(&mut self, now: Timestamp) {
         let is_terminating = self.pod.metadata.deletion_timestamp.is_some();
         if is_terminating && self.observed.ending_since.is_none() {
@@ -362,8 +380,11 @@ impl Worker {
         }
     }
 
-    /// Takes the addresses of an adopted pod that ends from its status. It is not set up
-    /// again, but its hooks and its last status need them.
+    /// Reads the addresses of an adopted pod from the pod's status, if the pod is deleted or has
+    /// finished.
+    ///
+    /// A worker normally learns the addresses by setting up the sandbox again. It skips the set-up
+    /// for such a pod, but the preStop hooks and the final status still need the addresses.
     fn restore_addresses_of_ending_pod(&mut self, now: Timestamp) {
         let lacks_addresses =
             self.observed.live_sandbox().is_some() && self.observed.ips.is_empty();
@@ -384,24 +405,27 @@ impl Worker {
         pod_ips.iter().flatten().filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect()
     }
 
-    /// Whether the pod has ended because its machine shuts down, and its status was
-    /// reported or the API is unavailable.
+    /// Whether the pod has stopped because its machine is shutting down. The write of the pod's
+    /// status must have finished too, but it may have failed if the API server is unavailable.
     fn has_shut_down(&self) -> bool {
         let is_shutdown = matches!(self.observed.disruption, Some(Disruption::Shutdown { .. }));
         is_shutdown && self.is_idle() && !self.is_writing_status
     }
 
+    /// Handles a job whose task has finished, has panicked or was aborted.
     async fn on_job_joined(&mut self, joined: Result<JobResult, JoinError>) {
         match joined {
             Ok(result) => self.on_job_result(result).await,
-            // The job has left unknown state behind, so the worker starts anew.
+            // After a panic in a job, the pod's state is unknown. So the worker panics too, and is
+            // replaced by a new worker.
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // Aborted, or replaced by a more urgent stop.
+            // The worker has aborted the job, for example to replace it by a more urgent stop job.
             Err(_) => {}
         }
     }
 
-    /// Gives back what the pod holds outside its containers.
+    /// Releases everything that the pod still has apart from its containers. This is the worker's
+    /// last step.
     async fn release_remaining_resources(&mut self) {
         self.ctx.pods.unblock_waiting_pods(&self.inbox);
         self.delete_mirror_pod().await;

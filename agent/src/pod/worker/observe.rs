@@ -1,4 +1,12 @@
-//! Updates a worker's observed state from its inbox and from the runtime.
+//! Keeps a pod worker's observed state up to date.
+//!
+//! The plan can only be right if the worker knows the current state of the pod and its containers.
+//! Asking the container runtime in every pass would be slow. So the worker keeps its own copy of
+//! that state, and updates the copy from the messages in its inbox.
+//!
+//! An event of the runtime tells only which container has changed. The worker then inspects that
+//! container to get its new state. If one of the worker's jobs has caused the change, the worker
+//! waits for the job's result instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +25,7 @@ use crate::revision::revision_of;
 use crate::runtime::{Container, RuntimeError, State, labels};
 
 impl Worker {
-    /// Applies all messages since the last read.
+    /// Updates the worker's state from all messages that have arrived in the inbox.
     pub(super) async fn read_inbox(&mut self) {
         let messages = self.inbox.take_messages();
 
@@ -164,13 +172,15 @@ impl Worker {
         self.forget_config_errors();
     }
 
-    /// An object that a container refers to has changed: retries at once.
+    /// Forgets each `CreateContainerConfigError`, so that the affected containers are retried at
+    /// once.
     fn forget_config_errors(&mut self) {
         let failures = &mut self.observed.failures;
         failures.retain(|_, failure| failure.reason != "CreateContainerConfigError");
     }
 
-    /// Replaces the containers by a new list. Running jobs, failures and health stay.
+    /// Replaces the observed containers by a new list from the container runtime. The running jobs,
+    /// the failures and the probe results are kept.
     pub(super) async fn observe_container_list(&mut self, listed: Vec<Container>) {
         let Observed { sandbox, containers, .. } = Observed::new(listed);
 
@@ -194,7 +204,8 @@ impl Worker {
         is_live_sandbox || self.observed.running().any(|(_, attempt)| attempt.id() == id)
     }
 
-    /// Whether a running job will report how this container ended.
+    /// Whether a running job is stopping or removing the container `id`, and will report the
+    /// result.
     fn will_job_report_exit(&self, id: &str) -> bool {
         let busy = &self.observed.busy;
         if busy.get(labels::SANDBOX) == Some(&Work::Clearing) {
@@ -204,7 +215,8 @@ impl Worker {
         matches!(busy.get(name), Some(Work::Stopping(_)))
     }
 
-    /// Reads details that the list of containers lacks.
+    /// Adds the details that the container runtime's list of containers lacks: facts about cgroups,
+    /// termination messages and users.
     pub(super) async fn read_container_details(&mut self) {
         let missing_controllers = self.ctx.cgroups.missing();
         for attempt in self.observed.containers.values_mut().flatten() {
@@ -215,8 +227,8 @@ impl Worker {
         self.read_container_users().await;
     }
 
-    /// Reads the users of containers. Each is read once, because a process may change
-    /// its user later.
+    /// Finds out as which user each container runs. The user is read only once for each attempt,
+    /// because a process may change its user later.
     async fn read_container_users(&mut self) {
         let reported_status = self.reported.as_ref().map(|last_write| &last_write.status);
         let statuses = [reported_status, self.pod.status.as_ref()];
@@ -234,7 +246,7 @@ impl Worker {
         }
     }
 
-    /// Reads termination messages that are still unknown.
+    /// Reads the termination message of each exited container whose message is not known yet.
     async fn read_termination_messages(&mut self) {
         for (name, attempts) in &mut self.observed.containers {
             for attempt in attempts {
@@ -247,13 +259,15 @@ impl Worker {
         }
     }
 
+    /// Asks the container runtime for the state of the container `id`, and records that state.
     pub(super) async fn inspect_container(&mut self, id: &str) {
         match self.ctx.runtime.inspect(id).await {
             Ok(container) => self.observe_container(container).await,
             Err(RuntimeError::NotFound(_)) => self.observed.remove(id),
-            // The next list has the result.
+            // The runtime is down. When it is back, the worker gets a new list of all containers.
             Err(_) if self.is_runtime_down => {}
-            // No second event will tell of the container's end.
+            // The runtime will not repeat its event, so the worker must retry. Otherwise it could
+            // miss the container's exit.
             Err(error) => {
                 debug!(%error, id, "container not inspected, will be tried again");
                 let retry = JobResult::Inspect(id.to_owned());
@@ -265,7 +279,7 @@ impl Worker {
         }
     }
 
-    /// Applies the new state of one container.
+    /// Records the new state of one container or of the sandbox.
     pub(super) async fn observe_container(&mut self, container: Container) {
         let old_sandbox_state = self.state_of_started_sandbox(&container.id);
         self.observed.insert(container);

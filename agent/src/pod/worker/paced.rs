@@ -1,4 +1,9 @@
-//! Makes a worker's jobs steps of a lab's [`slow_motion`], and words them.
+//! Connects a pod worker's jobs to the [`slow_motion`] mode of a lab.
+//!
+//! In slow motion, a student watches the cluster work one step at a time. So each job that changes
+//! the node must first announce what it is going to do, and wait until the student lets it
+//! continue. Afterwards the job reports what it has changed. This file does the waiting, and writes
+//! both descriptions. Outside slow motion, jobs run without any delay.
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -36,7 +41,7 @@ struct Announcement {
 }
 
 impl SlowMotionGate {
-    /// Runs `job` when its turn has come.
+    /// Returns a future that waits until slow motion lets `job` continue, and then runs `job`.
     pub(super) fn run(
         self,
         job: impl Future<Output = JobResult> + Send + 'static,
@@ -44,6 +49,7 @@ impl SlowMotionGate {
         self.run_boxed(Box::pin(job))
     }
 
+    /// Does the work of `run`. This function is not generic, so it is compiled only once.
     fn run_boxed(self, job: BoxFuture<'static, JobResult>) -> BoxFuture<'static, JobResult> {
         let Some(Announcement { client, description }) = self.0 else { return job };
         Box::pin(async move {
@@ -58,8 +64,11 @@ impl SlowMotionGate {
 }
 
 impl Worker {
+    /// Returns the gate through which `job` must run. The gate delays the job only if slow motion
+    /// has paused the agents.
     pub(super) fn slow_motion_gate(&self, job: PacedJob<'_>) -> SlowMotionGate {
-        // A restarted agent sets up running sandboxes again, which changes nothing.
+        // A restarted agent sets up each running sandbox again. That changes nothing, so the job is
+        // not announced.
         let is_adoption = matches!(job, PacedJob::SetUp) && self.observed.live_sandbox().is_some();
         if !slow_motion::is_paused() || is_adoption {
             return SlowMotionGate(None);
@@ -92,7 +101,7 @@ impl Worker {
         SlowMotionGate(Some(Announcement { client: self.ctx.client.clone(), description }))
     }
 
-    /// The pod's sandbox and containers in Docker.
+    /// Describes the observed state of the sandbox and of each container, with one line for each.
     fn describe_containers(&self) -> Vec<String> {
         let has_sandbox = self.observed.live_sandbox().is_some();
         let sandbox = if has_sandbox { "its sandbox runs" } else { "no sandbox runs" };
@@ -114,7 +123,8 @@ impl Worker {
     }
 }
 
-/// The effect of a job on the node as a diff, or its error.
+/// Describes the result of a job for slow motion: either the job's error, or its changes to the
+/// node as the lines of a diff.
 fn describe_job_result(result: &JobResult) -> Outcome {
     match result {
         JobResult::SetUp(Err(failed)) | JobResult::Start { result: Err(failed), .. } => {

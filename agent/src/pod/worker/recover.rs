@@ -1,7 +1,8 @@
-//! Recovery of a worker after a panic in it or in one of its jobs.
+//! Runs a pod worker and its jobs, and recovers from their panics.
 //!
-//! The pod's containers keep running. After a back-off a new worker adopts them, as after
-//! a restart of the agent.
+//! A bug that one pod triggers must not stop the whole agent. So a panic in a job is passed on to
+//! the job's worker, and a panic in a worker is caught here. The pod's containers keep running.
+//! After a back-off, a new worker adopts the containers, as it would after a restart of the agent.
 
 use std::sync::Arc;
 
@@ -18,8 +19,8 @@ use crate::pod::fields;
 use crate::runtime::labels;
 
 impl Worker {
-    /// Runs until the pod is removed from the API and from this node, or until
-    /// cancelled; then the pod's containers keep running.
+    /// Runs the worker until the pod is removed from the API and from this node, or until `cancel`
+    /// is cancelled. After a cancellation, the pod's containers keep running.
     pub async fn run(mut self, cancel: CancellationToken) {
         let name = self.task_name("worker");
         let mut backoff = Backoff::default();
@@ -34,7 +35,8 @@ impl Worker {
         }
     }
 
-    /// Starts a job. Its panic reaches the worker in place of its result.
+    /// Starts `job` in a separate task, and returns a handle that can abort the job. If the job
+    /// panics, the worker receives the panic instead of a result.
     pub(in crate::pod) fn spawn_job(
         &mut self,
         job: impl Future<Output = JobResult> + Send + 'static,
@@ -42,6 +44,7 @@ impl Worker {
         self.spawn_boxed_job(Box::pin(job))
     }
 
+    /// Does the work of `spawn_job`. This function is not generic, so it is compiled only once.
     fn spawn_boxed_job(&mut self, job: BoxFuture<'static, JobResult>) -> AbortHandle {
         let name = self.task_name("job");
         let started_at = std::time::Instant::now();
@@ -56,11 +59,12 @@ impl Worker {
         self.jobs.tasks.spawn(subtask(Work::Pod, move || name.clone(), job))
     }
 
+    /// Returns the name under which a panic is reported, such as `job of Pod default/web`.
     fn task_name(&self, task_kind: &str) -> String {
         format!("{task_kind} of Pod {}/{}", fields::namespace(&self.pod), fields::name(&self.pod))
     }
 
-    /// Replaces this worker by one that knows only the pod and its containers.
+    /// Replaces this worker by a new worker that starts again from the pod and its containers.
     async fn recover_from_panic(&mut self, backoff: &mut Backoff) {
         // Stop everything that the old worker has started, except for the containers.
         self.jobs.tasks.shutdown().await;

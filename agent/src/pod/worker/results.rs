@@ -1,4 +1,9 @@
-//! Handles finished worker jobs.
+//! Handles the results of a pod worker's jobs.
+//!
+//! A job runs in a separate task, so it must not change the worker's state. Instead it returns a
+//! `JobResult`. The handlers in this file record what the job has achieved or why it has failed,
+//! and remove the job from `observed.busy`. The next plan then decides how to continue, and whether
+//! to retry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,37 +32,31 @@ pub(in crate::pod) enum JobResult {
     /// The result of refreshing the pod's volumes.
     Volumes(Result<Volumes, Failed>),
     /// The result of creating and starting a container.
-    Start {
-        name: String,
-        result: Result<Container, Failed>,
-    },
+    Start { name: String, result: Result<Container, Failed> },
     /// The result of stopping a container. `Ok(None)` means that the container no longer exists.
-    Stop {
-        name: String,
-        id: String,
-        result: Result<Option<Container>, RuntimeError>,
-    },
+    Stop { name: String, id: String, result: Result<Option<Container>, RuntimeError> },
     /// The result of changing the resource limits of a container.
-    Resize {
-        name: String,
-        id: String,
-        result: Result<Container, StepError>,
-    },
+    Resize { name: String, id: String, result: Result<Container, StepError> },
     /// The result of running the postStart hook of a container.
-    PostStartHook {
-        name: String,
-        id: String,
-        result: Result<(), StepError>,
-    },
+    PostStartHook { name: String, id: String, result: Result<(), StepError> },
+    /// The delay after a failed inspection is over, so the worker inspects the container with this
+    /// id again.
     Inspect(String),
+    /// The result of removing the sandbox and disconnecting the pod from the network.
     Released(Result<(), StepError>),
+    /// The result of removing everything that belongs to the pod from this node.
     Cleaned(Result<(), StepError>),
+    /// The result of deleting the Pod object from the API.
     Deleted(Result<(), StepError>),
+    /// The result of creating the mirror pod. `Ok(None)` means that a mirror pod already existed.
     Mirrored(Result<Option<Arc<Pod>>, StepError>),
+    /// The status that the job tried to write, and the result of that write. The result contains
+    /// the pod's new revision, or `None` if the pod is gone.
     Reported(Box<PodStatus>, Result<Option<Revision>, StepError>),
 }
 
 impl Worker {
+    /// Passes the result of a finished job to the handler for that kind of job.
     pub(super) async fn on_job_result(&mut self, job_result: JobResult) {
         let now = skiff_clock::now();
         match job_result {
@@ -93,6 +92,7 @@ impl Worker {
         }
     }
 
+    /// Handles the result of the job that sets up the pod's volumes, sandbox and network.
     async fn on_set_up_finished(&mut self, result: Result<Ready, Failed>, now: Timestamp) {
         self.jobs.starts.remove(labels::SANDBOX);
         self.observed.busy.remove(labels::SANDBOX);
@@ -124,6 +124,7 @@ impl Worker {
         }
     }
 
+    /// Handles the result of the job that starts the container `name`.
     async fn on_start_finished(
         &mut self,
         name: &str,
@@ -154,6 +155,8 @@ impl Worker {
         }
     }
 
+    /// Spawns the job that runs the postStart hook of a new container, if the container has such a
+    /// hook.
     fn spawn_post_start_hook(&mut self, name: &str, id: String) {
         let hook = container_named(&self.pod, name)
             .and_then(|container| container.lifecycle.as_ref()?.post_start.clone());
@@ -174,6 +177,8 @@ impl Worker {
         });
     }
 
+    /// Handles the result of a container's postStart hook. If the hook has failed, the container
+    /// must be killed.
     fn on_post_start_hook_finished(&mut self, name: &str, id: &str, result: Result<(), StepError>) {
         // A failed hook stays pending, so that the container never counts as started.
         let health = self.observed.health.entry(id.to_owned()).or_default();
@@ -188,6 +193,7 @@ impl Worker {
         }
     }
 
+    /// Handles the result of the job that stops the container `name`.
     async fn on_stop_finished(
         &mut self,
         name: &str,
@@ -201,12 +207,13 @@ impl Worker {
             Ok(None) => self.observed.remove(id),
             Err(error) => {
                 self.record_warning_event(Some(name), reasons::FAILED_KILL_POD, error.to_string());
-                // The next plan would retry at once.
+                // The next plan will retry the stop at once, so pause here to avoid a busy loop.
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
 
+    /// Handles the result of the job that changes the resource limits of the container `name`.
     async fn on_resize_finished(
         &mut self,
         name: &str,
@@ -230,6 +237,7 @@ impl Worker {
         }
     }
 
+    /// Handles the result of the job that writes the pod's status to the API.
     fn on_status_write_finished(
         &mut self,
         status: PodStatus,
@@ -249,7 +257,9 @@ impl Worker {
         }
     }
 
-    /// Handles the result of a step of the pod's end. Returns whether it has succeeded.
+    /// Handles the result of a job that releases the sandbox, cleans up the pod or deletes the Pod
+    /// object. Returns `true` if the job has succeeded. Otherwise it logs `failure_message` and
+    /// starts a back-off.
     fn on_removal_step_finished(
         &mut self,
         result: Result<(), StepError>,
@@ -266,7 +276,7 @@ impl Worker {
         false
     }
 
-    /// Records a warning event.
+    /// Records an Event of the type `Warning` for the pod, or for one of the pod's containers.
     pub(super) fn record_warning_event(
         &self,
         container: Option<&str>,

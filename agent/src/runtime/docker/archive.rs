@@ -1,21 +1,22 @@
-//! Reads one file from the tar archive that Docker sends. Pure.
+//! Extracts one file from the tar archive in which Docker sends a container's file. This module
+//! does no I/O.
 
 use std::io::Read;
 
 use tar::{Archive, EntryType};
 
-/// An entry of an archive.
+/// What a tar archive contains for the requested path.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ArchiveEntry {
-    /// A file with its content.
+    /// A regular file, with its content.
     File(Vec<u8>),
-    /// A link with its target.
+    /// A symbolic link, with the path of its target.
     Link(String),
-    /// Another type, such as a directory.
+    /// Anything else, such as a directory or an unreadable archive.
     Other,
 }
 
-/// The entry for `path` in its archive.
+/// Reads the first entry of `tar`, which is the archive that Docker sent for `path`.
 pub(super) fn read_first_entry(tar: &[u8], path: &str) -> ArchiveEntry {
     let mut archive = Archive::new(tar);
     let Some(Ok(mut entry)) = archive.entries().ok().and_then(|mut entries| entries.next()) else {
@@ -36,7 +37,8 @@ pub(super) fn read_first_entry(tar: &[u8], path: &str) -> ArchiveEntry {
     }
 }
 
-/// The target of a link at `path`. Docker resolves `..` and stays within the container.
+/// Returns the absolute path of `target`, the target of a symbolic link at `path`. Any `..` is left
+/// in the path, because Docker resolves it without leaving the container.
 fn absolute_link_target(path: &str, target: &str) -> String {
     let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
     if target.starts_with('/') { target.to_owned() } else { format!("{parent}/{target}") }

@@ -1,4 +1,9 @@
-//! The calls of [`Runtime`], each as a request to Docker. Longer ones are in the files beside it.
+//! Translates each method of [`Runtime`] into requests to Docker's API.
+//!
+//! Most methods have the same three steps: get the client, send one request, and convert Docker's
+//! response or error into the agent's own types. The trait documents what each method does, so the
+//! comments here explain only what is special about Docker. Longer methods, such as `pull` and
+//! `logs`, have their details in the other files of this directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,8 +28,8 @@ use crate::runtime::{
     Tar, Terminal, TerminalSize, User, Version, inspected::ContainerCache, processes, stats,
 };
 
-/// Longest wait for Docker to report the end of a container before the next one is
-/// removed.
+/// The longest time that `kill_now` waits until Docker notices that the killed container has
+/// exited.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of containers that `list` inspects at the same time.
@@ -235,6 +240,7 @@ impl Runtime for Docker {
             cpu_period: limits.cpu_quota_us.map(|_| convert::CPU_PERIOD_US),
             cpu_quota: limits.cpu_quota_us,
             memory: limits.memory_bytes,
+            // This value limits memory and swap together, so the container gets no swap.
             memory_swap: limits.memory_bytes,
             pids_limit: limits.pids,
             ..Default::default()
@@ -243,7 +249,7 @@ impl Runtime for Docker {
     }
 
     async fn lift_cpu_limit(&self, id: &str) -> Result<()> {
-        // Docker ignores 0; -1 removes the limit.
+        // A CPU quota of -1 removes the limit. Docker would ignore a quota of 0.
         let body = ContainerUpdateBody { cpu_quota: Some(-1), ..Default::default() };
         self.client().await?.update_container(id, body).await.map_err(to_runtime_error)
     }

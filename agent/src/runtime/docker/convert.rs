@@ -1,7 +1,7 @@
-//! Converts between runtime types and Docker's JSON. Pure.
+//! Converts between Skiff's runtime types and the JSON types of Docker's API.
 //!
-//! Docker fills a field that a request leaves empty from the image or from `daemon.json`. So each
-//! field is either set here, or has a comment that says why it is not.
+//! If a request leaves a field empty, Docker fills the field from the image or from `daemon.json`.
+//! So each field is either set here, or has a comment that explains why it is not set.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -20,16 +20,19 @@ use crate::runtime::{
     Propagation, SIGKILL_EXIT_CODE, State, User,
 };
 
-/// The period of CPU quotas.
+/// The length of the period to which a CPU quota applies, in microseconds.
 pub(super) const CPU_PERIOD_US: i64 = 100_000;
 
 /// Maximum size of a container's log file, as in the kubelet.
 const LOG_MAX_SIZE: &str = "10m";
 const LOG_MAX_FILES: &str = "5";
 
-/// Longest time that Docker's own stops give a container. systemd kills a stopping Docker after
-/// 90 seconds, and the next one serves nothing until it has stopped the container again. The
-/// agent's stops pass the whole grace period.
+/// The longest time that a container gets to exit when Docker stops it on its own, for example when
+/// Docker shuts down.
+///
+/// systemd kills Docker if its shutdown takes more than 90 seconds. After the next start, Docker
+/// serves no requests until it has stopped the container again. This limit does not apply when the
+/// agent stops a container, because the agent passes the whole grace period.
 const MAX_STOP_SECONDS: i64 = 80;
 
 pub(super) fn create_container_body(
@@ -38,17 +41,20 @@ pub(super) fn create_container_body(
 ) -> ContainerCreateBody {
     let mut labels = HashMap::from_iter(spec.labels.clone());
     labels.insert(CREATED_FROM.into(), spec.image.clone());
-    // A container without a pod must not inherit one from its image.
+    // Always set the pod UID label, so that a container without a pod does not inherit this label
+    // from its image.
     labels.entry(POD_UID.into()).or_default();
     let stop_seconds = spec.labels.get(STOP_TIMEOUT).and_then(|text| text.parse::<i64>().ok());
-    // As in Kubernetes, the image supplies a missing user, command, working directory and stop
-    // signal, and further variables. Docker adds `PATH`, `HOSTNAME` and, with a terminal, `TERM`.
+    // As in Kubernetes, the image provides the user, command, working directory and stop signal if
+    // the spec sets none, and it adds its own environment variables. Docker also adds `PATH`,
+    // `HOSTNAME` and, with a terminal, `TERM`.
     ContainerCreateBody {
-        // A container that joins a sandbox gets the sandbox's names.
+        // A container that joins a sandbox gets the sandbox's host name and domain name instead.
         hostname: spec.hostname.clone(),
         domainname: spec.domainname.clone(),
-        // The container still gets a network namespace with a loopback interface. Docker
-        // skips its own set-up of it, which up to version 27 takes half of a start.
+        // Even with networking disabled, the container gets a network namespace with a loopback
+        // interface. Docker only skips its own network set-up, which takes half of a container's
+        // start time up to Docker 27.
         network_disabled: (spec.network == "none").then_some(true),
         user: spec.user.clone(),
         tty: Some(spec.tty),
@@ -60,20 +66,23 @@ pub(super) fn create_container_body(
         image: Some(spec.image.clone()),
         working_dir: spec.working_dir.clone(),
         labels: Some(labels),
-        // A sandbox has none, because it ends on the first signal.
+        // A sandbox has no stop timeout, because it exits on the first signal.
         stop_timeout: stop_seconds.map(|seconds| seconds.min(MAX_STOP_SECONDS)),
         stop_signal: spec.stop_signal.clone(),
-        // Disabled: the image's own health check would run in addition to the pod's
+        // Disable the image's own health check, because it would run in addition to the pod's
         // probes.
         healthcheck: Some(bollard::models::HealthConfig {
             test: Some(vec!["NONE".into()]),
             ..Default::default()
         }),
         host_config: Some(to_host_config(spec, open_files)),
-        // - `Volumes`: no request can remove the image's. Each becomes an anonymous volume, unless
-        //   a mount has the same path; `volume::declared` adds those mounts below claims.
-        // - `ExposedPorts`, `NetworkingConfig`: they concern only Docker's own networks.
-        // - `AttachStdin`, `AttachStdout`, `AttachStderr`: each attach names its streams.
+        // These fields are left unset on purpose:
+        // - `Volumes`: a request cannot remove the volumes that the image declares. Each becomes an
+        //   anonymous volume, unless a mount has the same path. `volume::declared` adds such mounts
+        //   for paths below a claim.
+        // - `ExposedPorts`, `NetworkingConfig`: they apply only to Docker's own networks.
+        // - `AttachStdin`, `AttachStdout`, `AttachStderr`: each attach request selects its own
+        //   streams.
         // - `OnBuild`, `Shell`, `ArgsEscaped`: only builds, health checks and Windows use them.
         ..Default::default()
     }
@@ -95,8 +104,8 @@ fn to_host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) ->
         network_mode: Some(spec.network.clone()),
         ipc_mode: Some(spec.ipc.clone()),
         pid_mode: Some(spec.pid.clone()),
-        // As with containerd, privileged containers see the host's cgroups. Empty selects
-        // the engine's default, a private namespace with cgroup v2.
+        // As with containerd, a privileged container sees the host's cgroups. The empty value
+        // selects Docker's default, which is a private cgroup namespace with cgroup v2.
         cgroupns_mode: Some(if spec.privileged {
             HostConfigCgroupnsModeEnum::HOST
         } else {
@@ -105,60 +114,70 @@ fn to_host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) ->
         mounts: Some(spec.mounts.iter().map(to_docker_mount).collect()),
         devices: (!device_files.is_empty()).then_some(device_files),
         device_requests: (!requests.is_empty()).then_some(requests),
-        // Without a pod cgroup, the administrator's `cgroup-parent` applies.
+        // If the pod has no cgroup, the setting `cgroup-parent` in Docker's configuration applies.
         cgroup_parent: spec.cgroup_parent.clone(),
         cpu_shares: limits.cpu_shares,
         cpu_period: limits.cpu_quota_us.map(|_| CPU_PERIOD_US),
         cpu_quota: limits.cpu_quota_us,
         memory: limits.memory_bytes,
-        // Equal to the memory limit, which disables swap. Docker takes none without that limit.
+        // A swap limit equal to the memory limit disables swap. Docker accepts a swap limit only
+        // together with a memory limit.
         memory_swap: limits.memory_bytes,
         pids_limit: limits.pids,
-        // The other limits come from `default-ulimits` or containerd, as under a kubelet.
+        // Only the limit on open files is set. The other ulimits come from Docker's
+        // `default-ulimits` or from containerd, as they do with a kubelet.
         ulimits: open_files.map(|limit| vec![limit]),
         oom_score_adj: Some(spec.oom_score_adj),
         privileged: Some(spec.privileged),
-        // The container's own program is process 1, whatever Docker's default is.
+        // Never add Docker's init process, so that the container's own command is process 1.
         init: Some(false),
-        // Kubernetes defines both lists relative to the runtime's default set.
+        // In Kubernetes, as in Docker, the capabilities to add and drop are relative to the
+        // runtime's default set.
         cap_add: none_if_empty(&spec.cap_add),
         cap_drop: none_if_empty(&spec.cap_drop),
-        // An administrator's `no-new-privileges` and `seccomp-profile` harden pods too.
+        // If the administrator has set `no-new-privileges` or `seccomp-profile` in Docker's
+        // configuration, these settings also apply to pods.
         security_opt: none_if_empty(&spec.security_opt),
-        // Unless the pod sets them, Docker allows ping and ports below 1024 to all users of a
-        // sandbox's network. Images for Docker rely on that.
+        // By default, Docker sets sysctls that let all users in a sandbox's network use ping and
+        // ports below 1024. Images made for Docker rely on this. A pod can override these sysctls.
         sysctls: Some(spec.sysctls.clone().into_iter().collect()),
         readonly_rootfs: Some(spec.read_only_rootfs),
         group_add: Some(spec.groups.iter().map(i64::to_string).collect()),
-        // A pod has no field for it: 64 MiB, or the administrator's `default-shm-size`.
+        // A pod's spec has no field for the size of `/dev/shm`. The default is 64 MiB, unless
+        // Docker's configuration sets `default-shm-size`.
         shm_size: spec.shm_size,
-        // Without a RuntimeClass, `default-runtime` applies; set-ups for GPUs depend on it.
+        // If the pod has no RuntimeClass, Docker's `default-runtime` applies. GPU set-ups depend on
+        // this.
         runtime: spec.handler.clone(),
-        // `procMount: Default` means the runtime's lists, which grow with its security fixes.
+        // With `procMount: Default`, leave both path lists unset. Docker then uses its own lists,
+        // to which its security fixes add paths.
         masked_paths: spec.unmasked_proc.then(Vec::new),
         readonly_paths: spec.unmasked_proc.then(Vec::new),
-        // Docker adds the other `log-opts` of `json-file`. `mode` cannot be set against them: with
-        // an inherited `max-buffer-size`, Docker would refuse every container.
+        // Docker adds the other `log-opts` for `json-file` from its configuration. Do not set the
+        // option `mode` here: combined with an inherited `max-buffer-size`, it would make Docker
+        // reject every container.
         log_config: Some(HostConfigLogConfig {
             typ: Some("json-file".into()),
             config: Some(log_options.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
         }),
-        // Inherited from `daemon.json`:
-        // - `Dns`, `DnsOptions`, `DnsSearch`: the agent's `resolv.conf` hides Docker's.
-        // - `UsernsMode`: opting out would undo the administrator's `userns-remap`.
-        // - `StorageOpt`: most file systems refuse a size. Eviction enforces a pod's disk limits.
+        // These fields are left unset, so that they are inherited from `daemon.json`:
+        // - `Dns`, `DnsOptions`, `DnsSearch`: the agent's `resolv.conf` hides Docker's file.
+        // - `UsernsMode`: setting it would undo the administrator's `userns-remap`.
+        // - `StorageOpt`: most file systems reject a size. Eviction enforces a pod's disk limits.
         //
-        // Off when empty:
+        // These fields are left unset, which turns their features off:
         // - `RestartPolicy`, `AutoRemove`: the agent restarts and removes containers.
-        // - `UTSMode`: Docker cannot join a sandbox's namespace, and copies its host name instead.
-        // - `PortBindings`, `PublishAllPorts`, `Links`, `ExtraHosts`: the agent owns the network.
+        // - `UTSMode`: Docker cannot join a sandbox's UTS namespace, and copies the sandbox's host
+        //   name instead.
+        // - `PortBindings`, `PublishAllPorts`, `Links`, `ExtraHosts`: the agent manages the
+        //   network.
         // - `Binds`, `Tmpfs`, `VolumesFrom`, `VolumeDriver`: all volumes are in `Mounts`.
-        // - `NanoCpus`, `DeviceCgroupRules`: `CpuQuota` and `Devices` cover them.
+        // - `NanoCpus`, `DeviceCgroupRules`: `CpuQuota` and `Devices` are used instead.
         // - `Cpuset*`, `CpuRealtime*`, `Blkio*`, `MemoryReservation`, `MemorySwappiness`,
         //   `OomKillDisable`, `Cgroup`: a pod has no such settings, so the parent cgroup decides.
-        // - `ConsoleSize`: a client sends its size when it attaches.
-        // - `ContainerIDFile`: only Docker's client reads it.
-        // - `Isolation`, `CpuCount`, `CpuPercent`, `IOMaximum*`: only for Windows.
+        // - `ConsoleSize`: a client sends its terminal size when it attaches.
+        // - `ContainerIDFile`: only Docker's command-line client reads this field.
+        // - `Isolation`, `CpuCount`, `CpuPercent`, `IOMaximum*`: they apply only to Windows.
         ..Default::default()
     }
 }
@@ -169,7 +188,8 @@ fn to_device_mapping(request: &DeviceRequest) -> Option<bollard::models::DeviceM
     Some(bollard::models::DeviceMapping { path_on_host, path_in_container, cgroup_permissions })
 }
 
-/// Selects a driver by name and requests its only capability.
+/// Converts a device request into Docker's form. The request selects the driver by name, and
+/// requests `gpu`, which is the driver's only capability.
 fn to_docker_device_request(request: &DeviceRequest) -> bollard::models::DeviceRequest {
     bollard::models::DeviceRequest {
         driver: Some(request.driver.clone()),
@@ -180,14 +200,16 @@ fn to_docker_device_request(request: &DeviceRequest) -> bollard::models::DeviceR
     }
 }
 
-/// Names of the devices that the engine discovered.
+/// Returns the names of the devices that Docker discovered through CDI (the Container Device
+/// Interface).
 pub(super) fn cdi_device_names(devices: Option<Vec<DeviceInfo>>) -> Vec<String> {
     let devices = devices.into_iter().flatten();
     let by_cdi = devices.filter(|device| device.source.as_deref() == Some("cdi"));
     by_cdi.filter_map(|device| device.id).collect()
 }
 
-/// Whether the engine uses runc and its built-in filter, which Docker 20 calls `default`.
+/// Returns whether Docker uses runc and its built-in seccomp profile. Docker 20 calls this profile
+/// `default` instead of `builtin`.
 pub(super) fn uses_runc_and_builtin_seccomp(info: &SystemInfo) -> bool {
     let mut options = info.security_options.iter().flatten();
     let profile = options.find_map(|option| option.strip_prefix("name=seccomp,profile="));
@@ -195,8 +217,8 @@ pub(super) fn uses_runc_and_builtin_seccomp(info: &SystemInfo) -> bool {
         && info.default_runtime.as_deref() == Some("runc")
 }
 
-/// The engine's cgroup driver; `None` for a rootless engine, which controls only part
-/// of the hierarchy.
+/// Returns Docker's cgroup driver. Returns `None` for a rootless Docker, which controls only a part
+/// of the cgroup hierarchy.
 pub(super) fn cgroup_driver(info: &SystemInfo) -> Option<CgroupDriver> {
     let mut options = info.security_options.iter().flatten();
     if options.any(|option| option.contains("name=rootless")) {
@@ -216,12 +238,13 @@ fn to_docker_mount(mount: &Mount) -> bollard::models::Mount {
         target: Some(mount.target.clone()),
         read_only: Some(mount.read_only),
         bind_options: Some(MountBindOptions {
-            // Submounts keep their mode, as before Docker 25. Recursively read-only
-            // mounts are prepared by the agent.
+            // Mounts below the source path keep their own read-only or writable mode, as they did
+            // before Docker 25. The agent itself prepares mounts that must be recursively
+            // read-only.
             read_only_non_recursive: mount.read_only.then_some(true),
             propagation: match mount.propagation {
-                // The engine's default: private, except for mounts that contain its
-                // data directory, which must not be private.
+                // Use Docker's default propagation. It is private, except for a mount that contains
+                // Docker's data directory, which must not be private.
                 Propagation::Private => None,
                 Propagation::HostToContainer => Some(MountBindOptionsPropagationEnum::RSLAVE),
                 Propagation::Bidirectional => Some(MountBindOptionsPropagationEnum::RSHARED),
@@ -232,7 +255,7 @@ fn to_docker_mount(mount: &Mount) -> bollard::models::Mount {
     }
 }
 
-/// A container from an inspect call.
+/// Converts Docker's response to an inspect call into a `Container`.
 pub(super) fn container_from_inspect(response: ContainerInspectResponse) -> Container {
     let config = response.config.unwrap_or_default();
     let created = response
@@ -253,13 +276,15 @@ pub(super) fn container_from_inspect(response: ContainerInspectResponse) -> Cont
     }
 }
 
-/// The user, if both user and group are set explicitly.
+/// Returns the container's user and groups if its configuration sets both a numeric user id and a
+/// numeric group id.
 fn configured_user(user: &str, config: &HostConfig) -> Option<User> {
     let groups = config.group_add.iter().flatten().map(|group| group.parse().ok());
     User::told(user, &groups.collect::<Option<Vec<i64>>>()?)
 }
 
-/// Docker uses 0 or -1 for "none".
+/// Reads a container's limits from its configuration. Docker uses 0 or -1 to mean that there is no
+/// limit.
 fn limits_from_config(config: &HostConfig) -> Limits {
     let if_positive = |value: Option<i64>| value.filter(|value| *value > 0);
     Limits {
@@ -273,30 +298,33 @@ fn limits_from_config(config: &HostConfig) -> Limits {
 
 fn convert_container_state(state: bollard::models::ContainerState, created: Timestamp) -> State {
     let started = state.started_at.as_deref().and_then(parse_docker_time);
-    // A paused container counts as running; Kubernetes has no such state.
+    // A paused container counts as running, because Kubernetes has no paused state.
     if state.running.unwrap_or(false) {
         let pid = state.pid.and_then(|pid| i32::try_from(pid).ok()).unwrap_or_default();
         return State::Running { pid, started: started.unwrap_or(created) };
     }
     let error = state.error.unwrap_or_default();
-    // After a failed start the state is "created" with an error and exit code. A start
-    // that the agent's own end has cancelled is no failure of the container.
+    // After a failed start, Docker's state is still "created", but has an error and an exit code.
+    // If the start was cancelled because the agent exited, the container itself has not failed.
     let has_failed = !error.is_empty() && !error.contains("context canceled");
     if state.status == Some(ContainerStateStatusEnum::CREATED) && !has_failed {
         return State::Created;
     }
-    // For a failed start Docker picks the code as a shell would, such as 127 for a missing program.
+    // For a failed start, Docker chooses the exit code as a shell would, such as 127 for a missing
+    // executable.
     let exit_code = state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1);
     State::Exited {
         exit_code,
-        // Docker keeps the flag from the kill of any process. A parent may fail because of
-        // that, but a success, another signal (129 to 192) or a power cut (255) has another
-        // cause. Python passes a child's SIGKILL on as 247.
+        // Docker sets `OOMKilled` if any process in the container was ever killed for lack of
+        // memory. The main process may have failed because of that kill. But exit code 0, another
+        // signal (129 to 192) or a power cut (255) has a different cause. Python reports a child's
+        // SIGKILL as 247, so that code counts.
         oom_killed: state.oom_killed == Some(true)
             && matches!(exit_code, 1..=128 | SIGKILL_EXIT_CODE | 193..=254),
         error,
         started,
-        // A failed start has no times, so its back-off counts from the creation.
+        // Docker records no start or finish time for a failed start. Use the creation time, so that
+        // the restart back-off counts from then.
         finished: state
             .finished_at
             .as_deref()
@@ -306,9 +334,10 @@ fn convert_container_state(state: bollard::models::ContainerState, created: Time
     }
 }
 
-/// The directory with images and container layers. With the containerd image store it
-/// is containerd's directory: below `data-root` if Docker runs its own containerd, else
-/// containerd's default.
+/// Returns the directory that contains the images and container layers.
+///
+/// With the containerd image store, this is containerd's directory. It is below Docker's
+/// `data-root` if Docker runs its own containerd, and otherwise at containerd's default path.
 pub(super) fn image_dir(info: &SystemInfo) -> String {
     let root = info.docker_root_dir.clone().unwrap_or_default();
     let status = info.driver_status.iter().flatten();
@@ -323,13 +352,15 @@ pub(super) fn image_dir(info: &SystemInfo) -> String {
     found.map_or(root.clone(), |dir| dir.to_string_lossy().into_owned())
 }
 
-/// Docker uses year 1 for "never".
+/// Parses a timestamp from Docker. Returns `None` for the year 1, which Docker uses to mean
+/// "never".
 fn parse_docker_time(text: &str) -> Option<Timestamp> {
     text.parse::<Timestamp>().ok().filter(|time| time.as_second() > 0)
 }
 
-/// An image from an inspect call; `None` for a name without content, which the containerd
-/// image store keeps after it loaded an incomplete tar.
+/// Converts Docker's response to an inspect call into an `Image`. Returns `None` if the image has a
+/// name but no content. The containerd image store keeps such a name after it has loaded an
+/// incomplete archive.
 pub(super) fn image_from_inspect(response: ImageInspect) -> Option<Image> {
     let config = response.config.unwrap_or_default();
     let entrypoint = config.entrypoint.unwrap_or_default();
@@ -348,12 +379,14 @@ pub(super) fn image_from_inspect(response: ImageInspect) -> Option<Image> {
     })
 }
 
-/// The containerd image store lists names with a digest among the tags.
+/// Removes the names that contain a digest. The containerd image store lists such names among an
+/// image's tags.
 fn without_digest_names(names: Vec<String>) -> Vec<String> {
     names.into_iter().filter(|name| !name.contains('@')).collect()
 }
 
-/// An image from a list, which lacks its configuration.
+/// Converts an entry of Docker's image list into an `Image`. The list does not include the image's
+/// configuration, such as its user and command.
 pub(super) fn image_from_summary(summary: ImageSummary) -> Image {
     let without_placeholders =
         |names: Vec<String>| names.into_iter().filter(|name| !name.starts_with("<none>")).collect();
@@ -361,19 +394,21 @@ pub(super) fn image_from_summary(summary: ImageSummary) -> Image {
         id: summary.id,
         tags: without_placeholders(without_digest_names(summary.repo_tags)),
         digests: without_placeholders(summary.repo_digests),
-        // Includes the layers that other images share, so a removal may free less.
+        // The size includes layers that are shared with other images, so removing this image may
+        // free less space.
         size: summary.size,
         ..Default::default()
     }
 }
 
-/// The image name in Docker's message after a load.
+/// Extracts the image name from Docker's message `Loaded image: NAME`.
 pub(super) fn parse_loaded_image_name(output: &str) -> Option<String> {
     let name = output.trim().strip_prefix("Loaded image: ")?;
     Some(name.to_owned())
 }
 
-/// Whether a container of a list is a user's copy.
+/// Returns whether a listed container is a user's copy, which only inherited Skiff's labels through
+/// `docker commit`.
 pub(super) fn is_user_copy(summary: &ContainerSummary) -> bool {
     let Some(container_labels) = &summary.labels else { return false };
     let image = summary.image.as_deref().unwrap_or_default();
@@ -381,7 +416,8 @@ pub(super) fn is_user_copy(summary: &ContainerSummary) -> bool {
     names.all(|name| labels::has_only_inherited_labels(name, image, container_labels))
 }
 
-/// Converts a subscribed event; `None` for others, and for those of a user's copy.
+/// Converts a Docker event about the start, exit or removal of a container. Returns `None` for
+/// other events, and for a container that a user copied with `docker commit`.
 pub(super) fn to_container_event(message: EventMessage) -> Option<Event> {
     let kind = match message.action.as_deref()? {
         "start" => EventKind::Started,

@@ -1,14 +1,18 @@
-//! Converts Docker's errors. Pure.
+//! Converts the errors of Docker's client library into a [`RuntimeError`].
+//!
+//! The library has many kinds of errors, but the agent reacts to only four: something does not
+//! exist, there is a conflict, Docker has rejected the request, or Docker is unavailable.
 
 use bollard::errors::Error;
 
 use crate::runtime::{Result, RuntimeError};
 
-/// Classifies Docker's errors by how callers handle them.
+/// Converts an error of Docker's client library into the kind of `RuntimeError` that callers act
+/// on.
 pub(super) fn to_runtime_error(error: Error) -> RuntimeError {
     match error {
-        // `stop` and `start` return 304 when there is nothing to do; bollard treats it
-        // as success.
+        // Docker responds to `stop` and `start` with status 304 if there is nothing to do. That
+        // status never arrives here, because the library bollard treats it as success.
         Error::DockerResponseServerError { status_code, message } => {
             error_from_http_status(status_code, message)
         }
@@ -22,7 +26,7 @@ pub(super) fn to_runtime_error(error: Error) -> RuntimeError {
     }
 }
 
-/// Classifies an answer of Docker by its HTTP status.
+/// Converts an error response of Docker into a `RuntimeError`, according to its HTTP status code.
 pub(super) fn error_from_http_status(status: u16, message: String) -> RuntimeError {
     match status {
         404 => RuntimeError::NotFound(message),
@@ -31,7 +35,8 @@ pub(super) fn error_from_http_status(status: u16, message: String) -> RuntimeErr
     }
 }
 
-/// Treats a missing container as already stopped, killed or removed.
+/// Converts the result of a call, and treats `NotFound` as success. A container or image that does
+/// not exist needs no stopping, killing or removing.
 pub(super) fn ignore_not_found(result: std::result::Result<(), Error>) -> Result<()> {
     match result.map_err(to_runtime_error) {
         Err(RuntimeError::NotFound(_)) => Ok(()),
@@ -39,13 +44,15 @@ pub(super) fn ignore_not_found(result: std::result::Result<(), Error>) -> Result
     }
 }
 
-/// Whether an inspect call met an image name without content. The containerd image store
-/// sends an empty `RootFS` for it, which the client library cannot read.
+/// Whether inspecting an image has failed because Docker knows the image's name but lacks its
+/// content. For such an image, the containerd image store sends an empty `RootFS`, which the client
+/// library cannot parse.
 pub(super) fn is_empty_image_error(error: &Error) -> bool {
     matches!(error, Error::JsonDataError { message, .. } if message.contains("missing field `Type`"))
 }
 
-/// The innermost cause of an error; the outer messages only say that an error occurred.
+/// Returns the message of an error's innermost cause. The outer messages only say that some error
+/// has occurred.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

@@ -11,9 +11,10 @@ use crate::blocking;
 use crate::runtime::{DiskUse, Result, RuntimeError};
 use crate::tree_size::TreeSize;
 
-/// Bytes of a file that are read, since images may contain anything.
+/// The maximum number of bytes to read for one file. The limit is needed because an image can
+/// contain files of any size.
 const MAX_FILE_BYTES: usize = 1 << 20;
-/// Maximum number of links that are followed.
+/// The maximum number of symbolic links that are followed to reach a file.
 const MAX_SYMLINKS: usize = 8;
 
 pub(super) async fn read_container_file(
@@ -52,21 +53,25 @@ pub(super) async fn measure_disk_use(client: bollard::Docker, id: &str) -> Resul
     let log = response.log_path.unwrap_or_default();
     // A missing or unreadable log counts as empty.
     let log_bytes = blocking::spawn(move || log_size_with_rotated_files(Path::new(&log)));
-    // `SizeRw` leaves out volumes, and is -1 after an error. The containerd image store counts
-    // blocks, but `overlay2` adds up the lengths of files, with the holes of sparse ones.
+    // Measure the writable layer in two ways: by its disk blocks, and by Docker's `SizeRw`.
+    // `SizeRw` does not include volumes, and is -1 after an error. With the containerd image store,
+    // it counts blocks. With `overlay2`, it adds up file lengths, including the holes in sparse
+    // files.
     let upper_dir = response.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
     let blocks =
         blocking::spawn(move || Some(TreeSize::measure(Path::new(&upper_dir?)).ok()?.bytes));
     let blocks = blocks.await.ok().flatten();
     let size_from_docker = response.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
     Ok(DiskUse {
-        // The lower figure, so that no pod is evicted for the way of counting.
+        // Use the lower of the two sizes, so that no pod is evicted only because of how its files
+        // were measured.
         layer_bytes: blocks.into_iter().chain(size_from_docker).min().unwrap_or_default(),
         log_bytes: log_bytes.await.ok().and_then(std::io::Result::ok).unwrap_or_default(),
     })
 }
 
-/// Size of a log file and of its rotated predecessors, which have its name and a suffix.
+/// Returns the total size of a log file and its rotated files, whose names are the log's name plus
+/// a suffix.
 fn log_size_with_rotated_files(log: &Path) -> std::io::Result<u64> {
     let Some(dir) = log.parent() else { return Ok(0) };
     let Some(name) = log.file_name() else { return Ok(0) };

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::repeated_lines::{TIMESTAMP_PREFIX_LEN, parse_leading_timestamp};
 use crate::runtime::Output;
 
-/// Removes the timestamps of continued lines.
+/// A filter for a log stream that removes the timestamp from each part that continues a split line.
 #[derive(Debug, Default)]
 pub(super) struct SplitLineTimestampFilter {
     stdout_mid_line: bool,
@@ -16,7 +16,8 @@ pub(super) struct SplitLineTimestampFilter {
 }
 
 impl SplitLineTimestampFilter {
-    /// Processes the next part of a log, which begins with its timestamp.
+    /// Takes the next part of a log, which begins with a timestamp. Removes that timestamp if the
+    /// part continues a line.
     pub(super) fn strip_extra_timestamp(&mut self, piece: Output) -> Output {
         match piece {
             Output::Stdout(bytes) => {

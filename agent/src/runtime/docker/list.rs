@@ -1,4 +1,8 @@
-//! Lists containers. Docker's list has only summaries, so each container is inspected too.
+//! Lists the containers that Docker has.
+//!
+//! The agent finds its containers again by listing them, for example after a restart. Docker's list
+//! contains only summaries, so each container must also be inspected. One broken or hanging
+//! container must not hide all the others, so such a container is left out of the list.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -12,21 +16,24 @@ use tracing::warn;
 use super::{Docker, convert, errors::to_runtime_error};
 use crate::runtime::{Container, Result, Runtime, RuntimeError, labels};
 
-/// Longest wait of a list for a container that is starting.
+/// The longest time that a list waits for the details of a container that is still starting.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A container that mounts files from `DATA/pods/UID`.
+/// A container that mounts files from its pod's directory, which is `pods/UID` in a data directory.
 #[derive(Debug)]
 pub(crate) struct ContainerWithPodFiles {
+    /// The id of the Skiff installation that has created the container.
     pub(crate) instance: String,
+    /// The UID of the container's pod.
     pub(crate) uid: String,
-    /// `DATA`, as it was spelt when the container was created.
+    /// The path of the data directory, exactly as it was written when the container was created.
     pub(crate) data_dir: PathBuf,
     pub(crate) is_running: bool,
 }
 
 impl Docker {
-    /// Lists the containers with these labels, without users' copies of them.
+    /// Returns Docker's summaries of all containers that have these labels. A user's copy of a
+    /// Skiff container has the same labels, but is left out.
     pub(super) async fn list_summaries(
         &self,
         labels: &BTreeMap<String, String>,
@@ -44,8 +51,8 @@ impl Docker {
         Ok(summaries)
     }
 
-    /// Inspects a container of a list. Docker locks a container during its start, which hangs
-    /// on a mount without a server. The list leaves that one out; an event reports its start.
+    /// Returns the details of a container from Docker's list, or `None` if the container must be
+    /// left out of the list.
     pub(super) async fn inspect_listed_container(
         &self,
         summary: ContainerSummary,
@@ -60,7 +67,8 @@ impl Docker {
         skip_if_uninspectable(&id, result)
     }
 
-    /// The containers of all installations that mount files of their pod, newest first.
+    /// Lists the containers that mount files from their pod's directory, newest first. This
+    /// includes the containers of all Skiff installations on the machine.
     pub(crate) async fn containers_with_pod_files(&self) -> Result<Vec<ContainerWithPodFiles>> {
         let summaries = self.list_summaries(&BTreeMap::new()).await?;
         Ok(summaries.into_iter().filter_map(ContainerWithPodFiles::from_summary).collect())
@@ -91,9 +99,12 @@ impl ContainerWithPodFiles {
     }
 }
 
-/// Filters the results of inspect calls for a list. Skips containers that were removed
-/// meanwhile, and those that Docker cannot inspect, such as half-removed ones, so that
-/// they do not hide the others.
+/// Passes on the result of inspecting a listed container, or returns `None` to leave the container
+/// out.
+///
+/// A container is left out if it was removed after the list was made. It is also left out if Docker
+/// cannot inspect it, for example because it is half removed. Otherwise, one such container would
+/// make the whole list fail.
 fn skip_if_uninspectable(id: &str, result: Result<Container>) -> Option<Result<Container>> {
     match result {
         Err(RuntimeError::NotFound(_)) => None,
@@ -105,6 +116,7 @@ fn skip_if_uninspectable(id: &str, result: Result<Container>) -> Option<Result<C
     }
 }
 
+/// Builds the filter of Docker's API that selects the containers with all of these labels.
 pub(super) fn label_filter(labels: &BTreeMap<String, String>) -> HashMap<String, Vec<String>> {
     let conditions = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     HashMap::from([("label".to_owned(), conditions)])

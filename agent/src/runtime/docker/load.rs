@@ -1,4 +1,4 @@
-//! Loads images from a tar, and removes those that arrive incomplete.
+//! Loads images from a tar archive into Docker, and removes any image that arrives incomplete.
 
 use bollard::query_parameters as query;
 use futures::TryStreamExt;
@@ -8,7 +8,8 @@ use super::{Docker, TRANSFER_TIMEOUT, convert, errors::to_runtime_error};
 use crate::runtime::{Result, Runtime, RuntimeError, Tar};
 
 impl Docker {
-    /// Returns the names of the loaded images.
+    /// Loads the images in `tar`, and returns their names. If an image is incomplete, removes it
+    /// and fails.
     pub(super) async fn load_and_verify_images(&self, tar: Tar) -> Result<Vec<String>> {
         let client = self.client().await?.with_timeout(TRANSFER_TIMEOUT);
         let options = query::ImportImageOptionsBuilder::new().quiet(true).build();
@@ -17,7 +18,8 @@ impl Docker {
         while let Some(message) = progress.try_next().await.map_err(to_runtime_error)? {
             let line = message.stream.unwrap_or_default();
             names.extend(convert::parse_loaded_image_name(&line));
-            // The containerd image store reports this as text, and keeps the broken image.
+            // The containerd image store reports a failure to unpack an image as ordinary output,
+            // not as an error, and it keeps the broken image.
             if let Some(rest) = line.strip_prefix("Error unpacking image ") {
                 self.remove_incomplete_image(rest.split_once(": ").map_or(rest, |(name, _)| name))
                     .await;
@@ -33,7 +35,7 @@ impl Docker {
         Ok(names)
     }
 
-    /// Removes the name that a failed load has left.
+    /// Removes the incomplete image that a failed load has left behind.
     async fn remove_incomplete_image(&self, name: &str) {
         if let Err(error) = self.remove_image(name).await {
             warn!(image = name, %error, "an incomplete image stays; `docker rmi` removes it");

@@ -1,14 +1,16 @@
-//! Implements [`Runtime`] with Docker's API over its Unix socket.
+//! Implements [`Runtime`] with Docker.
 //!
-//! The [`ApiVersion`] is negotiated at the first call, and again at each subscription to
-//! events, since another Docker version may have started. Engines from 20.10 on are
-//! supported. While Docker is down, calls fail with [`RuntimeError::Unavailable`]; the
-//! next call tries to connect again.
+//! The Docker daemon offers an HTTP API on a Unix socket. The daemon can be restarted, upgraded or
+//! stuck while the agent runs, and the agent must survive all of that. This file manages the
+//! connection, and `calls.rs` implements the trait's methods.
 //!
-//! Calls that wait for a container (`stop`) have their own time limit. All others time
-//! out after two minutes, so that a hanging Docker does not block the agent.
-//!
-//! This file keeps the connection, and `calls` implements the trait.
+//! - While Docker is down, calls fail with [`RuntimeError::Unavailable`]. The next call tries to
+//!   connect again.
+//! - The [`ApiVersion`] is negotiated at the first call. It is negotiated again at each
+//!   subscription to events, because another version of Docker may have started. Docker 20.10 and
+//!   later are supported.
+//! - Most calls time out after two minutes, so that a hanging Docker does not block the agent.
+//!   Calls that wait for a container, such as `stop`, have their own time limit.
 
 mod archive;
 mod calls;
@@ -34,29 +36,36 @@ use crate::layout::Layout;
 use errors::{ignore_not_found, to_runtime_error};
 pub(crate) use list::ContainerWithPodFiles;
 
-/// Time-out of calls, except those that wait for a container.
+/// The time-out of a call to Docker. Calls that wait for a container or transfer an image get more
+/// time.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Time-out of an image transfer.
+/// The time-out of a call that transfers an image.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Docker client.
+/// The container runtime that sends each call to the Docker daemon.
 pub struct Docker {
+    /// The path of the Docker daemon's Unix socket.
     socket: PathBuf,
+    /// Whether a container that specifies no seccomp profile gets Docker's default profile.
     seccomp_default: bool,
-    /// Client with the negotiated API version.
+    /// The client and the API version that was negotiated for it. `None` until the next call
+    /// negotiates a version.
     connection: Mutex<Option<(bollard::Docker, ApiVersion)>>,
-    /// Asked once for each run of Docker, because `info` starts three programs.
+    /// The cached result of `has_stock_seccomp`. It is requested only once after each start of
+    /// Docker, because Docker runs three other binaries to answer an `info` request.
     stock_seccomp: Mutex<Arc<tokio::sync::OnceCell<bool>>>,
+    /// The cache of the node's containers, which exists if this client belongs to a node's agent.
     container_cache: Option<ContainerCache>,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// The released public API promises that `Docker` is unwind safe. The locks of `parking_lot` do not
+// implement these two traits, so they are implemented by hand.
 impl std::panic::UnwindSafe for Docker {}
 impl std::panic::RefUnwindSafe for Docker {}
 
 impl Docker {
-    /// A client for the Docker at `socket`. Connects at the first call.
+    /// Creates a client for the Docker daemon at `socket`. The client connects at its first call.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into(),
@@ -99,12 +108,14 @@ impl Docker {
         Ok((client, api_version))
     }
 
-    /// Sets [`Runtime::seccomp_default`].
+    /// Sets whether a container that specifies no seccomp profile gets Docker's default profile.
+    /// See [`Runtime::seccomp_default`].
     pub(crate) fn with_seccomp_default(self, seccomp_default: bool) -> Self {
         Self { seccomp_default, ..self }
     }
 
-    /// Makes it remember the containers with the labels `node_labels`, and link their logs.
+    /// Makes this client cache the containers that have all of `node_labels`, and create links to
+    /// their log files.
     pub(crate) fn with_container_cache(
         self,
         node_labels: BTreeMap<String, String>,
@@ -113,10 +124,13 @@ impl Docker {
         Self { container_cache: Some(ContainerCache::new(node_labels, layout)), ..self }
     }
 
+    /// Returns the container cache if `labels` select exactly the containers that it covers.
     fn cache_for_labels(&self, labels: &BTreeMap<String, String>) -> Option<&ContainerCache> {
         self.container_cache.as_ref().filter(|cache| cache.node_labels == *labels)
     }
 
+    /// Reads statistics from the cgroup of the running container `id`, with the function `read`.
+    /// Fails with `NotFound` if the container is not running, or if its cgroup cannot be read.
     async fn read_cgroup<T: Send + 'static>(
         &self,
         id: &str,
@@ -142,7 +156,8 @@ impl Docker {
         }
     }
 
-    /// Freezes or thaws the processes of a container. One that has ended is fine.
+    /// Pauses or resumes all processes of a container. Succeeds without a change if the container
+    /// has exited, has been removed, or is already in the requested state.
     pub async fn set_paused(&self, id: &str, paused: bool) -> Result<()> {
         let client = self.client().await?;
         let result = if paused {

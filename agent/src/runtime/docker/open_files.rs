@@ -1,11 +1,13 @@
-//! Chooses a container's limit of open files.
+//! Chooses a container's limit on open files (the ulimit `nofile`).
 //!
-//! Without one it inherits that of containerd's unit: 1,024 on some hosts, too few for a server,
-//! and a billion on others, for which some programs allocate a table.
+//! Without an explicit limit, a container inherits the limit of containerd's systemd unit. On some
+//! hosts that limit is 1,024, which is too low for a server. On other hosts it is a billion, and
+//! some applications then allocate a table of that size.
 //!
-//! runc refuses to start a container whose limit it may not set, and Docker's `info` shows neither
-//! that bound nor the user's `default-ulimits`. The pod's sandbox asks for no limit, and so shows
-//! both: its process has the inherited limit, and Docker adds the defaults when it is inspected.
+//! runc refuses to start a container if runc is not permitted to set the requested limit. Docker's
+//! `info` shows neither the highest permitted limit nor the user's `default-ulimits`. The pod's
+//! sandbox requests no limit, and so it reveals both: its process has the inherited limit, and
+//! Docker lists the defaults when the sandbox is inspected.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -16,10 +18,12 @@ use crate::blocking;
 use crate::runtime::{ContainerSpec, daemon};
 
 const ULIMIT_NAME: &str = "nofile";
-/// The kernel's default for `fs.nr_open`.
+/// The limit on open files that Skiff requests if it is permitted. It equals the kernel's default
+/// for `fs.nr_open`.
 const PREFERRED_OPEN_FILES: i64 = 1 << 20;
 
-/// The limit to ask for; `None` leaves it to Docker.
+/// Returns the limit on open files to request for a new container. `None` means that Docker's
+/// default applies.
 pub(super) async fn open_files_ulimit(
     client: &bollard::Docker,
     socket: &Path,
@@ -36,7 +40,9 @@ pub(super) async fn open_files_ulimit(
     Some(ResourcesUlimits { name: Some(ULIMIT_NAME.into()), soft: Some(files), hard: Some(files) })
 }
 
-/// `read` returns a file below `/proc`.
+/// Chooses the highest limit on open files that runc may set, up to the preferred limit. Returns
+/// `None` if the user has configured a default limit in Docker, or if the sandbox's limit cannot be
+/// read. `read` returns the text of a file below `/proc`.
 fn choose_open_files_limit(
     sandbox: ContainerInspectResponse,
     engine: Option<i32>,
@@ -53,7 +59,8 @@ fn choose_open_files_limit(
         limits.split_once("Max open files")?.1.split_whitespace().nth(1)?.parse::<i64>().ok()
     };
     let inherited = hard_limit(sandbox.state?.pid?)?;
-    // These two may have fallen since the sandbox started.
+    // The limits of the kernel and of Docker's process may have been lowered since the sandbox
+    // started, so check them too.
     let kernel_limit = read("sys/fs/nr_open").trim().parse().ok();
     let restricted_engine =
         engine.filter(|pid| !daemon::has_cap_sys_resource(&read(&format!("{pid}/status"))));

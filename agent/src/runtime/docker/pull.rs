@@ -1,4 +1,5 @@
-//! Pulls an image with Docker: credentials, progress and the time-out of a stalled pull.
+//! Pulls an image through Docker. This module passes the credentials, reports the progress, and
+//! gives up on a pull that has stalled.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -16,8 +17,8 @@ use tokio::time::{Instant, timeout};
 use super::errors::to_runtime_error;
 use crate::runtime::{ApiVersion, Credentials, Progress, Result, RuntimeError, image_name};
 
-/// Time-out of a pull without progress. Docker reports each part that it downloads or
-/// unpacks.
+/// A pull fails if it makes no progress for this long. Docker reports progress for each part that
+/// it downloads or unpacks.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) async fn pull_image(
@@ -32,7 +33,8 @@ pub(super) async fn pull_image(
             .map_err(|error| RuntimeError::Refused(error.to_string()))?;
         client = client.with_request_modifier(move |mut request| {
             request.headers_mut().insert("x-registry-auth", header.clone());
-            // A client has only one modifier.
+            // A client can have only one request modifier. This one replaces the modifier that adds
+            // the API version, so it must add the version too.
             api.pin(request)
         });
     }
@@ -45,19 +47,20 @@ pub(super) async fn pull_image(
     .await
 }
 
-/// Encodes credentials. Docker ignores them in the library's standard base64.
+/// Encodes the credentials for the header `X-Registry-Auth` in URL-safe base64. The client library
+/// would use standard base64, and Docker would then ignore the credentials.
 fn registry_auth_header(
     name: &str,
     Credentials { username, password, .. }: &Credentials,
 ) -> String {
-    // The containerd image store uses credentials only for the exact host, so a
-    // pattern such as `*.example.com` would not match.
+    // Send the image's own registry host. The containerd image store uses credentials only if the
+    // host matches exactly, so a pattern such as `*.example.com` would not work.
     let host = image_name::registry(name);
     let auth = json!({"username": username, "password": password, "serveraddress": host});
     URL_SAFE.encode(auth.to_string())
 }
 
-/// Reads the messages of a pull until it ends or stalls.
+/// Reads Docker's progress messages until the pull finishes. Fails if the pull stalls.
 async fn follow_pull_progress(
     name: &str,
     messages: impl Stream<Item = Result<CreateImageInfo>>,
@@ -71,7 +74,8 @@ async fn follow_pull_progress(
         timeout(STALL_TIMEOUT.saturating_sub(last_progress_at.elapsed()), messages.try_next()).await
     {
         let Some(update) = update? else { return Ok(()) };
-        // The containerd image store repeats its messages while nothing arrives.
+        // Only a changed message counts as progress, because the containerd image store repeats its
+        // messages while no data arrives.
         let step = (update.id.clone(), update.status.clone());
         if last_messages.insert(step, update.clone()).as_ref() != Some(&update) {
             last_progress_at = Instant::now();
@@ -84,12 +88,13 @@ async fn follow_pull_progress(
     Err(RuntimeError::Refused(format!("no progress for {minutes} minutes while pulling {name}")))
 }
 
-/// Progress of a pull by layer id.
+/// The downloaded bytes and the total bytes of each layer in a pull, by layer id.
 #[derive(Debug, Default)]
 struct LayerProgress(HashMap<String, (u64, u64)>);
 
 impl LayerProgress {
-    /// Applies a progress message. Returns the total over all layers if it changed.
+    /// Applies one of Docker's progress messages. Returns the progress of all layers together if
+    /// the message changed it.
     fn apply_update(&mut self, update: CreateImageInfo) -> Option<Progress> {
         let id = update.id?;
         let detail = update.progress_detail.unwrap_or_default();

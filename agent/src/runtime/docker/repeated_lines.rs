@@ -1,11 +1,13 @@
 //! Removes log lines that Docker sends twice.
 //!
-//! While a log is followed, Docker may repeat the first lines of a file: engines before
-//! 23 reopen the file when they notice late that the log was rotated. Docker gives each
-//! line its own timestamp, so a known timestamp identifies a repeated line.
+//! While a client follows a log, Docker may repeat the first lines of a log file. Docker releases
+//! before 23 do this when they notice late that the log was rotated, and reopen the file. Docker
+//! gives each line its own timestamp, so a timestamp that was already seen identifies a repeated
+//! line.
 //!
-//! Left out: terminals, whose output Docker does not split by line, and files that
-//! begin within a line of several parts, which share a timestamp.
+//! Two cases are not handled. One is the output of a terminal, which Docker does not split into
+//! lines. The other is a log file that begins in the middle of a split line, because all parts of
+//! that line share one timestamp.
 
 use std::collections::VecDeque;
 
@@ -14,14 +16,16 @@ use jiff::Timestamp;
 
 use crate::runtime::Output;
 
-/// Number of timestamps kept per stream: about one file, which takes 512 KiB. Older
-/// lines count as new, so that none is ever lost.
+/// The number of timestamps that are remembered for each stream. This covers about one log file,
+/// and takes 512 KiB of memory. A line with an older timestamp counts as new, so that no line is
+/// ever lost.
 const MAX_REMEMBERED_TIMESTAMPS: usize = 1 << 16;
 
-/// Length of Docker's timestamps, `2026-01-01T00:00:00.000000000Z`, and a space.
+/// The length of Docker's timestamp at the start of a log line, such as
+/// `2026-01-01T00:00:00.000000000Z`, including the space after it.
 pub(super) const TIMESTAMP_PREFIX_LEN: usize = 31;
 
-/// Lines that a client has received while following a log.
+/// A filter that remembers which log lines a client has already received, and drops repeated lines.
 #[derive(Debug)]
 pub(super) struct RepeatedLineFilter {
     keep_timestamps: bool,
@@ -30,7 +34,8 @@ pub(super) struct RepeatedLineFilter {
 }
 
 impl RepeatedLineFilter {
-    /// State before the first line. `keep_timestamps` keeps the timestamps in the output.
+    /// Creates a filter that has seen no lines yet. If `keep_timestamps` is false, the filter also
+    /// removes the timestamps from its output.
     pub(super) fn new(keep_timestamps: bool) -> Self {
         Self {
             keep_timestamps,
@@ -39,8 +44,8 @@ impl RepeatedLineFilter {
         }
     }
 
-    /// Returns a part of the log, which begins with its timestamp, unless it is
-    /// repeated.
+    /// Takes the next part of a log, which begins with a timestamp. Returns `None` if the part is a
+    /// repetition, and otherwise the part to send to the client.
     pub(super) fn drop_if_repeated(&mut self, piece: Output) -> Option<Output> {
         let (seen, bytes) = match &piece {
             Output::Stdout(bytes) => (&mut self.stdout, bytes),
@@ -58,10 +63,10 @@ impl RepeatedLineFilter {
     }
 }
 
-/// Nanoseconds since 1970.
+/// A point in time, in nanoseconds since 1970.
 type Nanoseconds = i64;
 
-/// Parses the timestamp at the start.
+/// Parses Docker's timestamp at the start of a part of a log.
 pub(super) fn parse_leading_timestamp(bytes: &Bytes) -> Option<Nanoseconds> {
     let (time, blank) = bytes.get(..TIMESTAMP_PREFIX_LEN)?.split_at(TIMESTAMP_PREFIX_LEN - 1);
     if blank != b" " {
@@ -71,18 +76,19 @@ pub(super) fn parse_leading_timestamp(bytes: &Bytes) -> Option<Nanoseconds> {
     time.as_nanosecond().try_into().ok()
 }
 
-/// State of one stream.
+/// The timestamps that have already been seen on one stream, either stdout or stderr.
 #[derive(Debug, Default)]
 struct SeenTimestamps {
-    /// Timestamps of the last parts, in ascending order.
+    /// The timestamps of the most recent parts of the log, in ascending order.
     times: VecDeque<Nanoseconds>,
-    /// Whether the last part ended within a line.
+    /// Whether the last part ended in the middle of a line.
     mid_line: bool,
-    /// Position in `times` while lines are repeated.
+    /// While Docker is repeating lines, the index in `times` of the next expected repetition.
     next_repeat_index: Option<usize>,
 }
 
 impl SeenTimestamps {
+    /// Returns whether the part with this timestamp is new, and if so, remembers the timestamp.
     fn record_if_new(&mut self, time: Nanoseconds, ends_line: bool) -> bool {
         if let Some(next) = self.next_repeat_index.take()
             && self.times.get(next) == Some(&time)
@@ -93,7 +99,8 @@ impl SeenTimestamps {
         if self.times.back().is_some_and(|last| time <= *last) {
             let first = self.times.partition_point(|known| *known < time);
             if self.times.get(first) != Some(&time) {
-                // The clock was set back.
+                // The timestamp is old but was never seen, so the system clock must have been set
+                // back.
                 self.times.clear();
             } else if !self.mid_line || self.times.back() != Some(&time) {
                 self.next_repeat_index = Some(first + 1);
@@ -113,8 +120,8 @@ impl SeenTimestamps {
 mod tests {
     use super::*;
 
-    /// The parts that pass, given as `SECOND TEXT`; `+` at the end means that the line
-    /// continues.
+    /// Returns the texts of the parts that the filter lets through. Each input part has the form
+    /// `SECOND TEXT`. A `+` at its end means that the line continues in the next part.
     fn filter_parts(pieces: &[&str]) -> Vec<String> {
         let mut repeats = RepeatedLineFilter::new(false);
         let pieces = pieces.iter().filter_map(|piece| {

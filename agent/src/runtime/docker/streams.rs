@@ -1,4 +1,5 @@
-//! Opens the streams of logs, exec and attach. Those of a terminal go through `terminal`.
+//! Opens Docker's streams for logs, exec and attach. If the process has a terminal, the module
+//! `terminal` opens the stream instead.
 
 use std::time::Duration;
 
@@ -15,9 +16,10 @@ use crate::runtime::{
     AttachOptions, ExecOptions, LogOptions, Output, Result, RuntimeError, Session, State,
 };
 
-/// Time between two questions about a command that is starting.
+/// The interval at which Docker is polled until an exec command has started.
 const EXEC_START_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time for the first output of an exited container to come out of Docker's buffer.
+/// The time to wait for buffered output from Docker if a container has already exited when a client
+/// attaches.
 const BUFFERED_OUTPUT_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) async fn open_log_stream(
@@ -31,7 +33,7 @@ pub(super) async fn open_log_stream(
     }
     let mut repeat_filter = options.follow.then(|| RepeatedLineFilter::new(options.timestamps));
     let mut timestamp_filter = options.timestamps.then(SplitLineTimestampFilter::default);
-    // Docker filters by whole seconds.
+    // Docker's parameter `since` takes whole seconds.
     let since =
         options.since.map_or(0, |time| i32::try_from(time.as_second().max(0)).unwrap_or(i32::MAX));
     let tail = options.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
@@ -70,7 +72,8 @@ pub(super) async fn start_exec_session(
         attach_stdin: Some(options.stdin),
         attach_stdout: Some(options.stdout),
         attach_stderr: Some(options.stderr),
-        // User, privileges, variables and working directory are the container's.
+        // The command inherits its user, privileges, environment variables and working directory
+        // from the container.
         ..Default::default()
     };
     let created = client.create_exec(id, config).await.map_err(to_runtime_error)?;
@@ -89,10 +92,12 @@ pub(super) async fn start_exec_session(
     }
 }
 
-/// Waits for the process of an exec session; `None` if it has ended or cannot start.
+/// Waits until the process of an exec session has started, and returns its process id. Returns
+/// `None` if the process has already exited or cannot start.
 ///
-/// Docker opens the stream and sends `exec_start` before it calls runc, which may take seconds
-/// under the container's CPU limit. No event follows, so this has to ask.
+/// Docker opens the stream and sends the event `exec_start` before it calls runc. Under the
+/// container's CPU limit, runc may then take seconds. Docker sends no further event when the
+/// process has started, so this function has to poll.
 pub(super) async fn wait_for_exec_pid(
     client: &bollard::Docker,
     session: &str,
@@ -108,9 +113,13 @@ pub(super) async fn wait_for_exec_pid(
     }
 }
 
-/// At a container's exit Docker closes the attachments that it has. A later one stays open and
-/// silent, for a next start. So any output, or a container that still runs, proves that Docker
-/// will end the stream; otherwise it ends here.
+/// Attaches to a container, and makes sure that the output stream closes when the container has
+/// exited.
+///
+/// When a container exits, Docker closes the attach streams that exist at that moment. A stream
+/// that is opened later stays open without output, waiting for the container's next start. If any
+/// output arrives, or if the container still runs, then Docker will close the stream. Otherwise
+/// this function closes it.
 pub(super) async fn attach_until_exit(
     docker: &Docker,
     id: &str,
@@ -170,7 +179,7 @@ fn convert_docker_output(piece: std::result::Result<LogOutput, Error>) -> Option
             Some(Ok(Output::Stdout(message)))
         }
         Ok(LogOutput::StdErr { message }) => Some(Ok(Output::Stderr(message))),
-        // Docker echoes stdin only in its own log formats.
+        // Docker includes stdin only in its own log formats, so it can be ignored here.
         Ok(LogOutput::StdIn { .. }) => None,
         Err(error) => Some(Err(to_runtime_error(error))),
     }

@@ -1,8 +1,9 @@
-//! Log, exec and attach streams of processes with a terminal.
+//! Opens the log, exec and attach streams of processes that have a terminal.
 //!
-//! Docker sends them without the frames that separate stdout from stderr. The client
-//! library guesses: it takes the bytes 0, 1 and 2 for the start of a frame, and buffers
-//! a log until the end of a line. So these requests do not use the library.
+//! With a terminal, Docker sends the raw bytes, without the frames that separate stdout from
+//! stderr. The Docker client library tries to guess the format: it treats the bytes 0, 1 and 2 as
+//! the start of a frame, and it buffers a log until the end of a line. So this module sends these
+//! requests without the library.
 
 use std::path::Path;
 
@@ -22,14 +23,17 @@ use crate::runtime::{
     ApiVersion, AttachOptions, LogOptions, Output, Result, RuntimeError, Session,
 };
 
-/// Keys that end a session. Docker cannot do without, and holds the first one back until
-/// the next key; its default begins with Ctrl-P, which shells need.
+/// The key sequence with which a user detaches from a session. It is chosen so that nobody types
+/// it.
+///
+/// Docker always needs such a sequence, and it delays the sequence's first key until the next key
+/// is pressed. Docker's default begins with Ctrl-P, which shells need.
 pub(super) const DETACH_KEYS: &str = "ctrl-^,ctrl-_,ctrl-@,ctrl-_,ctrl-],ctrl-@";
 
-/// Bytes of an error response that are read.
+/// The maximum number of bytes to read from the body of an error response.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
 
-/// The log of container `id`, as the Docker at `socket` sends it.
+/// Opens the log of the container `id`, and passes on the raw bytes that Docker sends.
 pub(super) async fn open_raw_log(
     socket: &Path,
     api: ApiVersion,
@@ -45,13 +49,13 @@ pub(super) async fn open_raw_log(
         .boxed())
 }
 
-/// Starts the exec session `id`.
+/// Starts the exec session `id`, which has a terminal, and returns its streams.
 pub(super) async fn start_exec(socket: &Path, api: ApiVersion, id: &str) -> Result<Session> {
     open_upgraded_session(socket, id, api.path(&format!("/exec/{id}/start")), r#"{"Tty":true}"#)
         .await
 }
 
-/// Attaches to container `id`.
+/// Attaches to the container `id`, which has a terminal, and returns its streams.
 pub(super) async fn attach(
     socket: &Path,
     api: ApiVersion,

@@ -9,71 +9,72 @@ use super::super::{ContainerSpec, DiskUse, Output};
 use super::{EVENT_CAPACITY, FakeRuntime, fake_image};
 
 impl FakeRuntime {
-    /// Adds a local image.
+    /// Adds an image to the runtime, as if it were already on this machine.
     pub fn add_image(&self, name: &str) {
         let image = fake_image(name);
         self.inner.lock().images.insert(name.into(), image);
     }
 
-    /// Adds an image that `pull` finds.
+    /// Adds an image to the fake registry, so that `pull` can find it.
     pub fn add_remote_image(&self, name: &str) {
         let image = fake_image(name);
         self.inner.lock().registry_images.insert(name.into(), image);
     }
 
-    /// Ends a running container.
+    /// Makes a running container exit with `exit_code`.
     pub fn exit(&self, id: &str, exit_code: i32) {
         self.mark_as_exited(id, exit_code, false);
     }
 
-    /// Appends to a container's log.
+    /// Appends `output` to a container's log.
     pub fn write_log(&self, id: &str, output: Output) {
         self.inner.lock().logs.entry(id.into()).or_default().push(output);
     }
 
-    /// Sets the exit code of commands that start with `program`.
+    /// Sets the exit code of every exec command whose first word is `program`.
     pub fn set_exec_code(&self, program: &str, code: i64) {
         self.inner.lock().exec_codes.insert(program.into(), code);
     }
 
-    /// Makes starts of containers with this image fail.
+    /// Makes every start of a container with this image fail with `message`.
     pub fn fail_start(&self, image: &str, message: &str) {
         self.inner.lock().failing_starts.insert(image.into(), message.into());
     }
 
-    /// Makes starts of containers with security options fail.
+    /// Makes every start of a container that has security options fail.
     #[cfg(test)]
     pub(crate) fn refuse_security_options(&self) {
         self.inner.lock().refuses_security_options = true;
     }
 
-    /// Makes changes of limits fail; `None` resets this.
+    /// Makes every change of a container's limits fail with `message`. With `None`, changes succeed
+    /// again.
     pub fn fail_updates(&self, message: Option<&str>) {
         self.inner.lock().failing_updates = message.map(str::to_owned);
     }
 
-    /// Sets a file in all containers of an image.
+    /// Makes the file `path` exist with this content in every container of `image`.
     pub fn set_file(&self, image: &str, path: &str, content: &str) {
         self.inner.lock().files.insert((familiar(image), path.to_owned()), content.into());
     }
 
-    /// Sets the time that creating a container or an exec session takes.
+    /// Sets how long it takes to create a container or an exec session.
     pub fn slow_creates(&self, time: Duration) {
         self.inner.lock().create_time = time;
     }
 
-    /// Sets the time that containers take to stop.
+    /// Sets how long it takes to stop a container.
     pub fn slow_stops(&self, time: Duration) {
         self.inner.lock().stop_time = time;
     }
 
-    /// Sets the time that measuring a container's files takes.
+    /// Sets how long it takes to measure a container's disk use.
     pub fn slow_disk_use(&self, time: Duration) {
         self.inner.lock().disk_use_time = time;
     }
 
-    /// Keeps containers with a CPU limit from ending, like the kernel when it gives
-    /// them no CPU time.
+    /// Prevents containers that have a CPU limit from stopping until the limit is removed. This
+    /// simulates a kernel that gives them no CPU time.
     pub fn throttle(&self) {
         self.inner.lock().throttled = true;
     }
@@ -96,7 +97,8 @@ impl FakeRuntime {
         inner.devices = to_strings(devices);
     }
 
-    /// Takes the runtime down, which ends all event streams, or restarts it.
+    /// Simulates a stop of the runtime if `down` is true, and a restart otherwise. A stop closes
+    /// all event streams.
     pub fn set_down(&self, down: bool) {
         self.inner.lock().down = down;
         if down {
@@ -104,17 +106,18 @@ impl FakeRuntime {
         }
     }
 
-    /// The parameters with which a container was created.
+    /// Returns the spec with which the container `id` was created.
     pub fn spec(&self, id: &str) -> Option<ContainerSpec> {
         self.inner.lock().specs.get(id).cloned()
     }
 
-    /// Calls so far that change something or concern one container, as `verb subject`.
+    /// Returns the calls that the runtime has recorded so far, each as `VERB SUBJECT`, such as
+    /// `pull a:1`.
     pub fn calls(&self) -> Vec<String> {
         self.inner.lock().calls.clone()
     }
 
-    /// Makes the method with this name fail.
+    /// Makes every call of the `Runtime` method named `call` fail.
     #[cfg(test)]
     pub(crate) fn fail_call(&self, call: &'static str) {
         self.inner.lock().failing_call = Some(call);

@@ -1,7 +1,7 @@
-//! Fake runtime: containers are entries in a map.
+//! A fake container runtime, whose containers are only entries in a map.
 //!
-//! Tests control it (`exit`, `fail_start`, `set_down`). The tests in `conformance`
-//! check that it behaves like Docker.
+//! Tests control the fake runtime with methods such as `exit`, `fail_start` and `set_down`. The
+//! tests in `conformance` check that it behaves like Docker.
 
 mod control;
 
@@ -25,18 +25,21 @@ use super::{
     Stats, Tar, Terminal, TerminalSize, User, Version,
 };
 
-/// Events buffered for a slow reader; if it misses any, it lists containers again.
+/// The number of events that are buffered for a slow subscriber. A subscriber that misses events
+/// lists the containers again.
 const EVENT_CAPACITY: usize = 1024;
 
-/// The in-memory runtime.
+/// A container runtime that keeps its containers and images in memory, and starts no processes.
 pub struct FakeRuntime {
     inner: Mutex<FakeRuntimeState>,
-    /// Replaced each time the runtime goes down.
+    /// The channel for container events. It is replaced whenever the runtime goes down, which
+    /// closes all event streams.
     events: Mutex<broadcast::Sender<Event>>,
     cpu_limit_lifted: Notify,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `FakeRuntime` is part of the released public API, where it is unwind safe. The mutexes of
+// `parking_lot` do not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for FakeRuntime {}
 
 #[derive(Default)]
@@ -77,11 +80,13 @@ impl Default for FakeRuntime {
 }
 
 impl FakeRuntime {
-    /// An empty runtime without images.
+    /// Creates a fake runtime without containers or images.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Records a call, and locks the state. Fails if the runtime is down, or if a test has made
+    /// this call fail.
     fn record_call_and_lock(
         &self,
         call: &str,
@@ -97,11 +102,11 @@ impl FakeRuntime {
 
     fn publish_event(&self, container: &Container, kind: EventKind) {
         let event = Event { id: container.id.clone(), labels: container.labels.clone(), kind };
-        // Without a subscriber the event is dropped.
+        // Sending fails if nobody has subscribed. The event is then dropped.
         drop(self.events.lock().send(event));
     }
 
-    /// Waits while the container is throttled.
+    /// Waits until the container is no longer throttled by its CPU limit.
     async fn wait_until_unthrottled(&self, id: &str) {
         loop {
             let lifted = self.cpu_limit_lifted.notified();
@@ -142,7 +147,8 @@ impl FakeRuntimeState {
             .ok_or_else(|| RuntimeError::NotFound(format!("No such container: {id}")))
     }
 
-    /// Docker's error for an unknown device driver.
+    /// Returns Docker's error message if the container requests a device driver that does not
+    /// exist.
     fn unknown_driver_error(&self, id: &str) -> Option<String> {
         let mut requests =
             self.specs.get(id)?.devices.iter().filter(|request| request.as_device_file().is_none());
@@ -529,7 +535,7 @@ impl Runtime for FakeRuntime {
         Ok(tags.find_map(|tag| inner.files.get(&(tag, path.to_owned())).cloned()))
     }
 
-    /// Without an explicit user, containers run as root.
+    /// Returns the container's user. If the spec sets no user, a running container runs as root.
     async fn user(&self, container: &Container) -> Option<User> {
         let root = || User::told("0:0", &[]).filter(|_| container.is_running());
         container.user.clone().or_else(root)
@@ -557,7 +563,7 @@ fn has_name_or_id(image: &Image, name: &str) -> bool {
     image.id == name || image.tags.iter().any(|tag| canonical(tag) == name)
 }
 
-/// An image with this name. Its tag has the short form, as in Docker.
+/// Creates a fake image with this name. Its tag has the short form that Docker shows.
 fn fake_image(name: &str) -> Image {
     Image {
         id: format!("sha256:{name}"),

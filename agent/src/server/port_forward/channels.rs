@@ -1,17 +1,18 @@
-//! Port-forward over numbered WebSocket channels, as the Python client uses it.
+//! Port-forward over numbered WebSocket channels, which is the protocol that Kubernetes' Python
+//! client uses.
 //!
 //! ```text
-//! channel 2i      data of port i, both ways
-//! channel 2i + 1  what went wrong with port i, to the client
+//! channel 2i      data for port i, in both directions
+//! channel 2i + 1  error messages about port i, to the client
 //! ```
 //!
-//! The first message on each channel is the port, two bytes, little-endian.
-//! The server connects to each port of the pod once, at the start. The WebSocket closes
-//! when all connections have ended or the client disconnects.
+//! The first message on each channel is the port number, as two bytes in little-endian order. The
+//! server connects to each port of the pod once, at the start. The WebSocket closes when all
+//! connections have closed or the client disconnects.
 //!
-//! Kubernetes' protocol cannot end one direction. skiffctl asks for that with the header
-//! `X-Stream-Protocol-Version: half-close`. The server then begins with an empty message on
-//! channel 255, and takes exec's close signal.
+//! Kubernetes' protocol cannot close only one direction of a connection. skiffctl requests this
+//! ability with the header `X-Stream-Protocol-Version: half-close`. The server then starts with an
+//! empty message on channel 255, and accepts the same close signal as in exec sessions.
 
 use std::sync::Arc;
 
@@ -26,13 +27,15 @@ use super::copy::{PortForwardClient, copy_both_directions};
 use crate::server::websocket::{CLOSE, ChannelEncoding, NOT_BASE64};
 use crate::server::{backend::Backend, byte_queue, exec::OUTPUT_QUEUE_LEN, upgrade::InvalidQuery};
 
-/// Each port needs two channels, whose numbers must fit into seven bits.
+/// The maximum number of ports in one request. Each port needs two channels, and a channel number
+/// must fit into seven bits.
 const MAX_PORTS: usize = 64;
-/// Bytes that wait for a port of the pod; then the client blocks.
+/// The number of bytes that may wait to be written to one port of the pod. When the queue is full,
+/// the client has to wait.
 const PORT_QUEUE_BYTES: u32 = 256 << 10;
 
-/// Parses the ports in a query. The API names them `ports`, the kubelet `port`; both
-/// may be repeated or contain a comma-separated list.
+/// Parses the ports from a query string. The API calls the parameter `ports`, and the kubelet calls
+/// it `port`. Either parameter may be repeated or contain a comma-separated list.
 pub(super) fn parse_ports(query: &str) -> Result<Vec<u16>, InvalidQuery> {
     let mut ports = Vec::new();
     for (key, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -53,7 +56,8 @@ pub(super) fn parse_ports(query: &str) -> Result<Vec<u16>, InvalidQuery> {
     }
 }
 
-/// Forwards `ports` until all connections have ended or the client disconnects.
+/// Forwards `ports` over the WebSocket, until all connections have closed or the client
+/// disconnects.
 pub(super) async fn forward_over_channels(
     socket: Socket,
     framing: ChannelEncoding,
@@ -87,12 +91,14 @@ pub(super) async fn forward_over_channels(
         let (channel, bytes) = match framing.decode_message(message).or(Err(NOT_BASE64))? {
             Some((CLOSE, payload)) if half_close && payload.len() == 1 => (payload[0], None),
             Some((channel, bytes)) if channel % 2 == 0 => (channel, Some(bytes)),
-            // Clients send no data on error channels.
+            // Ignore messages on the odd channels. They are error channels, on which clients send
+            // no data.
             _ => return Ok(pod_queues),
         };
         let port = pod_queues.get_mut(usize::from(channel / 2));
         match (port.ok_or("a message on a channel without a port")?, bytes) {
-            // Fails if this connection has ended; the others continue.
+            // Sending fails if this port's connection has closed. Ignore that, so that the other
+            // ports keep working.
             (Some(port), Some(bytes)) => _ = port.send(bytes).await,
             (port, _) => *port = None,
         }
@@ -114,7 +120,7 @@ async fn forward_port_to_pod(
     }
 }
 
-/// Sends data of one port to the client.
+/// Sends the data and errors of one forwarded port to the client.
 struct PortChannelWriter<'a> {
     framing: ChannelEncoding,
     data_channel: u8,
@@ -137,7 +143,7 @@ impl PortForwardClient for PortChannelWriter<'_> {
         if let Err(why) =
             result.map_err(|error| self.target.forwarding_error_message(self.port, &error))
         {
-            // Fails if the client has gone.
+            // Sending fails only if the client has disconnected, so the error can be ignored.
             let _ = self
                 .frames
                 .send(self.framing.encode_message(self.data_channel + 1, why.as_bytes()))

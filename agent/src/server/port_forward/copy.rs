@@ -1,4 +1,5 @@
-//! Copies one forwarded connection between a client and a pod, for both protocols.
+//! Copies the data of one forwarded connection between a client and a pod. Both the SPDY and the
+//! WebSocket protocol use this code.
 
 use std::{future::pending, io, pin::pin, time::Duration};
 
@@ -14,22 +15,24 @@ use tokio::{
 use crate::server::byte_queue::Receiver;
 
 const READ_SIZE: usize = 32 << 10;
-/// Time for a pod to close after the last byte of a client that has gone, as with containerd.
-/// Further output resets its connection.
+/// The time that a pod gets to close the connection after a disconnected client's last byte, as
+/// with containerd. If the pod sends more data after this time, its connection is reset.
 const POD_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The client's side of a connection.
+/// The client's side of a forwarded connection.
 #[async_trait]
 pub(super) trait PortForwardClient: Send + Sync {
-    /// Sends the pod's data. Returns whether the client is still connected.
+    /// Sends the pod's data to the client. Returns whether the client is still connected.
     async fn send(&self, bytes: Bytes) -> bool;
     /// Waits until the client wants no more data.
     async fn wait_until_disconnected(&self);
-    /// Reports the end of the pod's data.
+    /// Tells the client that the pod will send no more data. `result` is an error if the connection
+    /// to the pod failed.
     async fn finish(self: Box<Self>, result: io::Result<()>);
 }
 
-/// Copies until both directions have ended. The end of one loses no data of the other.
+/// Copies data between the client and the pod until both directions have closed. If one direction
+/// closes first, no data in the other direction is lost.
 pub(super) async fn copy_both_directions(
     pod: impl skiff_http::Stream,
     mut incoming: Receiver<Bytes>,
@@ -40,7 +43,7 @@ pub(super) async fn copy_both_directions(
         while let Some(bytes) = incoming.recv().await {
             to_pod.write_all(&bytes).await?;
         }
-        // Fails if the pod has closed, too.
+        // This fails if the pod has already closed the connection, which is harmless.
         let _ = to_pod.shutdown().await;
         io::Result::Ok(())
     }));
@@ -57,16 +60,19 @@ pub(super) async fn copy_both_directions(
         () = client.wait_until_disconnected() => Ok(()),
         never = client_to_pod.as_mut().then(|()| pending()) => never,
     };
-    // The kernel reports a reset only once, to the reader or to the writer.
+    // The kernel reports a connection reset only once, either to the reader or to the writer. So
+    // also check whether writing to the pod failed with a reset.
     let write_error =
         client_to_pod.as_mut().output_mut().and_then(|written| written.as_ref().err());
     let reset =
         write_error.map(io::Error::kind).filter(|kind| *kind == io::ErrorKind::ConnectionReset);
     let result = reset.map_or(result, |kind| Err(kind.into()));
 
-    // Nothing reaches a pod after a reset, and the client may never end its data.
+    // After an error, do not wait for the client's remaining data. Nothing can reach the pod after
+    // a reset, and the client may never close its side.
     let input_timeout = if result.is_ok() { LINGER } else { Duration::ZERO };
-    // A pod that cannot send may not read either, so its further output is discarded.
+    // Keep reading and discarding the pod's output, because a pod that is blocked while sending may
+    // also stop reading.
     let mut discard = pin!(maybe_done(linger(from_pod)));
     tokio::select! {
         _ = futures::future::join(client.finish(result), timeout(input_timeout, client_to_pod)) => {}
@@ -95,7 +101,8 @@ mod tests {
         async fn finish(self: Box<Self>, _: io::Result<()>) {}
     }
 
-    /// A connection whose client has sent 1,000 bytes and their end.
+    /// Starts forwarding a connection whose client has sent 1,000 bytes and then closed its side.
+    /// Returns the pod's end, and the receiver for the data that reaches the client.
     async fn start_upload() -> (DuplexStream, mpsc::Receiver<Bytes>) {
         let (agent_end, pod) = tokio::io::duplex(8);
         let (incoming_tx, incoming_rx) = byte_queue::channel(4096);

@@ -1,9 +1,11 @@
-//! Port-forward: connections to a pod's loopback.
+//! Serves port-forward requests, which connect a client to ports on a pod's loopback address.
 //!
-//! One SPDY connection, possibly inside a WebSocket, carries any number of forwarded
-//! connections: for each, the client opens two streams with the same request id,
-//! `error` for error messages and `data`. Numbered WebSocket channels carry one
-//! connection for each port in the request; see [`channels`].
+//! There are two protocols. With SPDY, which may be tunnelled in a WebSocket, one connection
+//! carries any number of forwarded connections. For each forwarded connection, the client opens two
+//! streams with the same request id: `data` for the traffic, and `error` for error messages.
+//!
+//! With numbered WebSocket channels, there is one forwarded connection for each port in the
+//! request. See [`channels`].
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -31,26 +33,27 @@ use super::{
 };
 use crate::runtime::labels;
 
-/// SPDY inside a WebSocket.
+/// The name of the WebSocket subprotocol that tunnels SPDY inside a WebSocket.
 const SPDY_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
-/// WebSocket subprotocols, preferred first; a client without one uses numbered
-/// channels.
+/// The WebSocket subprotocols for port-forward, in order of preference. A client that requests no
+/// subprotocol uses numbered channels.
 const WEBSOCKET_PROTOCOLS: [&str; 4] =
     [SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 const SPDY_PROTOCOLS: [&str; 1] = ["portforward.k8s.io"];
-/// Maximum number of streams without a counterpart; more close the connection.
+/// The maximum number of streams that may wait for the second stream of their pair. If a client
+/// opens more, its connection is closed.
 const MAX_UNPAIRED_STREAMS: usize = 1024;
 
 mod channels;
 mod copy;
 
-/// The pod.
+/// The pod to which connections are forwarded.
 struct TargetPod {
     namespace: String,
     pod: String,
 }
 
-/// Both streams of a forwarded connection.
+/// The data stream and the error stream of one forwarded connection.
 struct StreamPair {
     port: u16,
     data: Stream,
@@ -63,7 +66,8 @@ pub(super) async fn serve_port_forward(
     RawQuery(query): RawQuery,
     request: Request,
 ) -> Response {
-    // Reports a missing pod once instead of for every connection.
+    // Check now that the pod exists, so that a missing pod is reported once instead of for every
+    // forwarded connection.
     if let Err(error) = node.container(&namespace, &pod, labels::SANDBOX, false).await {
         return error.into_response();
     }
@@ -77,7 +81,8 @@ pub(super) async fn serve_port_forward(
     let target = Arc::new(TargetPod { namespace, pod });
     let web_node = Arc::clone(&node);
     let web_target = Arc::clone(&target);
-    // Only numbered channels need the ports in advance.
+    // With numbered channels, the query lists the ports. With SPDY, each stream specifies its own
+    // port later.
     let ports = match &requested_upgrade {
         upgrade::RequestedUpgrade::WebSocket(_, protocol) if *protocol != SPDY_TUNNEL_PROTOCOL => {
             match channels::parse_ports(&query.unwrap_or_default()) {
@@ -106,13 +111,13 @@ pub(super) async fn serve_port_forward(
 }
 
 impl TargetPod {
-    /// Error message for a failed connection.
+    /// Builds the error message that the client gets if forwarding to `port` fails.
     fn forwarding_error_message(&self, port: u16, cause: &dyn std::fmt::Display) -> String {
         format!("error forwarding port {port} to pod {}, uid : {cause}", self.pod)
     }
 }
 
-/// Forwards connections until the client disconnects.
+/// Serves port-forward on a SPDY connection until the client disconnects.
 async fn forward_over_spdy<T>(transport: T, node: Arc<dyn Backend>, target: Arc<TargetPod>)
 where
     T: AsyncRead + AsyncWrite + Send + 'static,
@@ -148,15 +153,16 @@ async fn forward_stream_pairs(
                 break;
             }
         }
-        // Removes finished tasks.
+        // Remove the finished tasks from the set, so that it does not keep growing.
         while connections.try_join_next().is_some() {}
     }
-    // The client has disconnected, but its last bytes may still wait for the pod.
+    // The client has disconnected. Wait for the forwarding tasks, because they may still have the
+    // client's last bytes to deliver to the pod.
     drop((accepted, waiting));
     while connections.join_next().await.is_some() {}
 }
 
-/// The way in which a new stream breaks the protocol.
+/// The ways in which a new stream from the client can violate the port-forward protocol.
 #[derive(Debug, thiserror::Error)]
 enum InvalidStream {
     #[error("a stream without a port")]
@@ -169,7 +175,8 @@ enum InvalidStream {
     SameType,
 }
 
-/// Pairs a stream with its counterpart, if that is open.
+/// Pairs a new stream with the waiting stream that has the same request id and port. If there is no
+/// such stream yet, adds the new stream to `waiting` and returns `None`.
 fn pair_stream(
     waiting: &mut HashMap<String, Stream>,
     stream: Stream,
@@ -182,7 +189,8 @@ fn pair_stream(
     if kind != "data" && kind != "error" {
         return Err(InvalidStream::UnknownType);
     }
-    // The oldest clients forward one connection at a time without an id.
+    // The request id may be empty, because the oldest clients send no id and forward only one
+    // connection at a time.
     let id = format!("{}/{port}", stream.header("requestid"));
     let Some(other) = waiting.remove(&id) else {
         if waiting.len() >= MAX_UNPAIRED_STREAMS {
@@ -208,7 +216,8 @@ async fn forward_connection_to_pod(
     match node.dial(&target.namespace, &target.pod, port).await {
         Ok(pod) => copy::copy_both_directions(pod, data.incoming, Box::new(client)).await,
         Err(dial_error) => {
-            // Without the reset the client would wait for data. All fail if it has gone.
+            // Reset the data stream, because the client would otherwise keep waiting for data.
+            // These three calls fail only if the client has disconnected.
             let _ = client.data.reset().await;
             let _ =
                 client.error.send(target.forwarding_error_message(port, &dial_error).into()).await;
@@ -217,7 +226,7 @@ async fn forward_connection_to_pod(
     }
 }
 
-/// Sends on both streams of a connection.
+/// The writers for the data stream and the error stream of one forwarded connection.
 struct StreamPairWriters {
     data: StreamWriter,
     error: StreamWriter,
@@ -234,7 +243,8 @@ impl copy::PortForwardClient for StreamPairWriters {
     }
 
     async fn finish(self: Box<Self>, result: std::io::Result<()>) {
-        // kubectl ends all its connections at an error message, so a broken one is only reset.
+        // If this connection failed, reset it without an error message. kubectl closes all of its
+        // forwarded connections when it receives an error message.
         let _ = if result.is_ok() { self.data.finish().await } else { self.data.reset().await };
         let _ = self.error.finish().await;
     }
@@ -251,7 +261,8 @@ mod tests {
         headers::Encoder,
     };
 
-    /// Streams with these headers, as a client would open them.
+    /// Opens one SPDY stream for each list of headers, as a client would, and returns the server's
+    /// side of the streams.
     async fn open_streams(header_lists: &[&[(&str, &str)]]) -> Vec<Stream> {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let (accepted_tx, mut accepted) = mpsc::channel(8);

@@ -1,8 +1,8 @@
-//! Server side of a SPDY connection: converts frames to streams and back.
+//! The server side of a SPDY connection, which converts frames to streams and back.
 //!
-//! One task reads, another one writes. Queues are bounded: if the reader of a stream is
-//! slow, the connection stops reading, and TCP slows the client down; if the client is
-//! slow, writers wait.
+//! One task reads frames, and another task writes them. All queues are bounded. If the reader of a
+//! stream is slow, the connection stops reading, and TCP then slows the client down. If the client
+//! is slow, the writers of the streams wait.
 
 use std::collections::HashMap;
 
@@ -19,48 +19,52 @@ use super::{
     headers::{Decoder, Encoder, Headers},
 };
 
-/// Number of frames that wait for the client; then senders wait.
+/// The number of frames that may wait to be sent to the client. When the queue is full, the senders
+/// have to wait.
 const FRAME_QUEUE_LEN: usize = 32;
-/// Bytes that wait for the reader of one stream; then the client waits.
+/// The number of bytes that may wait for the reader of one stream. When the queue is full, the
+/// client has to wait.
 const STREAM_QUEUE_BYTES: u32 = 256 << 10;
-/// Maximum number of open streams per connection; more are refused.
+/// The maximum number of open streams on one connection. Further streams are refused.
 const MAX_STREAMS: usize = 2048;
-/// Maximum size of data frames that are sent.
+/// The maximum payload size of the data frames that the server sends.
 const MAX_SENT_PAYLOAD_BYTES: usize = 32 << 10;
 
 /// A stream that the client opened.
 pub struct Stream {
-    /// The client's headers.
+    /// The headers with which the client opened the stream.
     pub headers: Headers,
-    /// Data from the client; ends when the client closes its side.
+    /// The data from the client. The queue closes when the client closes its side of the stream.
     pub incoming: Receiver<Bytes>,
     /// Sends data to the client.
     pub outgoing: StreamWriter,
 }
 
 impl Stream {
-    /// The value of a header by its lower-case name; empty when it is missing.
+    /// Returns the value of the header `name`, which must be in lower case. Returns an empty string
+    /// if the header is missing.
     pub fn header(&self, name: &str) -> &str {
         self.headers.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 }
 
-/// Sends on one stream.
+/// A handle for sending data to the client on one SPDY stream.
 #[derive(Clone)]
 pub struct StreamWriter {
     id: u32,
     frames: mpsc::Sender<WriterCommand>,
-    /// Its receiver is dropped when the client resets the stream.
+    /// Signals whether the client still wants data. The matching receiver is dropped when the
+    /// client resets the stream or disconnects.
     wanted_tx: watch::Sender<()>,
 }
 
-/// The client has disconnected.
+/// The error that a stream's writer gets if the client has disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the client has gone")]
 pub struct Gone;
 
 impl StreamWriter {
-    /// Sends bytes.
+    /// Sends `bytes` to the client, split into as many data frames as needed.
     pub async fn send(&self, mut bytes: Bytes) -> Result<(), Gone> {
         while !bytes.is_empty() {
             let payload = bytes.split_to(bytes.len().min(MAX_SENT_PAYLOAD_BYTES));
@@ -69,7 +73,7 @@ impl StreamWriter {
         Ok(())
     }
 
-    /// Closes our side of the stream.
+    /// Closes the server's side of the stream. The client can still send data.
     pub async fn finish(&self) -> Result<(), Gone> {
         self.queue_frame(Frame::Data { id: self.id, fin: true, payload: Bytes::new() }).await
     }
@@ -89,26 +93,28 @@ impl StreamWriter {
     }
 }
 
-/// Commands for the writing task.
+/// An instruction for the task that writes frames to the client.
 enum WriterCommand {
     Frame(Frame),
-    /// Accepts a stream. Headers are compressed here, because their order matters.
+    /// Sends the reply that accepts the stream with this id. The writing task compresses the
+    /// reply's headers itself, because header blocks must be compressed in the order in which they
+    /// are sent.
     Reply(u32),
 }
 
-/// Serves a connection until the client disconnects or violates the protocol. Sends new
-/// streams to `accepted`; the connection ends when its receiver is dropped.
+/// Serves a SPDY connection until the client disconnects or violates the protocol. Each new stream
+/// is sent to `accepted`. The connection also closes when the receiver of `accepted` is dropped.
 pub async fn serve<T>(transport: T, accepted: mpsc::Sender<Stream>) -> Result<(), SpdyError>
 where
     T: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (mut reader, writer) = tokio::io::split(transport);
     let (frames_tx, frames_rx) = mpsc::channel(FRAME_QUEUE_LEN);
-    // The writer ends when the last `frames_tx` is dropped and the queue is written.
-    // After a protocol violation both end at once, and users of open streams get an
-    // error.
+    // The writing task finishes when every clone of `frames_tx` has been dropped and the queue is
+    // empty. After a protocol violation, reading and writing stop immediately, and the users of
+    // open streams get an error.
     let write = async {
-        // Data of a client that has gone is still read.
+        // Only log a write error, so that the data of a disconnected client is still read.
         if let Err(error) = write_frames(writer, frames_rx).await {
             tracing::debug!(%error, "cannot write to a SPDY client");
         }
@@ -127,7 +133,7 @@ async fn write_frames<W: AsyncWrite + Unpin>(
     let mut out = BytesMut::new();
     while let Some(command) = frames.recv().await {
         let mut next = Some(command);
-        // All queued frames go out in one write.
+        // Collect the frames that are already queued, so that they are sent with a single write.
         while let Some(command) = next {
             match command {
                 WriterCommand::Frame(frame) => frame::encode(&frame, &mut out),
@@ -175,12 +181,12 @@ async fn read_frames<R: AsyncRead + Unpin>(
                             streams.insert(id, incoming_tx);
                         }
                         let (wanted_tx, wanted_rx) = watch::channel(());
-                        // Forgets streams without writers.
+                        // Remove the entries of streams whose writers have all been dropped.
                         wanted.retain(|_, wanted_rx| wanted_rx.has_changed().is_ok());
                         wanted.insert(id, wanted_rx);
                         let outgoing = StreamWriter { id, frames: frames.clone(), wanted_tx };
-                        // The reply must be the first frame on the stream, so it is
-                        // queued before the stream is handed over.
+                        // The reply must be the first frame on the stream. So queue the reply
+                        // before the stream is passed to its user.
                         if frames.send(WriterCommand::Reply(id)).await.is_err()
                             || accepted.send(Stream { headers, incoming, outgoing }).await.is_err()
                         {
@@ -191,14 +197,15 @@ async fn read_frames<R: AsyncRead + Unpin>(
                 }
                 Frame::Data { id, fin, payload } => match streams.get(&id) {
                     Some(stream) => {
-                        // The reader was dropped; its data is ignored until the client
-                        // gets the reset.
+                        // Forget the stream after its last frame, or if its reader was dropped.
+                        // Further data is then ignored until the client gets the reset.
                         if !payload.is_empty() && stream.send(payload).await.is_err() || fin {
                             streams.remove(&id);
                         }
                         None
                     }
-                    // Data for a recently closed stream may still arrive.
+                    // Ignore data for a stream that was already closed, because such data may still
+                    // be in transit.
                     None if id <= newest_stream_id && id % 2 == 1 => None,
                     None => Some(WriterCommand::Frame(Frame::Reset {
                         id,
@@ -206,8 +213,8 @@ async fn read_frames<R: AsyncRead + Unpin>(
                     })),
                 },
                 Frame::Headers { id, fin, block } => {
-                    // Always decoded, because all header blocks share one compression
-                    // state.
+                    // Decode the headers even though they are not used, because all header blocks
+                    // share one compression state.
                     decoder.decode(&block)?;
                     if fin {
                         streams.remove(&id);
@@ -227,11 +234,12 @@ async fn read_frames<R: AsyncRead + Unpin>(
                 Frame::Ignored => None,
             };
             if let Some(reply) = reply {
-                // Fails if the client has gone.
+                // Sending fails only if the client has disconnected, so the error can be ignored.
                 let _ = frames.send(reply).await;
             }
         }
-        // The receiver may be dropped while the client is idle.
+        // Wait for more data. Also stop if the receiver of `accepted` is dropped, which can happen
+        // while the client sends nothing.
         tokio::select! {
             read_frames = reader.read_buf(&mut buffer) => if read_frames? == 0 { return Ok(()) },
             () = accepted.closed() => return Ok(()),
@@ -246,7 +254,7 @@ mod tests {
 
     use super::*;
 
-    /// A client that sends frames over an in-memory pipe.
+    /// A test client that sends and receives SPDY frames over an in-memory pipe.
     struct Client {
         transport: tokio::io::DuplexStream,
         encoder: Encoder,

@@ -12,12 +12,13 @@ use super::SpdyError;
 const VERSION: u16 = 3;
 const CONTROL: u16 = 0x8000;
 const ID_MASK: u32 = 0x7fff_ffff;
-/// Flag: the sender closes its side of the stream.
+/// The frame flag with which the sender closes its side of the stream.
 pub const FIN: u8 = 1;
 
-/// Maximum payload of a control frame; stream headers are short.
+/// The maximum payload size of a control frame in bytes. It can be small, because stream headers
+/// are short.
 const MAX_CONTROL_PAYLOAD_BYTES: usize = 64 << 10;
-/// Maximum payload of a data frame; clients send 32 KiB.
+/// The maximum payload size of a data frame in bytes. Clients normally send 32 KiB per frame.
 const MAX_DATA_PAYLOAD_BYTES: usize = 1 << 20;
 
 const SYN_STREAM: u16 = 1;
@@ -29,75 +30,76 @@ const GOAWAY: u16 = 7;
 const HEADERS: u16 = 8;
 const WINDOW_UPDATE: u16 = 9;
 
-/// Reason for resetting a stream.
+/// The reason for resetting a stream, which is the status code of an `RST_STREAM` frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reset {
-    /// The stream is not open.
+    /// A frame arrived for a stream that is not open.
     InvalidStream = 2,
-    /// The stream is refused.
+    /// The server refuses to open the stream.
     Refused = 3,
-    /// The stream is cancelled.
+    /// The sender no longer needs the stream.
     Cancel = 5,
 }
 
-/// A frame, with compressed headers.
+/// A SPDY frame. The headers in a frame are still compressed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// Opens a stream.
     SynStream {
-        /// Stream id; odd for the client's streams.
+        /// The id of the new stream. The streams that the client opens have odd ids.
         id: u32,
-        /// Whether the sender closes its side.
+        /// Whether the sender closes its side of the stream.
         fin: bool,
-        /// Compressed headers.
+        /// The stream's headers, compressed with zlib.
         block: Bytes,
     },
-    /// Accepts a stream.
+    /// Accepts a stream that the other side has opened.
     SynReply {
-        /// Stream id.
+        /// The id of the accepted stream.
         id: u32,
-        /// Whether the sender closes its side.
+        /// Whether the sender closes its side of the stream.
         fin: bool,
-        /// Compressed headers.
+        /// The reply's headers, compressed with zlib.
         block: Bytes,
     },
     /// Closes a stream in both directions.
     Reset {
-        /// Stream id.
+        /// The id of the stream to close.
         id: u32,
-        /// Code of the reason.
+        /// The status code that gives the reason for the reset.
         status: u32,
     },
-    /// The receiver sends it back.
+    /// Checks that the connection is alive. The receiver sends the same frame back.
     Ping {
-        /// Ping id.
+        /// The id that matches a ping with its reply.
         id: u32,
     },
-    /// The sender opens no more streams.
+    /// Announces that the sender will open no more streams.
     GoAway,
-    /// Additional headers of a stream.
+    /// Carries additional headers for an open stream.
     Headers {
-        /// Stream id.
+        /// The id of the stream to which the headers belong.
         id: u32,
-        /// Whether the sender closes its side.
+        /// Whether the sender closes its side of the stream.
         fin: bool,
-        /// Compressed headers.
+        /// The additional headers, compressed with zlib.
         block: Bytes,
     },
-    /// Settings or a window update, which are ignored.
+    /// A `SETTINGS` or `WINDOW_UPDATE` frame. The server ignores both.
     Ignored,
-    /// Data of a stream.
+    /// Carries data for a stream.
     Data {
-        /// Stream id.
+        /// The id of the stream to which the data belongs.
         id: u32,
-        /// Whether the sender closes its side.
+        /// Whether the sender closes its side of the stream.
         fin: bool,
-        /// The data.
+        /// The bytes that this frame carries.
         payload: Bytes,
     },
 }
 
-/// Removes the first complete frame from `buffer`; `None` until there is one.
+/// Removes the first frame from `buffer` and returns it. Returns `None` if the buffer does not
+/// contain a complete frame yet.
 pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
     if buffer.len() < 8 {
         return Ok(None);
@@ -106,7 +108,8 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
     let length = u32::from_be_bytes([0, buffer[5], buffer[6], buffer[7]]) as usize;
     let first = u16::from_be_bytes([buffer[0], buffer[1]]);
     let is_control = first & CONTROL != 0;
-    // Checked before the payload arrives, so that a false length costs no memory.
+    // Check the header before the payload has arrived, so that a false length cannot make the
+    // server allocate much memory.
     if is_control && first & !CONTROL != VERSION {
         return Err(SpdyError::Protocol("unsupported version"));
     }
@@ -133,7 +136,7 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
         SYN_STREAM => {
             require_length(&payload, 10)?;
             let id = payload.get_u32() & ID_MASK;
-            // Skips associated stream, priority and slot.
+            // Skip the unused fields for the associated stream id, the priority and the slot.
             payload.advance(6);
             Frame::SynStream { id, fin, block: payload }
         }
@@ -164,7 +167,7 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
     }))
 }
 
-/// Appends a frame to `out`.
+/// Encodes `frame`, and appends its bytes to `out`.
 pub fn encode(frame: &Frame, out: &mut BytesMut) {
     let flag = |fin: bool| if fin { FIN } else { 0 };
     match frame {
@@ -214,7 +217,8 @@ fn put_control_header(out: &mut BytesMut, kind: u16, flags: u8, length: usize) {
     put_length(out, length);
 }
 
-/// Writes 24 bits. Senders split data into much smaller frames.
+/// Writes a frame's length as a 24-bit number. The length always fits, because senders split their
+/// data into much smaller frames.
 fn put_length(out: &mut BytesMut, length: usize) {
     debug_assert!(length < 1 << 24);
     out.put_uint(length as u64 & 0xff_ffff, 3);

@@ -1,18 +1,22 @@
-//! Header blocks of SPDY/3: length-prefixed names and values. Each direction has one
-//! zlib stream with the dictionary of the standard.
+//! Compresses and decompresses the header blocks of SPDY/3.
+//!
+//! A header block is a list of names and values, each prefixed with its length. All blocks in one
+//! direction of a connection share one zlib stream, which uses the dictionary from the SPDY
+//! standard.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
 use super::SpdyError;
 
-/// Headers of a stream, with lower-case names.
+/// The headers of a SPDY stream, as pairs of a lower-case name and a value.
 pub type Headers = Vec<(String, String)>;
 
-/// Maximum size of a decompressed block.
+/// The maximum size in bytes of a header block after decompression.
 const MAX_BLOCK_BYTES: usize = 64 << 10;
 
-/// Words of the dictionary, in which each follows its length in 32 bits.
+/// The words at the start of SPDY's compression dictionary. In the dictionary, each word is
+/// prefixed with its length as a 32-bit number.
 const DICTIONARY_WORDS: [&str; 64] = [
     "options",
     "head",
@@ -80,7 +84,8 @@ const DICTIONARY_WORDS: [&str; 64] = [
     "keep-alive",
 ];
 
-/// The rest of the dictionary; `origin` is its last word.
+/// The plain text at the end of SPDY's compression dictionary. It comes after the last
+/// length-prefixed word, which is `origin`.
 const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416\
 417502504505203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 \
 Unauthorized403 Forbidden404 Not Found500 Internal Server Error501 Not Implemented503 Service \
@@ -99,11 +104,11 @@ fn compression_dictionary() -> Vec<u8> {
     dictionary
 }
 
-/// Compresses the header blocks of one direction.
+/// Compresses the header blocks for one direction of a SPDY connection.
 pub struct Encoder(Compress);
 
 impl Encoder {
-    /// Starts a new direction.
+    /// Creates an encoder with a new zlib stream that uses SPDY's dictionary.
     pub fn new() -> Result<Self, SpdyError> {
         let mut zlib = Compress::new(Compression::default(), true);
         zlib.set_dictionary(&compression_dictionary())
@@ -111,7 +116,7 @@ impl Encoder {
         Ok(Self(zlib))
     }
 
-    /// Compresses one block.
+    /// Encodes `headers` as one compressed header block.
     pub fn encode(&mut self, headers: &Headers) -> Result<Bytes, SpdyError> {
         let mut plain = BytesMut::new();
         plain.put_u32(headers.len() as u32);
@@ -130,7 +135,7 @@ impl Encoder {
             self.0
                 .compress_vec(&plain[done..], &mut out, FlushCompress::Sync)
                 .map_err(|_| SpdyError::Protocol("headers cannot be compressed"))?;
-            // Complete when the output buffer is not full.
+            // The block is complete if zlib did not fill the output buffer, or wrote nothing more.
             if out.len() < out.capacity() || self.0.total_out() == before {
                 return Ok(out.into());
             }
@@ -138,7 +143,7 @@ impl Encoder {
     }
 }
 
-/// Decompresses the header blocks of one direction.
+/// Decompresses the header blocks for one direction of a SPDY connection.
 pub struct Decoder(Decompress);
 
 impl Default for Decoder {
@@ -148,7 +153,7 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Decompresses one block.
+    /// Decompresses one header block, and returns the headers in it.
     pub fn decode(&mut self, block: &[u8]) -> Result<Headers, SpdyError> {
         let plain = self.decompress_block(block)?;
         parse_header_block(&mut plain.as_slice()).ok_or(SpdyError::Protocol("malformed headers"))
@@ -192,7 +197,8 @@ fn parse_header_block(plain: &mut &[u8]) -> Option<Headers> {
         String::from_utf8(bytes).ok()
     };
     let count = plain.try_get_u32().ok()?;
-    // Each pair needs at least eight bytes, so a higher count is invalid.
+    // Each header takes at least eight bytes for its two lengths, so a count that the remaining
+    // bytes cannot hold is invalid.
     if count as usize > plain.len() / 8 {
         return None;
     }
@@ -216,8 +222,8 @@ mod tests {
     fn the_dictionary_has_the_standards_checksum() {
         let dictionary = compression_dictionary();
         assert_eq!(dictionary.len(), 1423);
-        // Adler-32 of the dictionary, which every compressed stream has in its first
-        // bytes.
+        // Calculate the dictionary's Adler-32 checksum, which appears in the first bytes of every
+        // compressed stream.
         let mut a = 1_u32;
         let mut b = 0_u32;
         for byte in dictionary {

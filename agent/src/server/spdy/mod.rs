@@ -1,23 +1,23 @@
-//! Subset of SPDY/3.1 for Kubernetes streams: many byte streams in one upgraded
-//! connection, all opened by the client.
+//! Implements the part of SPDY/3.1 that Kubernetes uses for exec, attach and port-forward. One
+//! upgraded connection carries many byte streams, which are all opened by the client.
 //!
-//! [`frame`] is the wire format and [`headers`] its compression; both are pure.
-//! [`connection`] runs them over a transport.
+//! [`frame`] implements the wire format, and [`headers`] implements the compression of headers.
+//! Neither does any I/O. [`connection`] uses both to serve a transport.
 //!
-//! Left out: flow control. The clients (Go's spdystream) neither send nor respect
-//! window updates; a slow stream slows its connection down instead.
+//! Flow control is not implemented, because the clients (Go's spdystream) neither send nor respect
+//! window updates. Instead, a slow stream slows down its whole connection.
 
 pub mod connection;
 pub mod frame;
 pub mod headers;
 
-/// Errors that end a connection.
+/// The errors that close a SPDY connection.
 #[derive(Debug, thiserror::Error)]
 pub enum SpdyError {
     /// The client violated the protocol.
     #[error("SPDY: {0}")]
     Protocol(&'static str),
-    /// The transport failed.
+    /// Reading from or writing to the underlying connection failed.
     #[error("SPDY: {0}")]
     Io(#[from] std::io::Error),
 }

@@ -1,4 +1,4 @@
-//! Notes the files that change while their tree is packed.
+//! Records which files change while their directory tree is being packed.
 
 use std::collections::BTreeSet;
 use std::fs::{File, Metadata};
@@ -6,12 +6,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Files that are named; further ones are only counted.
+/// The maximum number of changed files whose paths are stored. Further changed files are only
+/// counted.
 const MAX_LISTED_FILES: usize = 100;
-/// Bytes from the end of a path that are kept.
+/// The maximum length of a stored path in bytes. Of a longer path, only the end is stored.
 const MAX_PATH_BYTES: usize = 200;
 
-/// A kind of change, the gravest first.
+/// The way in which a file has changed. The variants are ordered from the most serious to the least
+/// serious.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ChangeKind {
     Shrank,
@@ -19,7 +21,7 @@ pub(super) enum ChangeKind {
     Modified,
 }
 
-/// The changes since the start of an archive.
+/// The files that have changed since the packing of an archive started.
 pub(crate) struct ChangedFiles {
     started_at: (i64, i64),
     listed: BTreeSet<(ChangeKind, Vec<u8>)>,
@@ -31,7 +33,8 @@ impl ChangedFiles {
         Self { started_at: current_time(), listed: BTreeSet::new(), count: 0 }
     }
 
-    /// A list for the user, shorter than `max_bytes` bytes. `None` if nothing changed.
+    /// Returns a list of the changed files for the user, which is shorter than `max_bytes`. Returns
+    /// `None` if no file has changed.
     pub(crate) fn summary(&self, max_bytes: usize) -> Option<String> {
         let more = |count: usize| format!("and {count} more");
         let mut bytes_left = max_bytes.saturating_sub(more(self.count).len() + 1);
@@ -60,8 +63,11 @@ impl ChangedFiles {
         }
     }
 
-    /// Checks a file or directory after it was read. A change before its turn counts too: a file
-    /// may be half written, and a directory may have lost a name to one that is packed already.
+    /// Records a file or directory as modified if it has changed since packing started. Call this
+    /// after the file was read.
+    ///
+    /// A change before the file was read counts too. The file may be only partly written, or an
+    /// entry may have moved from this directory to a directory that is already packed.
     pub(super) fn record_if_modified(
         &mut self,
         file: &File,
@@ -77,7 +83,8 @@ impl ChangedFiles {
     }
 }
 
-/// Seconds and nanoseconds of an inode's last change, which no program can set.
+/// Returns the time of an inode's last change (`ctime`) as seconds and nanoseconds. Unlike the
+/// modification time, no process can set this time.
 pub(super) fn changed_at(meta: &Metadata) -> (i64, i64) {
     (meta.ctime(), meta.ctime_nsec())
 }

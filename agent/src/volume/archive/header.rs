@@ -1,45 +1,48 @@
-//! Encodes and decodes everything that precedes a file's data in a tar archive.
+//! Encodes and decodes the headers that precede a file's data in a tar archive.
 //!
-//! Writes the POSIX (pax) format, with attributes and sparse files as GNU tar does. Also reads
-//! the ustar and GNU formats.
+//! The encoder writes the POSIX (pax) format, and stores extended attributes and sparse files as
+//! GNU tar does. The decoder also reads the ustar and GNU formats.
 
 use std::io::{self, BufRead, ErrorKind, Read};
 
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 pub(super) const BLOCK_BYTES: u64 = 512;
-/// Nanoseconds in a second.
+/// The number of nanoseconds in one second.
 pub(super) const NANOS_PER_SECOND: i128 = 1_000_000_000;
-/// Limit for the names and attributes of one file, which are held in memory.
+/// The maximum size of one file's extended headers, which contain its long names and attributes.
+/// The size is limited because these headers are kept in memory.
 const MAX_EXTENDED_HEADER_BYTES: u64 = 16 << 20;
 const ATTRIBUTE_KEY_PREFIX: &[u8] = b"SCHILY.xattr.";
-/// Room for a name in a header block.
+/// The size of the field for a file name in a header block.
 const NAME_BYTES: usize = 100;
 
 type KeyValuePairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// One file of an archive.
+/// The metadata of one file in a tar archive. The tar format calls such a file a member.
 pub(super) struct ArchiveMember {
     pub(super) kind: EntryType,
     pub(super) path: Vec<u8>,
     /// The target of a hard or symbolic link.
     pub(super) link: Vec<u8>,
     pub(super) mode: u32,
-    /// User and group.
+    /// The user ID and the group ID of the file's owner.
     pub(super) owner: (u32, u32),
-    /// Major and minor number.
+    /// The major and minor number, if the file is a device.
     pub(super) device: (u32, u32),
-    /// Nanoseconds since 1970.
+    /// The time of the last modification, in nanoseconds since 1970.
     pub(super) modified: i128,
     pub(super) accessed: i128,
     pub(super) attributes: KeyValuePairs,
     pub(super) size: u64,
-    /// Offset and length of each part that is no hole. Their data follows.
+    /// The offset and length of each part of the file that contains data, as opposed to a hole. In
+    /// the archive, the data of these parts follows the header.
     pub(super) extents: Vec<(u64, u64)>,
 }
 
 impl ArchiveMember {
-    /// The length of the data that follows.
+    /// Returns the number of data bytes that follow the header in the archive. The holes of a
+    /// sparse file are not counted.
     pub(super) fn stored_bytes(&self) -> u64 {
         self.extents.iter().fold(0, |sum: u64, (_, length)| sum.saturating_add(*length))
     }
@@ -56,7 +59,8 @@ impl ArchiveMember {
             add(b"GNU.sparse.minor", b"0");
             add(b"GNU.sparse.name", &self.path);
             add(b"GNU.sparse.realsize", self.size.to_string().as_bytes());
-            // A reader without sparse files must not present the map as the file.
+            // Use a different name, so that a reader without support for sparse files does not
+            // extract the sparse map as if it were the real file.
             path = [b"GNUSparseFile.0/".as_slice(), &self.path].concat();
             sparse_map.extend(format!("{}\n", self.extents.len() + 1).bytes());
             for (offset, length) in self.extents.iter().copied().chain([(self.size, 0)]) {
@@ -95,12 +99,15 @@ impl ArchiveMember {
         Ok([pax_header.as_slice(), &records, &file_header, &sparse_map].concat())
     }
 
-    /// Reads up to the next file's data. `None` after the two empty blocks that end an archive.
+    /// Reads the headers of the next file, and stops before the file's data. Returns `None` after
+    /// the two empty blocks that mark the end of an archive.
     pub(super) fn decode(input: &mut dyn BufRead) -> io::Result<Option<Self>> {
         let mut records = KeyValuePairs::new();
         let mut bytes_left = MAX_EXTENDED_HEADER_BYTES;
         while let Some(header) = read_header_block(input)? {
             let kind = header.entry_type().as_byte();
+            // These types are not files: pax headers (x, g), long names (L, K) and a volume label
+            // (V).
             if !b"xgLKV".contains(&kind) {
                 return Self::from_header(&header, &records, input).map(Some);
             }
@@ -135,7 +142,8 @@ impl ArchiveMember {
             record.map(|(_, value)| value.as_slice())
         };
         let number_or = |key: &str, plain: io::Result<u64>| get(key).map_or(plain, parse_decimal);
-        // Some writers leave these fields empty.
+        // Some tar implementations leave the user and group fields empty. These fields then count
+        // as 0.
         let id = |key: &str, plain: io::Result<u64>| {
             let id = u32::try_from(number_or(key, plain.or(Ok(0)))?).ok();
             id.filter(|id| *id != u32::MAX).ok_or_else(damaged_archive_error)
@@ -178,7 +186,7 @@ impl ArchiveMember {
     }
 }
 
-/// The number of bytes between `length` and the end of its block.
+/// Returns the number of bytes that must follow `length` bytes to fill their last block.
 pub(super) fn padding_length(length: u64) -> usize {
     (length.wrapping_neg() % BLOCK_BYTES) as usize
 }
@@ -195,7 +203,7 @@ fn damaged_archive_error() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "the archive is damaged, or neither tar nor tar.gz")
 }
 
-/// Reads a header block; `None` if it is empty.
+/// Reads a header block and verifies its checksum. Returns `None` if the block contains only zeros.
 fn read_header_block(input: &mut dyn BufRead) -> io::Result<Option<Header>> {
     let mut header = Header::new_old();
     input.read_exact(header.as_mut_bytes())?;
@@ -209,7 +217,8 @@ fn read_header_block(input: &mut dyn BufRead) -> io::Result<Option<Header>> {
     }
 }
 
-/// The sum of a block's bytes, with spaces in place of the sum.
+/// Computes a header's checksum. This is the sum of all bytes in the block, where the checksum
+/// field counts as spaces.
 fn checksum(header: &Header) -> u32 {
     let sum = |bytes: &[u8]| bytes.iter().map(|byte| u32::from(*byte)).sum::<u32>();
     sum(header.as_bytes()) - sum(&header.as_old().cksum) + sum(&[b' '; 8])
@@ -221,7 +230,8 @@ fn write_name_field(field: &mut [u8; NAME_BYTES], name: &[u8]) {
     field[..length].copy_from_slice(&name[..length]);
 }
 
-/// Appends `LENGTH KEY=VALUE` and a line feed. The length counts its own digits.
+/// Appends a pax record of the form `LENGTH KEY=VALUE`, followed by a line feed. `LENGTH` is the
+/// length of the whole record, including its own digits.
 fn append_pax_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let digits = |number: usize| number.ilog10() as usize + 1;
     let length_without_digits = key.len() + value.len() + 3;
@@ -246,7 +256,8 @@ fn parse_pax_records(mut data: &[u8]) -> Option<KeyValuePairs> {
     Some(records)
 }
 
-/// Reads the extents of a POSIX sparse file: their count, offsets and lengths, one on a line.
+/// Reads the extents of a POSIX sparse file. The input has one number on each line: first the
+/// number of extents, and then each extent's offset and length.
 fn read_posix_sparse_map(input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>> {
     let mut bytes_read = 0;
     let mut extents = Vec::new();
@@ -261,7 +272,8 @@ fn read_posix_sparse_map(input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>>
     skip_padding(input, bytes_read).map(|()| extents)
 }
 
-/// Reads the extents of a GNU sparse file, from its header and further blocks.
+/// Reads the extents of a GNU sparse file from its header and from the extension blocks that
+/// follow.
 fn read_gnu_sparse_map(header: &Header, input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>> {
     let parse = |parts: &[GnuSparseHeader]| -> io::Result<Vec<(u64, u64)>> {
         let parts = parts.iter().filter(|part| !part.is_empty());

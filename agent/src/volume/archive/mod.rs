@@ -1,11 +1,12 @@
-//! Packs a directory tree into a tar archive, and unpacks one.
+//! Packs a directory tree into a tar archive, and unpacks such an archive.
 //!
-//! Owners, modes, times, extended attributes, links, holes and special files survive; sockets
-//! and SELinux labels do not. Containers and users make the trees and archives, so neither
-//! direction follows a symbolic link.
+//! Owners, modes, timestamps, extended attributes, links, the holes of sparse files, and special
+//! files are preserved. Sockets and SELinux labels are not. The trees and archives come from
+//! containers and users, so neither packing nor unpacking follows a symbolic link.
 //!
-//! The `tar` crate only encodes header blocks here. Its reader takes a truncated archive for a
-//! whole one, splits binary attributes at line feeds, and knows no POSIX sparse files.
+//! The `tar` crate is used only for the header blocks. Its reader is not used, because it accepts a
+//! truncated archive as complete, splits binary attributes at line feeds, and does not support
+//! POSIX sparse files.
 
 mod changes;
 mod header;
@@ -22,8 +23,9 @@ use rustix::io::Errno;
 pub(super) use pack::{Packer, estimate_archive_size};
 pub(super) use unpack::unpack;
 
-/// Copies a tree into a new directory, with the metadata that its file system accepts. Fails if
-/// the tree changes meanwhile.
+/// Copies the tree `from` into the new directory `to`. `error_policy` decides whether the copy
+/// fails if the file system refuses some metadata. The copy also fails if the tree changes
+/// meanwhile.
 pub(super) fn copy_tree(
     from: &File,
     to: &File,
@@ -49,8 +51,9 @@ pub(super) fn copy_tree(
     })
 }
 
-/// Opens directories below a root name by name, so that no link is followed and no path is too
-/// long. Keeps the last one open.
+/// Opens directories below a root directory, one path component at a time. In this way, no symbolic
+/// link is followed and no path is too long. The most recently opened directory is kept open for
+/// the next call.
 struct DirectoryOpener<'a> {
     root: &'a File,
     last_opened: Option<(Vec<u8>, OwnedFd)>,
@@ -61,7 +64,8 @@ impl<'a> DirectoryOpener<'a> {
         Self { root, last_opened: None }
     }
 
-    /// Opens `path`, which has no `..` and ends with a slash. With `create`, makes missing parts.
+    /// Opens the directory `path`, which must contain no `..` and must end with a slash. If
+    /// `create` is true, missing directories are created.
     fn open(&mut self, path: &[u8], create: bool) -> io::Result<BorrowedFd<'_>> {
         let (opened_length, mut current_dir) = match self.last_opened.take() {
             Some((last, dir)) if path.starts_with(&last) => (last.len(), dir),
@@ -82,13 +86,14 @@ impl<'a> DirectoryOpener<'a> {
     }
 }
 
-/// The names in a path.
+/// Splits a path into its components, and skips empty components and `.`.
 fn path_components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."))
 }
 
-/// Whether an extended attribute belongs to the data. Labels belong to the machine, and other
-/// systems' archives have names that Linux refuses.
+/// Returns whether an extended attribute is part of a file's data and must be copied. SELinux
+/// labels are not copied, because they belong to the machine. Unknown namespaces are skipped,
+/// because archives from other systems have attribute names that Linux rejects.
 fn is_preserved_attribute(name: &[u8]) -> bool {
     let namespaces = ["user.", "trusted.", "security.", "system.posix_acl_"];
     name != b"security.selinux"

@@ -1,7 +1,8 @@
-//! Packs a directory tree.
+//! Packs a directory tree into a tar archive.
 //!
-//! Pods may write meanwhile. Then a file that vanishes is left out, and one that changes its
-//! length is cut or filled with zeros, as by `tar`. [`Changes`] names them.
+//! Pods may write to the tree meanwhile. As with `tar`, a file that disappears is then left out, a
+//! file that grows is cut off, and a file that shrinks is filled with zeros. [`ChangedFiles`] lists
+//! these files.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::CStr;
@@ -20,20 +21,24 @@ use super::changes::{ChangeKind, ChangedFiles, changed_at};
 use super::header::{ArchiveMember, BLOCK_BYTES, NANOS_PER_SECOND, padding_length};
 use super::{DirectoryOpener, error_with_path, is_preserved_attribute};
 
-/// Size of the pieces of an archive. Each one passes between threads.
+/// The size of the chunks in which an archive is passed from one thread to another.
 const CHUNK_BYTES: usize = 512 << 10;
-/// The kernel's limit for an extended attribute, and for the list of their names.
+/// The kernel's size limit for the value of an extended attribute, and for the list of a file's
+/// attribute names.
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 
-/// Device, inode and time of change: a new file may get the inode of a deleted one.
+/// Identifies a file by its device, its inode number and its change time. The change time is needed
+/// because a new file may get the inode number of a deleted file.
 type FileId = (u64, u64, (i64, i64));
 
-/// The approximate length of a tree's archive; zero only for an empty tree.
+/// Estimates the size in bytes of the archive of the tree at `root`. Returns zero only if the tree
+/// is empty.
 pub(crate) fn estimate_archive_size(root: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     let add = |entry: &skiff_files::tree::Entry<'_>| {
         let data = (entry.stat.st_size as u64).min(entry.stat.st_blocks as u64 * BLOCK_BYTES);
-        // A file with several names is stored once.
+        // A file with several hard links is stored only once, so each link counts for a share of
+        // its size.
         let data = (u128::from(data) / u128::from(entry.stat.st_nlink.max(1))) as u64;
         bytes +=
             3 * BLOCK_BYTES + if entry.is_dir() { 0 } else { data.next_multiple_of(BLOCK_BYTES) };
@@ -42,14 +47,16 @@ pub(crate) fn estimate_archive_size(root: &Path) -> io::Result<u64> {
     skiff_files::tree::walk(root, add, |_, _| Ok(())).map(|()| bytes)
 }
 
-/// Writes an archive in pieces.
+/// Writes a tar archive, and passes it to a callback in chunks.
 pub(crate) struct Packer<'a> {
     send: &'a mut dyn FnMut(Bytes) -> io::Result<()>,
     chunk: BytesMut,
     filled_bytes: usize,
-    /// Pieces to use again when their receiver has dropped them; new memory costs page faults.
+    /// The chunks that were sent. A chunk is reused after its receiver has dropped it, because new
+    /// memory causes page faults.
     sent_chunks: VecDeque<Bytes>,
-    /// The first path of each file with several names.
+    /// For each file with several hard links, the path under which the file was first added to the
+    /// archive.
     first_paths: HashMap<FileId, Vec<u8>>,
     changes: ChangedFiles,
 }
@@ -68,7 +75,8 @@ impl<'a> Packer<'a> {
         }
     }
 
-    /// Adds the directory `root` as `./`, and everything in it.
+    /// Adds the directory `root` and everything in it to the archive. In the archive, `root` has
+    /// the name `./`.
     pub(crate) fn add_tree(&mut self, root: &File) -> io::Result<()> {
         let mut directories = DirectoryOpener::new(root);
         let mut pending_dirs = vec![b"./".to_vec()];
@@ -99,21 +107,24 @@ impl<'a> Packer<'a> {
         Ok(())
     }
 
-    /// Marks the archive as whole.
+    /// Writes the two empty blocks that mark the archive as complete, and sends the last chunk.
+    /// Returns the files that changed during packing.
     pub(crate) fn finish(mut self) -> io::Result<ChangedFiles> {
         self.write_bytes(&[0; 2 * BLOCK_BYTES as usize])?;
         (self.send)(self.chunk.freeze().slice(..self.filled_bytes))?;
         Ok(self.changes)
     }
 
-    /// Adds one file, or returns the path of a subdirectory, which has to wait for its content.
+    /// Adds one directory entry to the archive. A subdirectory is not added yet. Instead, its path
+    /// is returned, so that the caller can add it later together with its content.
     fn add_entry(
         &mut self,
         dir: BorrowedFd<'_>,
         name: &CStr,
         path: &[u8],
     ) -> io::Result<Option<Vec<u8>>> {
-        // A handle opens no device or pipe, and stays with its file if a pod replaces the name.
+        // Use an `O_PATH` descriptor, because it does not really open a device or a pipe. It also
+        // keeps referring to the same file if a pod replaces the directory entry.
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = match fs::openat(dir, name, flags, Mode::empty()) {
             Err(Errno::NOENT) => {
@@ -191,7 +202,8 @@ impl<'a> Packer<'a> {
         Ok(())
     }
 
-    /// Room for up to `wanted` bytes. Sends the piece if it is full.
+    /// Returns the free part of the current chunk, but at most `wanted` bytes. If the chunk is
+    /// full, it is sent first and a new chunk is started.
     fn next_free_buffer(&mut self, wanted: u64) -> io::Result<&mut [u8]> {
         if self.filled_bytes == CHUNK_BYTES {
             let full = std::mem::take(&mut self.chunk).freeze();
@@ -206,12 +218,14 @@ impl<'a> Packer<'a> {
     }
 }
 
-/// Whether a directory was removed, or replaced by a file or link.
+/// Returns whether the error means that a directory was removed, or was replaced with a file or a
+/// symbolic link.
 fn is_directory_gone(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
 
-/// A member without content. `None` for a socket, which ends with its process.
+/// Builds an archive member from a file's metadata, without the file's content. Returns `None` for
+/// a socket, because a socket is useless without the process that listens on it.
 fn member_from_metadata(path: &[u8], meta: &Metadata) -> Option<ArchiveMember> {
     let nanos =
         |seconds: i64, nanos: i64| i128::from(seconds) * NANOS_PER_SECOND + i128::from(nanos);
@@ -256,7 +270,8 @@ fn read_extended_attributes(path: &str) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     Ok(attributes)
 }
 
-/// Offset and length of each part of a file that is no hole.
+/// Returns the offset and length of each part of a file that contains data. The holes of a sparse
+/// file are left out.
 fn find_data_extents(file: &File, meta: &Metadata) -> io::Result<Vec<(u64, u64)>> {
     let size = meta.len();
     if meta.blocks() * BLOCK_BYTES >= size {

@@ -1,4 +1,5 @@
-//! Round trips, also with GNU tar on either side, and broken archives.
+//! Tests that pack and unpack directory trees, also with GNU tar as the writer or the reader, and
+//! tests with broken archives.
 
 use std::path::Path;
 use std::process::Command;
@@ -40,7 +41,7 @@ fn unpack_to_temp_dir(mut archive: &[u8]) -> io::Result<TempDir> {
 
 #[test]
 fn a_tree_survives() {
-    // Not `/tmp`, which may be a tmpfs without extended attributes.
+    // Do not use `/tmp`, because it may be a tmpfs that does not support extended attributes.
     let new_dir = || tempfile::tempdir_in("/var/tmp").unwrap();
     let tree = new_dir();
     let by_tar = new_dir();
@@ -98,7 +99,8 @@ fn files_that_change_meanwhile_are_named() {
         run_shell(tree.path(), "seq 200000 > big; mkdir -p d/e; echo a > d/e/file");
         let mut archive = Vec::new();
         let mut send = |piece: bytes::Bytes| {
-            // The first piece ends within `big`. The times of files advance in ticks.
+            // Make the change after the first chunk, which ends inside the file `big`. Sleep first,
+            // because file timestamps have a coarse resolution.
             if archive.is_empty() {
                 run_shell(tree.path(), &format!("sleep 0.03; {change}"));
             }

@@ -1,7 +1,7 @@
-//! Unpacks an archive into a new directory, and nowhere else.
+//! Unpacks an archive into a new directory, and never writes outside that directory.
 //!
-//! A name with `..`, or one that leads through a symbolic link, is an error. A leading slash is
-//! dropped, and a later file replaces an earlier one of its name, as by `tar`.
+//! A path is rejected if it contains `..` or leads through a symbolic link. As with `tar`, a
+//! leading slash is dropped, and a later file replaces an earlier file with the same name.
 
 use std::convert::identity;
 use std::fs::File;
@@ -17,12 +17,15 @@ use super::header::{ArchiveMember, NANOS_PER_SECOND, skip_padding};
 use super::{DirectoryOpener, error_with_path, is_preserved_attribute, path_components};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// Bytes of a file after which the disk starts to write them, so that it works while more arrive.
+/// Each time this many bytes of a file are unpacked, the kernel is asked to start writing them to
+/// disk. So the disk works while more data arrives.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 
-/// Unpacks a tar or tar.gz into `root`. After an error its content is incomplete.
-/// Returns whether the archive has any member. `count_bytes` learns of the unpacked bytes, and may
-/// refuse more.
+/// Unpacks a tar or tar.gz archive into `root`, and returns whether the archive has any member.
+/// After an error, the content of `root` is incomplete.
+///
+/// `count_bytes` is called regularly with the number of newly unpacked bytes. It can stop the
+/// unpacking by returning an error.
 pub(crate) fn unpack(
     input: &mut dyn BufRead,
     root: &File,
@@ -44,7 +47,8 @@ pub(crate) fn unpack(
             root,
             identity,
         )?;
-        // The checksum comes last. BSD tar pads its output, which then has no further header.
+        // Read to the end, because the gzip checksum comes last. BSD tar adds padding after the
+        // compressed data, so ignore the error about an invalid header that the padding causes.
         match io::copy(&mut decompressed, &mut io::sink()) {
             Err(error) if error.to_string() != "invalid gzip header" => Err(error),
             _ => Ok(has_members),
@@ -56,7 +60,8 @@ pub(crate) fn unpack(
     })
 }
 
-/// A tar that reports its consumed bytes, after at most 256 members.
+/// A reader of a tar archive that regularly reports how many bytes were consumed. It reports after
+/// every 128 KiB, which can contain at most 256 members.
 struct MeteredReader<'a> {
     input: &'a mut dyn BufRead,
     unreported_bytes: u64,
@@ -83,15 +88,18 @@ impl Read for MeteredReader<'_> {
     }
 }
 
-/// Decides whether a failure to set an owner, mode, time or attribute is an error.
+/// A function that receives the result of setting a file's owner, mode, time or attribute. It
+/// returns an error if that failure must stop the unpacking.
 pub(super) type MetadataErrorPolicy = fn(io::Result<()>) -> io::Result<()>;
 
+/// Unpacks an uncompressed tar archive into `root`, and returns whether the archive has any member.
 pub(super) fn unpack_tar(
     input: &mut dyn BufRead,
     root: &File,
     error_policy: MetadataErrorPolicy,
 ) -> io::Result<bool> {
-    // No other user may swap a file between its creation and the change of its mode.
+    // Make the root directory private during the unpacking. Otherwise, another user could replace a
+    // file between its creation and the change of its mode.
     let before = root.metadata()?;
     error_policy(fchown(root, Some(nix::unistd::geteuid().as_raw()), None))?;
     error_policy(fs::fchmod(root, Mode::RWXU).map_err(Into::into))?;
@@ -110,7 +118,8 @@ pub(super) fn unpack_tar(
         }
         let dir = directories.open(&parent, true).map_err(failed)?;
         match create_member(&member, dir, name, root, input, error_policy) {
-            // GNU tar links a file to itself if it is named twice.
+            // If a file is listed twice on its command line, GNU tar stores a hard link from the
+            // file to itself. Ignore that link.
             Err(_) if member.kind.is_hard_link() && member.link == member.path => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 fs::unlinkat(dir, name, AtFlags::empty()).map_err(|error| failed(error.into()))?;
@@ -119,7 +128,8 @@ pub(super) fn unpack_tar(
             created => created.map_err(failed)?,
         }
     }
-    // Directories come last: new files would change their times, and inherit their ACLs.
+    // Set the metadata of directories last. Otherwise, creating files would change the directories'
+    // times, and the new files would inherit the directories' ACLs.
     error_policy(fchown(root, Some(before.uid()), None))?;
     error_policy(root.set_permissions(before.permissions()))?;
     for (path, member) in &pending_dirs {
@@ -130,7 +140,8 @@ pub(super) fn unpack_tar(
     Ok(has_members)
 }
 
-/// The directory of a path, with a final slash, and its last name.
+/// Splits a path into its parent directory, which ends with a slash, and its last component. Fails
+/// if the path contains `..`.
 fn split_parent_and_name(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
     let mut parent = Vec::new();
     let mut last = b".".as_slice();
@@ -145,7 +156,8 @@ fn split_parent_and_name(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
     Ok((parent, last))
 }
 
-/// Creates anything but a directory. Reads nothing if the name exists.
+/// Creates the file for an archive member that is not a directory. If the name already exists, this
+/// function fails without reading from `input`, so the caller can try again.
 fn create_member(
     member: &ArchiveMember,
     dir: BorrowedFd<'_>,
@@ -193,7 +205,8 @@ fn write_file_data(member: &ArchiveMember, file: &File, input: &mut dyn BufRead)
             file.write_all_at(&data[..count as usize], offset)?;
             input.consume(count as usize);
             if offset % WRITE_BACK_BYTES + count >= WRITE_BACK_BYTES {
-                // Only a hint; the caller syncs.
+                // This is only a hint to start writing to disk, so errors are ignored. The caller
+                // syncs the files later.
                 let _ = fs::fadvise(file, 0, None, fs::Advice::DontNeed);
             }
             offset += count;
@@ -206,7 +219,8 @@ fn write_file_data(member: &ArchiveMember, file: &File, input: &mut dyn BufRead)
     skip_padding(input, member.stored_bytes())
 }
 
-/// Sets the owner first, because that clears set-user-ID bits and capabilities.
+/// Sets a file's owner, extended attributes, mode and times. The owner is set first, because
+/// changing it clears the set-user-ID bit and the file's capabilities.
 fn set_metadata(
     member: &ArchiveMember,
     dir: BorrowedFd<'_>,
@@ -223,7 +237,8 @@ fn set_metadata(
             .map_err(|error| error_with_path(key, &error))?;
     }
     if !member.kind.is_symlink() {
-        // Through a descriptor, because root in a pod could swap the file for a link.
+        // Change the mode through a file descriptor, because root in a pod could replace the file
+        // with a symbolic link.
         let file = fs::openat(
             dir,
             name,

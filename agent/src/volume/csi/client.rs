@@ -1,4 +1,4 @@
-//! Calls to the node service of one driver.
+//! The gRPC client for the `Node` service of one CSI driver.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -24,30 +24,33 @@ pub(super) const EXPAND: &str = "/csi.v1.Node/NodeExpandVolume";
 const GET_CAPABILITIES: &str = "/csi.v1.Node/NodeGetCapabilities";
 const GET_STATS: &str = "/csi.v1.Node/NodeGetVolumeStats";
 
-/// The kubelet's time-out, on which drivers base their own.
+/// The timeout for a call to a CSI driver. It is the same as the kubelet's, because drivers base
+/// their internal timeouts on that value.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time-out of the calls that do no work.
+/// The timeout for calls that only read a driver's capabilities or a volume's statistics.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A driver's socket and capabilities.
+/// A client for one CSI driver. It knows the driver's socket and capabilities.
 #[derive(Debug, Clone, Default)]
 pub(super) struct DriverClient {
     pub(super) name: String,
     pub(super) socket: PathBuf,
     pub(super) features: Vec<i32>,
-    /// Set for a driver that sees the node's directories at the standard paths.
+    /// The node's real directory layout, if the driver sees these directories at the standard paths
+    /// instead. Paths in requests must then be translated.
     pub(super) redirected: Option<Layout>,
 }
 
 impl DriverClient {
-    /// A client that knows no capabilities yet.
+    /// Creates a client that does not know the driver's capabilities yet.
     pub(super) fn new(plugin: &Plugin, layout: &Layout) -> Self {
         let socket = layout.on_host(&plugin.endpoint);
         let redirected = (socket != plugin.endpoint).then(|| layout.clone());
         Self { name: plugin.name.clone(), socket, features: Vec::new(), redirected }
     }
 
-    /// Asks for the capabilities. A driver can be replaced without a new registration.
+    /// Requests the driver's capabilities, and returns the client with them. They are requested
+    /// each time, because a driver can be replaced without registering again.
     pub(super) async fn fetch_features(self) -> Result<Self, CallError> {
         let response: CapabilitiesResponse = self.call(GET_CAPABILITIES, ()).await?;
         let features =
@@ -59,7 +62,7 @@ impl DriverClient {
         self.features.contains(&(feature as i32))
     }
 
-    /// A path of the host as the driver sees it.
+    /// Translates a path on the host into the path at which the driver sees the same file.
     pub(super) fn path_for_driver(&self, path: &Path) -> String {
         let translated = self.redirected.as_ref().map(|layout| layout.in_pods(path));
         translated.as_deref().unwrap_or(path).to_string_lossy().into_owned()
@@ -79,7 +82,8 @@ impl DriverClient {
         response.map_err(|status| CallError { driver: self.name.clone(), method, status })
     }
 
-    /// The driver's figures for a published volume, if it has any.
+    /// Requests the usage statistics of a published volume from the driver. Returns `None` if the
+    /// driver provides no statistics.
     pub(super) async fn volume_usage(
         &self,
         handle: &str,
@@ -110,7 +114,7 @@ impl DriverClient {
     }
 }
 
-/// A call that failed.
+/// The error of a failed gRPC call to a CSI driver.
 #[derive(Debug)]
 pub(super) struct CallError {
     driver: String,
@@ -123,7 +127,8 @@ impl CallError {
         self.status.code()
     }
 
-    /// Whether the driver may have done the work, or may still do it.
+    /// Returns whether the outcome of the call is unknown, so that the driver may have done the
+    /// work or may still do it.
     pub(super) fn has_unknown_outcome(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
         matches!(

@@ -1,4 +1,5 @@
-//! Describes a pod's volume to its driver: capability, context, secrets and tokens.
+//! Builds the requests that describe a pod's volume to its CSI driver. They contain the volume's
+//! capability and context, Secrets and service account tokens.
 
 use anyhow::{Context as _, Result, anyhow};
 use base64::Engine as _;
@@ -25,7 +26,7 @@ use crate::volume::driver::{SetUpRequest, VolumeSource};
 
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
-/// An inline or persistent volume in one form.
+/// The settings of a CSI volume, in the same form for inline and persistent volumes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct VolumeDescription {
     pub(super) csi: CSIPersistentVolumeSource,
@@ -37,7 +38,7 @@ pub(super) struct VolumeDescription {
 }
 
 impl VolumeDescription {
-    /// `None` for other kinds of volume.
+    /// Describes the requested volume. Returns `None` if it is not a CSI volume.
     pub(super) fn from_request(request: &SetUpRequest<'_>) -> Option<Self> {
         let SetUpRequest { pod, source, .. } = *request;
         let csi = match source {
@@ -74,7 +75,8 @@ impl VolumeDescription {
         })
     }
 
-    /// The record of the volume, without an attachment.
+    /// Builds the record that is stored on disk for the volume. The name of the attachment is left
+    /// empty.
     pub(super) fn to_record(&self, name: &str, node: &str) -> Record {
         Record {
             name: name.to_owned(),
@@ -91,8 +93,9 @@ impl VolumeDescription {
         if self.is_inline { "Ephemeral" } else { "Persistent" }
     }
 
-    /// Refuses a mode that the CSIDriver does not list. Any pod can write an inline volume's
-    /// attributes, so a driver must opt in.
+    /// Fails if the CSIDriver does not allow the volume's lifecycle mode, which is `Persistent` or
+    /// `Ephemeral`. A driver must list `Ephemeral` explicitly, because any pod can choose the
+    /// attributes of an inline volume.
     pub(super) fn check_lifecycle_mode(&self, driver: &CSIDriverSpec) -> Result<()> {
         let mode = self.lifecycle_mode();
         let name = &self.csi.driver;
@@ -107,7 +110,7 @@ impl VolumeDescription {
         Ok(())
     }
 
-    /// Whether the agent applies the pod's `fsGroup` to the files.
+    /// Returns whether the agent must apply the pod's `fsGroup` to the volume's files.
     pub(super) fn agent_applies_fs_group(
         &self,
         client: &DriverClient,
@@ -151,13 +154,15 @@ impl VolumeDescription {
         }
     }
 
-    /// The staging path for the driver, if it stages this volume.
+    /// Returns the staging path as the driver sees it, or `None` if the driver does not stage this
+    /// volume.
     pub(super) fn staging_path(&self, client: &DriverClient, volume: &CsiVolume) -> Option<String> {
         (client.has_feature(NodeFeature::Stage) && !self.is_inline)
             .then(|| client.path_for_driver(&volume.staging.path))
     }
 
-    /// Gathers the requests that stage and publish the volume.
+    /// Builds the requests that stage and publish the volume. The first request is `None` if the
+    /// volume is not staged.
     pub(super) async fn build_stage_and_publish_requests(
         &self,
         api: &kube::Client,
@@ -198,7 +203,8 @@ impl VolumeDescription {
                 volume_context,
             });
         }
-        // These replace attributes of the same name: drivers authorize by them.
+        // The pod's details and tokens replace volume attributes with the same name. Drivers use
+        // these values for authorization, so a user must not be able to forge them.
         if driver.pod_info_on_mount == Some(true) {
             publish.volume_context.extend(pod_info_attributes(request.pod, self.is_inline));
         }
@@ -213,7 +219,8 @@ impl VolumeDescription {
     }
 }
 
-/// The data of a Secret in any namespace.
+/// Reads the data of the referenced Secret, which may be in any namespace. Returns an empty map if
+/// there is no reference.
 pub(super) async fn read_secret_data(
     api: &kube::Client,
     reference: Option<&SecretReference>,
@@ -235,7 +242,8 @@ pub(super) async fn read_secret_data(
     Ok(texts)
 }
 
-/// The values that the driver's controller has left for the node, such as a device's name.
+/// Reads the values that the driver's controller has stored in the VolumeAttachment for this node,
+/// such as the name of a device.
 async fn read_publish_context(api: &kube::Client, attachment: &str) -> Result<StringMap> {
     if attachment.is_empty() {
         return Ok(StringMap::new());
@@ -260,7 +268,8 @@ fn pod_info_attributes(pod: &Pod, is_inline: bool) -> [(String, String); 5] {
     .map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.unwrap_or_default()))
 }
 
-/// The pod's tokens for the driver's `tokenRequests`, as JSON by audience.
+/// Obtains a service account token for each of the CSIDriver's `tokenRequests`. Returns a JSON
+/// object that maps each audience to its token, or `None` if the driver requests no tokens.
 async fn request_tokens_as_json(
     driver: &CSIDriverSpec,
     lookup: &dyn Lookup,
@@ -292,7 +301,7 @@ fn token_expiry_time(token: &str) -> Option<Timestamp> {
 mod tests {
     use super::*;
 
-    /// A volume without an access mode is inline.
+    /// Describes a test volume. If `mode` contains no access mode, the volume is inline.
     fn describe_volume(mode: &str, fs_type: &str) -> VolumeDescription {
         VolumeDescription {
             csi: CSIPersistentVolumeSource { fs_type: Some(fs_type.into()), ..Default::default() },

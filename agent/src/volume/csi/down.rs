@@ -1,7 +1,9 @@
-//! CSI volumes at `skiff down`, when no agent calls their drivers.
+//! Unmounts CSI volumes during `skiff down`, when no agent is running that could call their
+//! drivers.
 //!
-//! The server of such a volume is often a pod of the same node. So the volume is written out and
-//! unmounted before that pod is killed: afterwards the kernel would wait for it.
+//! The server of such a volume is often a pod on the same node. So the volume's cached data is
+//! written and the volume is unmounted before that pod is killed. Afterwards, the kernel would wait
+//! for the missing server.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -15,7 +17,7 @@ use super::files::{CsiVolume, Record, list_volume_locations};
 use crate::layout::Layout;
 use crate::volume::hanging::{detach_mounts, run_on_host};
 
-/// Time for a volume to take the data that the kernel has cached.
+/// The timeout for writing the data that the kernel has cached to a volume.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The UIDs of the pods that have CSI volumes.
@@ -23,8 +25,9 @@ pub(crate) fn pods_with_csi_volumes(data_dir: &Path) -> BTreeSet<String> {
     list_volume_locations(&Layout::of(data_dir)).into_iter().map(|place| place.pod_uid).collect()
 }
 
-/// Writes out and unmounts the volumes of pods whose containers are gone. Failures are only
-/// logged: the removal of the directories unmounts the rest.
+/// Flushes and unmounts the CSI volumes of `pods`, whose containers must already be removed.
+/// Failures are only logged, because the later removal of the pods' directories unmounts whatever
+/// is left.
 pub(crate) async fn flush_and_unmount(data_dir: &Path, pods: &BTreeSet<String>) {
     let layout = Layout::of(data_dir);
     let mut targets = BTreeSet::new();
@@ -38,7 +41,8 @@ pub(crate) async fn flush_and_unmount(data_dir: &Path, pods: &BTreeSet<String>) 
             stagings.insert(staging.path);
         }
     }
-    // An unmount writes nothing while another container has a copy of the mount.
+    // Flush the volumes explicitly. An unmount writes no cached data while another container still
+    // has a copy of the mount.
     join_all(targets.clone().into_iter().map(flush_file_system)).await;
     let subpaths: BTreeSet<PathBuf> =
         pods.iter().map(|uid| data_dir.join("pods").join(uid).join("subpaths")).collect();

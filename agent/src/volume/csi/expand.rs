@@ -1,8 +1,10 @@
-//! Node expansion: grows a published volume after the driver's resizer has grown its disk.
+//! Expands a published CSI volume on the node, after the driver's resizer has enlarged the
+//! underlying disk.
 //!
-//! Watches the claim and the PersistentVolume while a pod uses them, and writes the claim's
-//! status. A failure leaves the pod running with the old size. It is retried unless the claim's
-//! status says `NodeResizeInfeasible`. A read-only mount is not expanded.
+//! While a pod uses the volume, this module watches the claim and the PersistentVolume, and it
+//! writes the claim's status. If the expansion fails, the pod keeps running with the old size. The
+//! expansion is retried unless the claim's status says `NodeResizeInfeasible`. A read-only mount is
+//! not expanded.
 
 use std::time::Duration;
 
@@ -30,10 +32,11 @@ use crate::events::{About, Severity};
 const STORAGE: &str = "storage";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
 const ERROR_CONDITION: &str = "NodeResizeError";
-/// The conditions that end with an expansion.
+/// The conditions that are removed from a claim when its expansion has succeeded.
 const RESIZE_CONDITIONS: [&str; 4] =
     ["Resizing", "FileSystemResizePending", "ControllerResizeError", ERROR_CONDITION];
-/// The resizer's note that the controller does all the work.
+/// The annotation with which the resizer reports that the driver's controller does the whole
+/// expansion, so that nodes need not do anything.
 const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(120);
@@ -49,14 +52,16 @@ pub(super) struct Expander {
 
 #[derive(Debug, PartialEq)]
 enum ExpansionStep {
-    /// Expand, and report it in the claim.
+    /// Expand the volume to this size, and report the result in the claim's status.
     Finish(Quantity),
-    /// Expand a `ReadWriteMany` volume whose claim another node has updated.
+    /// Expand a `ReadWriteMany` volume to this size on this node. Another node has already updated
+    /// the claim's status.
     CatchUp(Quantity),
 }
 
 impl Expander {
-    /// Expands after each change, until `stop`. A call to the driver is not cut short.
+    /// Watches the claim and the PersistentVolume, and expands the volume after each change if
+    /// necessary. Runs until `stop` is cancelled, but does not interrupt a call to the driver.
     pub(super) async fn watch_and_expand(self, lock: VolumeLock, stop: CancellationToken) {
         let mut claim = watch_single_object(self.claims_api(), &self.claim.name);
         let mut volume = watch_single_object(self.volumes_api(), &self.volume.record.name);
@@ -85,7 +90,8 @@ impl Expander {
         }
     }
 
-    /// Expands the volume if that is due. Returns false if it should be tried again.
+    /// Expands the volume if it needs to be expanded. Returns false if the attempt should be
+    /// repeated.
     pub(super) async fn try_expand(&self, progress: &mut KnownVolumeState) -> bool {
         let Ok(claim) = with_api_timeout(self.claims_api().get(&self.claim.name)).await else {
             return false;
@@ -195,6 +201,8 @@ impl Expander {
     }
 }
 
+/// Decides whether this node must expand the volume, and to which size. `bytes_on_node` is the
+/// volume's size on this node, if that is known.
 fn plan_expansion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
@@ -221,7 +229,8 @@ fn plan_expansion(
             Some(ExpansionStep::Finish(allocated.unwrap_or(disk).clone()))
         }
         Some(_) => None,
-        // Older resizers and Longhorn's write no phase.
+        // Older resizers and Longhorn's resizer write no phase to `allocatedResourceStatuses`, so
+        // the conditions and sizes decide.
         None if is_handed_over && quantity_in_bytes(disk) > quantity_in_bytes(reported) => {
             Some(ExpansionStep::Finish(disk.clone()))
         }

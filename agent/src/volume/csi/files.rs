@@ -1,6 +1,8 @@
-//! The paths of a volume, and the records from which it is torn down without the API.
+//! The paths of a CSI volume, and the records on disk with which the volume can be torn down
+//! without the API server.
 //!
-//! Both are the kubelet's, because drivers and backup tools read them.
+//! The paths and the records are the same as the kubelet's, because drivers and backup tools read
+//! them.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -18,7 +20,8 @@ use crate::volume::{mount_points, mounts, run_blocking};
 pub(super) const PLUGIN: &str = "kubernetes.io~csi";
 const RECORD_FILE: &str = "vol_data.json";
 
-/// The content of `vol_data.json`. Other readers expect only strings.
+/// The content of a volume's `vol_data.json`. All values must be strings, because other software
+/// that reads the file expects that.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Record {
@@ -28,10 +31,10 @@ pub(super) struct Record {
     pub(super) volume_handle: String,
     pub(super) node_name: String,
     pub(super) volume_lifecycle_mode: String,
-    /// The name of the VolumeAttachment; empty if the volume needs none.
+    /// The name of the VolumeAttachment. It is empty if the volume needs no attachment.
     #[serde(rename = "attachmentID")]
     pub(super) attachment: String,
-    /// `Block` or `Filesystem`. The kubelet has no such key.
+    /// The volume's mode, which is `Block` or `Filesystem`. The kubelet does not write this key.
     #[serde(default)]
     pub(super) volume_mode: String,
 }
@@ -46,13 +49,14 @@ impl Record {
         read.with_context(|| format!("cannot read {}; repair or remove it", file.display()))
     }
 
-    /// The volume's name in the Node's status.
+    /// Returns the name under which the volume is listed in the Node's status.
     pub(super) fn unique_name(&self) -> String {
         skiff_api::csi::unique_name(&self.driver_name, &self.volume_handle)
     }
 }
 
-/// A path that a driver mounts. While its record exists, the driver may have done so.
+/// A path at which a CSI driver mounts a volume. As long as the path's record file exists, the
+/// driver may have mounted the volume there.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct DriverMountPoint {
     pub(super) path: PathBuf,
@@ -60,17 +64,19 @@ pub(super) struct DriverMountPoint {
 }
 
 impl DriverMountPoint {
-    /// The target of a file system within the pod's directory.
+    /// Returns the mount point within the pod's directory at which a volume with a file system is
+    /// published.
     pub(super) fn in_pod(place: &VolumeLocation) -> Self {
         Self { path: place.dir.join("mount"), record_file: place.dir.join(RECORD_FILE) }
     }
 
-    /// In doubt, true.
+    /// Returns whether the record file exists. Returns true if that cannot be checked.
     pub(super) fn is_recorded(&self) -> bool {
         self.record_file.try_exists().unwrap_or(true)
     }
 
-    /// Creates `dir`, and writes the record durably.
+    /// Creates the directory `dir` if it is given, and writes the record file so that it survives a
+    /// crash.
     pub(super) async fn write_record(&self, record: &Record, dir: Option<&Path>) -> Result<()> {
         let file = self.record_file.clone();
         let dir = dir.map(Path::to_owned);
@@ -86,12 +92,12 @@ impl DriverMountPoint {
             .with_context(|| format!("cannot write {}", self.record_file.display()))
     }
 
-    /// Removes the record, and the directories that are empty without it.
+    /// Removes the record file, and the directories that are then empty.
     pub(super) fn remove_record(&self) -> Result<()> {
         let removed =
             ignore_error_kind(ErrorKind::NotFound, std::fs::remove_file(&self.record_file));
         removed.with_context(|| format!("cannot remove {}", self.record_file.display()))?;
-        // Directories that other volumes share stay.
+        // Keep the staging directory of block devices, because other volumes use it too.
         let volume_dir = self.path.parent().filter(|dir| !dir.ends_with("volumeDevices/staging"));
         for dir in self.record_file.parent().into_iter().chain(volume_dir) {
             let _ = std::fs::remove_dir(dir);
@@ -99,7 +105,8 @@ impl DriverMountPoint {
         Ok(())
     }
 
-    /// Whether there is a mount at the path or, as with Ceph's staging, below it.
+    /// Returns whether something is mounted at or below the path. Ceph's driver, for example,
+    /// mounts below its staging path.
     pub(super) async fn is_mounted(&self) -> Result<bool> {
         self.run_in_host_namespace(|path| {
             Ok(!mount_points::outermost_mount_points(path)?.is_empty())
@@ -107,7 +114,8 @@ impl DriverMountPoint {
         .await
     }
 
-    /// Whether the path is a directory of the node's own disk.
+    /// Returns whether the path is a directory on the node's disk, with nothing mounted at or below
+    /// it.
     pub(super) async fn is_plain_directory(&self) -> Result<bool> {
         let is_dir =
             |path: &Path| Ok(path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()));
@@ -121,7 +129,8 @@ impl DriverMountPoint {
         exists.with_context(|| format!("cannot check {}", self.path.display()))
     }
 
-    /// Removes the unmounted path unless it holds data. Returns whether it is gone.
+    /// Removes the path unless it contains data. The path must not be mounted. Returns true if the
+    /// path no longer exists.
     pub(super) async fn remove_if_empty(&self) -> Result<bool> {
         self.run_in_host_namespace(|path| {
             let removed = path.symlink_metadata().and_then(|metadata| {
@@ -141,8 +150,11 @@ impl DriverMountPoint {
         .await
     }
 
-    /// Runs work that asks no server. It must not queue behind a call that hangs in the mount:
-    /// such a call outlasts a lazy unmount.
+    /// Runs `work` for the path in the host's mount namespace. `work` must send no request to the
+    /// volume's server.
+    ///
+    /// This function does not wait for other calls with the same path. Such a call may hang in the
+    /// mount, and it continues to hang even after a lazy unmount.
     async fn run_in_host_namespace(&self, work: fn(&Path) -> io::Result<bool>) -> Result<bool> {
         let path = self.path.clone();
         let done = run_blocking(move || mounts::in_host_namespace(|| work(&path))).await;
@@ -150,12 +162,14 @@ impl DriverMountPoint {
     }
 }
 
-/// One volume of one pod.
+/// One CSI volume of one pod, with its record and the two paths at which the driver mounts it.
 #[derive(Debug, Clone)]
 pub(super) struct CsiVolume {
     pub(super) record: Record,
-    /// Shared by the pods of this node.
+    /// The path at which the volume is staged. All pods of this node that use the volume share this
+    /// path.
     pub(super) staging: DriverMountPoint,
+    /// The path at which the volume is published for this pod.
     pub(super) target: DriverMountPoint,
 }
 
@@ -178,8 +192,9 @@ impl CsiVolume {
     }
 }
 
-/// Moves files that a pod wrote to a claim's unmounted target out of the pod's directory, before
-/// that is removed without the driver.
+/// Rescues the files that a pod wrote to the node's disk because its CSI claim was not mounted.
+/// Moves them to `kept` in the kubelet's directory. Call this before the pod's directory is removed
+/// without the driver.
 pub(crate) async fn rescue_files_outside_volumes(layout: &Layout, pod_uid: &str) -> Result<()> {
     for place in list_volume_locations(layout) {
         let target = DriverMountPoint::in_pod(&place);
@@ -200,7 +215,7 @@ pub(crate) async fn rescue_files_outside_volumes(layout: &Layout, pod_uid: &str)
     Ok(())
 }
 
-/// The places of all CSI volumes on disk.
+/// Lists the CSI volumes of all pods, by searching the pods' directories on disk.
 pub(super) fn list_volume_locations(layout: &Layout) -> Vec<VolumeLocation> {
     let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let name = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
@@ -221,7 +236,8 @@ pub(super) fn sha256_hex(text: &str) -> String {
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Does not look at a `dir` that exists: it may be a mount that is stale or hangs.
+/// Creates `dir` and its parents. If `dir` already exists, it is not accessed, because it may be a
+/// mount that is stale or hangs.
 fn create_dir_without_stat(dir: &Path) -> io::Result<()> {
     dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     let created = rustix::fs::mkdir(dir, rustix::fs::Mode::from_raw_mode(0o750));

@@ -1,17 +1,21 @@
-//! CSI on the node: volumes that an external driver mounts.
+//! The node's side of CSI, for volumes that an external driver mounts.
 //!
-//! A pod's volume waits for its driver and its attachment (`node`), is described to the driver
-//! (`describe`), staged and published (`operations`), and grown (`expand`). The records in
-//! `files` suffice to undo that, also for the next agent.
+//! A pod's volume first waits for its driver and its attachment (module `node`). Then the agent
+//! describes the volume to the driver (`describe`), stages and publishes it (`operations`), and
+//! expands it (`expand`). To *stage* a volume is to mount it once for the node, and to *publish* it
+//! is to mount it for one pod. The records on disk (`files`) are enough to undo these steps, even
+//! after a restart of the agent.
 //!
-//! A volume has one operation at a time. It runs in a task of its own that holds the volume's
-//! lock, so the end of a pod cannot let an unpublish overtake a publish.
+//! Only one operation runs for a volume at a time. The operation runs in a separate task that holds
+//! the volume's lock. So even if a pod terminates early, the unpublish call cannot overtake the
+//! publish call.
 //!
-//! Left out: provisioning, attaching and snapshots, which the drivers' sidecars do.
+//! Left out: provisioning, attaching and snapshots. The sidecar containers of the drivers do that
+//! work.
 //!
-//! Unlike with the kubelet, the deletion of a volume's last pod waits until the volume is
-//! unstaged, so that a failure shows in the pod's Events. A failed expansion does not keep a pod
-//! from starting.
+//! There are two differences from the kubelet. The deletion of a volume's last pod waits until the
+//! volume is unstaged, so that a failure appears in the pod's Events. And a failed expansion does
+//! not keep a pod from starting.
 
 mod client;
 mod describe;
@@ -58,29 +62,33 @@ use state::{CsiState, VolumeLock};
 pub(super) use files::rescue_files_outside_volumes;
 
 const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// Wait before a driver counts as missing: after a restart, pods and sockets are found together.
+/// The time to wait for a driver's registration before the driver is reported as missing. After a
+/// restart, the agent discovers pods and driver sockets at the same time.
 const DRIVER_WAIT: Duration = Duration::from_secs(1);
-/// Wait before a missing attachment is an error. The controller reports known causes earlier.
+/// The time to wait for a volume's attachment before the set-up fails. If the attach controller
+/// knows why the volume is not attached, it reports that earlier.
 const ATTACH_WAIT: Duration = Duration::from_secs(60);
-/// Time after which the pod is told that its driver is slow.
+/// If a driver's operation takes longer than this, the pod gets a warning Event.
 const SLOW_OPERATION_THRESHOLD: Duration = Duration::from_secs(10);
-/// Interval for `requiresRepublish`. Tokens have at least two minutes left when they are sent.
+/// The interval at which a volume is published again if its CSIDriver sets `requiresRepublish`.
+/// This is often enough, because a token is valid for at least two more minutes when it is sent.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The driver for all `csi` volumes, and the handler of their plug-ins. Clones share their state.
+/// The volume driver for all `csi` volumes. It also handles the registration of CSI plug-ins.
+/// Clones of this value share their state.
 #[derive(Clone)]
 pub(crate) struct Csi {
     api: kube::Client,
     node: String,
     layout: Layout,
     recorder: Recorder,
-    /// Makes the pod with this UID try its volumes again.
+    /// Wakes the worker of the pod with the given UID, so that it retries the pod's volumes.
     wake_pod: Arc<dyn Fn(&str) + Send + Sync>,
     cancel: CancellationToken,
     state: watch::Sender<CsiState>,
     volumes_changed: Arc<Notify>,
     drivers_changed: Arc<Notify>,
-    /// Held while the drivers are written to the API.
+    /// This lock is held while the list of drivers is written to the Node and the CSINode.
     driver_report_lock: Arc<Mutex<()>>,
 }
 
@@ -117,7 +125,8 @@ impl Driver for Csi {
 }
 
 impl Csi {
-    /// Reads the records of earlier agents, so that their volumes never leave `volumesInUse`.
+    /// Creates the CSI volume driver. Reads the volume records from before the agent's restart, so
+    /// that these volumes are never removed from the Node's `volumesInUse`.
     pub(crate) fn open(
         config: &crate::config::Config,
         api: kube::Client,
@@ -194,7 +203,8 @@ impl Csi {
         Ok(mounted)
     }
 
-    /// Warns of a persistent volume that is a plain directory. CSI allows that, so the pod starts.
+    /// Warns if the driver has provided a plain directory instead of a mount for a persistent
+    /// volume. CSI allows that, so the pod still starts.
     async fn warn_if_not_mounted(&self, request: &SetUpRequest<'_>, target: &DriverMountPoint) {
         if request.source.spec().is_some() && target.is_plain_directory().await.unwrap_or(false) {
             let message = format!(
@@ -203,14 +213,16 @@ impl Csi {
                 target.path.display(),
                 request.place.name
             );
-            // The Event expires, while the pod goes on writing.
+            // Log the message too, because the Event expires while the pod continues to write to
+            // the node's disk.
             warn!(pod = request.pod.metadata.name, "{message}");
             self.recorder.pod(request.pod, None, Severity::Warning, "VolumeNotMounted", message);
         }
     }
 
     async fn unpublish_and_unstage(&self, place: &VolumeLocation) -> Result<()> {
-        // A record can appear until a set-up that was abandoned has ended.
+        // A set-up that the pod has abandoned may still be running, and may still write a record.
+        // So wait for the volume's lock even if there is no record yet.
         let known_lock = self.state.borrow().users.get(&place.dir).map(|user| user.lock.clone());
         let lock = match (known_lock, Record::read(place)?) {
             (None, Some(record)) => self.add_volume_user(place, record).1,
@@ -245,7 +257,8 @@ impl Csi {
         operation.await?
     }
 
-    /// A client for a driver that is registered and answers.
+    /// Returns a client for the driver with this name. Fails unless the driver is registered and
+    /// responds.
     async fn connect(&self, driver: &str) -> Result<DriverClient> {
         let _ =
             timeout(DRIVER_WAIT, self.wait_until(|state| state.active_plugin(driver).is_some()))
@@ -265,8 +278,8 @@ impl Csi {
         Ok(client.fetch_features().await?)
     }
 
-    /// Reports the volume as in use, and waits until it is attached. Returns the attachment's
-    /// name, which is empty if the driver needs none.
+    /// Reports the volume as in use, and waits until it is attached to this node. Returns the name
+    /// of the VolumeAttachment, or an empty string if the driver needs no attachment.
     async fn wait_for_attachment(&self, place: &VolumeLocation, record: &Record) -> Result<String> {
         let Record { driver_name: driver, volume_handle, .. } = record;
         let is_needed = |state: &CsiState| state.driver_spec(driver).attach_required != Some(false);
@@ -281,7 +294,8 @@ impl Csi {
             name
         };
         let unique_name = record.unique_name();
-        // The CSIDriver may arrive meanwhile, and say that nothing is attached.
+        // Check in each iteration whether an attachment is still needed. The CSIDriver object may
+        // be created meanwhile, and may set `attachRequired: false`.
         while !record_needed_attachment().is_empty() {
             if self.state.borrow().attached.contains(&unique_name) {
                 return Ok(name.clone());
@@ -297,7 +311,8 @@ impl Csi {
         Ok(String::new())
     }
 
-    /// The expander for a claim's volume, if the driver expands and none is running.
+    /// Creates the expander for a claim's volume. Returns `None` if the volume has no claim, if the
+    /// driver cannot expand volumes, or if an expander is already running.
     fn create_expander(
         &self,
         request: &SetUpRequest<'_>,
@@ -324,7 +339,8 @@ impl Csi {
         });
     }
 
-    /// Runs work that only the agent's stop can cut short.
+    /// Runs `work` in a separate task. The task continues if the caller is dropped, and it is
+    /// cancelled only when the agent stops.
     fn spawn_operation(
         &self,
         place: &VolumeLocation,
@@ -336,6 +352,7 @@ impl Csi {
         tokio::spawn(subtask(Work::Pod, move || format!("CSI volume {name}"), work).boxed())
     }
 
+    /// Awaits `work`, and records a warning Event for the pod if that takes long.
     async fn warn_if_slow<F: Future>(
         &self,
         request: &SetUpRequest<'_>,
@@ -356,13 +373,13 @@ impl Csi {
     }
 }
 
-/// Runs a request to the API with a time-out.
+/// Awaits a request to the API server, and fails if it takes longer than `API_TIMEOUT`.
 async fn with_api_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
     let response = timeout(API_TIMEOUT, request).await.context("the API does not answer")?;
     response.map_err(|error| anyhow!(chain(&error)))
 }
 
-/// Watches one object, which is all that a node may do for most kinds.
+/// Watches the single object `name`. For most kinds, a node is not authorized to watch all objects.
 fn watch_single_object<K>(api: Api<K>, name: &str) -> Reflector<K>
 where
     K: kube::Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,

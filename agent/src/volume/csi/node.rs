@@ -1,10 +1,11 @@
-//! Registers drivers, and reports them and their volumes in the Node and the CSINode.
+//! Registers CSI drivers, and reports the drivers and their volumes in the Node and the CSINode.
 //!
-//! A volume is staged only after one version of the Node has it in both `volumesInUse` and
-//! `volumesAttached`. The controller removes it from the second only while it is missing from
-//! the first, so the two never decide against each other.
+//! A volume is staged only after a single version of the Node lists it in both `volumesInUse` and
+//! `volumesAttached`. The attach controller removes a volume from `volumesAttached` only while the
+//! volume is missing from `volumesInUse`. So the controller never detaches a volume that the agent
+//! is about to stage.
 //!
-//! Watches begin with the node's first driver or volume.
+//! The watches start only when the node has its first CSI driver or CSI volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,9 +30,10 @@ use crate::error::StepError;
 use crate::events::{About, Severity};
 use crate::plugins::{Plugin, PluginHandler};
 
-/// Annotation with the node's id for each driver, as JSON.
+/// The annotation of a Node that maps each CSI driver to the driver's ID for this node, as JSON.
 const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
-/// Time for the drivers of an earlier agent to register again, before their entries go.
+/// After the agent has started, drivers have this much time to register again. Then the entries of
+/// the missing drivers are removed from the CSINode.
 const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -57,7 +59,7 @@ impl PluginHandler for Csi {
 }
 
 impl Csi {
-    /// Keeps the Node and the CSINode current until cancelled.
+    /// Keeps the CSI information in the Node and the CSINode up to date, until the agent stops.
     pub(crate) async fn run(self) {
         self.cancel
             .run_until_cancelled(skiff_panics::keep_running("CSI", || self.run_reporting_loops()))
@@ -84,6 +86,8 @@ impl Csi {
         self.drivers_changed.notify_one();
     }
 
+    /// Watches this node's Node and CSINode, and all CSIDrivers. Triggers the work that depends on
+    /// them after each change.
     async fn watch_api_objects(&self) {
         self.wait_until(|state| !state.drivers.is_empty() || !state.users.is_empty()).await;
         let node =
@@ -126,7 +130,8 @@ impl Csi {
                 );
             }
         }
-        // One at a time, so that a driver which the API refuses does not fail another.
+        // Register one driver at a time. If the API server rejects one driver's entry, this must
+        // not fail the registration of another driver.
         let _report_guard = self.driver_report_lock.lock().await;
         let instance = (plugin.clone(), info);
         self.state
@@ -139,7 +144,8 @@ impl Csi {
         with_api_timeout(Api::<Node>::all(self.api.clone()).get(&self.node)).await
     }
 
-    /// Writes `volumesInUse`, and notes the volumes that may be staged.
+    /// Writes the Node's `volumesInUse`. Then records which of these volumes are also attached,
+    /// because only such volumes may be staged.
     async fn report_volumes(&self) -> Result<()> {
         let mut desired = BTreeSet::new();
         self.state.send_modify(|state| {
@@ -151,7 +157,8 @@ impl Csi {
         let mut node = self.read_node().await?;
         let observed = node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref());
         if !observed.unwrap_or_default().iter().eq(&desired) {
-            // With the version, a write that timed out cannot undo a later one.
+            // The patch includes the `resourceVersion`. So if an earlier patch timed out and
+            // arrives late, it cannot overwrite a newer patch.
             let patch = Patch::Merge(json!({
                 "metadata": {"resourceVersion": node.metadata.resource_version},
                 "status": {"volumesInUse": (!desired.is_empty()).then_some(&desired)},
@@ -167,7 +174,8 @@ impl Csi {
         Ok(())
     }
 
-    /// Writes the drivers to the Node, and then to the CSINode, whose readers expect the labels.
+    /// Writes the registered drivers to the Node, and then to the CSINode. The Node comes first,
+    /// because readers of the CSINode expect the Node to have the topology labels.
     async fn report_drivers(&self) -> Result<()> {
         let api = Api::<CSINode>::all(self.api.clone());
         let params = PostParams::default();
@@ -188,7 +196,8 @@ impl Csi {
         }
         object.metadata.name = Some(self.node.clone());
         object.metadata.owner_references = node.owner_ref(&()).map(|owner| vec![owner]);
-        // An entry is immutable, so one that changes is removed first.
+        // A driver's entry in the CSINode is immutable. To change an entry, remove it first and
+        // then add it again.
         if object.spec.drivers.iter().any(|old| !entries.contains(old)) {
             object.spec.drivers.retain(|old| entries.contains(old));
             object = with_api_timeout(api.replace(&self.node, &params, &object)).await?;
@@ -203,7 +212,8 @@ impl Csi {
     }
 }
 
-/// Runs a pass at the start, after each wake-up, and until it succeeds.
+/// Runs `pass` at the start and after each notification of `wake`. A failed pass is retried with a
+/// back-off until it succeeds.
 async fn run_passes_with_retries<F: Future<Output = Result<()>>>(
     wake: &Notify,
     pass: impl Fn() -> F,
@@ -215,7 +225,8 @@ async fn run_passes_with_retries<F: Future<Output = Result<()>>>(
             wake.notified().await;
             continue;
         };
-        // Conflicts are usual, and pass sooner.
+        // Warn only after the back-off has reached its maximum. Write conflicts are normal, and
+        // they are resolved before that.
         if back_off == RETRY_MAX {
             warn!(error = format!("{error:#}"), "CSI state not reported, will be tried again");
         }
@@ -224,8 +235,9 @@ async fn run_passes_with_retries<F: Future<Output = Result<()>>>(
     }
 }
 
-/// The entries of the CSINode, and the patch that the Node needs. Labels outlast their driver,
-/// because PersistentVolumes select by them.
+/// Returns the desired driver entries of the CSINode, and the patch for the Node if the Node must
+/// change. Topology labels are kept after their driver is removed, because PersistentVolumes select
+/// nodes by these labels.
 fn plan_driver_entries(
     state: &CsiState,
     node: &Node,

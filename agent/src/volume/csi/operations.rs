@@ -1,9 +1,12 @@
-//! Stage, publish, unpublish and unstage. The caller holds the volume's lock.
+//! Stages, publishes, unpublishes and unstages a CSI volume. The caller must hold the volume's
+//! lock.
 //!
-//! A record is written before a call, and removed only after the call is known to be undone.
-//! So a crash or a lost answer at any step leads to one more call, which CSI makes harmless.
-//! The agent checks each success against the disk, and never unmounts or deletes in the
-//! driver's place.
+//! A record is written before each call to the driver, and it is removed only when the call is
+//! known to be undone. So a crash or a lost response at any step only leads to one more call. That
+//! is harmless, because CSI calls are idempotent.
+//!
+//! The agent checks on disk whether a call that reported success has really succeeded. It never
+//! unmounts a volume or deletes data on the driver's behalf.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -17,16 +20,18 @@ use super::client::{CallError, DriverClient, PUBLISH, STAGE, UNPUBLISH, UNSTAGE}
 use super::files::{CsiVolume, DriverMountPoint};
 use super::proto::{NodeFeature, PublishVolumeRequest, StageVolumeRequest, VolumePathRequest};
 
-/// This agent's knowledge of one volume. It is empty after a restart.
+/// The state of one volume on this node, as far as the running agent knows it. It is kept only in
+/// memory, so it is empty after a restart.
 #[derive(Debug, Default)]
 pub(super) struct KnownVolumeState {
-    /// The paths that are certainly staged, and whether that made a mount.
+    /// The paths at which the volume is known to be staged. The value says whether the driver
+    /// created a mount when it staged the volume.
     staged: HashMap<PathBuf, bool>,
-    /// The size that the volume has on this node.
+    /// The size that the volume has on this node, if that is known.
     pub(super) size_bytes: Option<i64>,
 }
 
-/// Stages the volume unless that is done, and publishes it.
+/// Stages the volume unless it is already staged, and then publishes it for the pod.
 pub(super) async fn set_up_volume(
     client: &DriverClient,
     volume: &CsiVolume,
@@ -35,7 +40,7 @@ pub(super) async fn set_up_volume(
 ) -> Result<()> {
     let CsiVolume { record, staging, target } = volume;
     let is_first_attempt = !target.is_recorded();
-    // The driver creates the target itself.
+    // Create only the parent of the target path, because the driver creates the target itself.
     target.write_record(record, target.path.parent()).await?;
     let calls = async {
         if let Some(stage) = stage {
@@ -47,12 +52,15 @@ pub(super) async fn set_up_volume(
         let call_error = error.downcast_ref::<CallError>();
         if let Some(call_error) = call_error.filter(|call_error| !call_error.has_unknown_outcome())
         {
-            // The driver may have lost track of the staging, or never have done it.
+            // The driver may have forgotten that the volume is staged, or may never have staged it.
+            // So stage the volume again in the next attempt, unless its staging mount can be
+            // trusted.
             progress
                 .staged
                 .retain(|_, mounted| *mounted && call_error.code() != Code::FailedPrecondition);
         }
-        // With nothing to undo, the pod can be deleted without its driver.
+        // If the driver has certainly done nothing, remove the record. The pod can then be deleted
+        // without a call to the driver.
         if is_first_attempt
             && !call_error.is_some_and(CallError::has_unknown_outcome)
             && !staging.is_recorded()
@@ -61,7 +69,8 @@ pub(super) async fn set_up_volume(
         }
         return Err(error);
     }
-    // A plain directory cannot lead to a staged mount.
+    // If the volume is staged as a mount, the target must be a mount too. A plain directory cannot
+    // give access to the staged volume.
     let needs_mount = progress.staged.get(&staging.path) == Some(&true);
     let is_mount_missing = needs_mount && target.is_plain_directory().await?;
     ensure!(
@@ -74,7 +83,8 @@ pub(super) async fn set_up_volume(
     Ok(())
 }
 
-/// Unpublishes the volume, and unstages it for the last pod.
+/// Unpublishes the volume. If `is_last` is true, no other pod uses the volume, so it is also
+/// unstaged.
 pub(super) async fn tear_down_volume(
     client: &DriverClient,
     volume: &CsiVolume,
@@ -95,11 +105,13 @@ pub(super) async fn tear_down_volume(
         }
         staging.remove_record()?;
     }
-    // Last, because this record keeps the volume in `volumesInUse`.
+    // Remove the target's record last, because this record keeps the volume in the Node's
+    // `volumesInUse`.
     target.remove_record()
 }
 
-/// Removes a point and its record, unless it has a mount or data.
+/// Removes a mount point and its record. Fails if the mount point is still mounted or contains
+/// data.
 pub(super) async fn remove_mount_point_and_record(point: &DriverMountPoint) -> Result<()> {
     ensure_mount_point_removed(point).await?;
     point.remove_record()
@@ -111,7 +123,8 @@ async fn ensure_staged(
     progress: &mut KnownVolumeState,
     request: StageVolumeRequest,
 ) -> Result<()> {
-    // Publishing from a lost mount would give the pod an empty directory of the node.
+    // Skip the staging only if it is still intact. If the staging mount was lost, publishing would
+    // give the pod an empty directory on the node's disk.
     if let Some(&was_mounted) = progress.staged.get(&staging.path)
         && (!was_mounted || staging.is_mounted().await.unwrap_or(false))
         && staging.exists().await.is_ok()
@@ -145,7 +158,8 @@ async fn unpublish_or_unstage(
         )
         .await
     {
-        // Drivers say this of an inline volume that an earlier call has deleted.
+        // Drivers return `NotFound` for an inline volume that an earlier call has already deleted.
+        // That counts as success if nothing is mounted.
         Err(error) if error.code() == Code::NotFound && !point.is_mounted().await? => Ok(()),
         done => Ok(done?),
     }
@@ -184,7 +198,8 @@ mod tests {
     use crate::volume::driver::VolumeLocation;
     use crate::volume::mounts::run_with_hang_timeout;
 
-    /// A driver that does nothing, and answers one method with a code.
+    /// The state of a fake driver that does no work. It records all calls, and can fail one method
+    /// with a given code.
     #[derive(Default)]
     struct FakeDriverState {
         fault: Option<(&'static str, Code)>,
@@ -228,7 +243,8 @@ mod tests {
             CsiVolume::new(&layout, &place, Record { driver_name: "d".into(), ..Record::default() })
         }
 
-        /// Sets the next fault, and returns the calls since the last one.
+        /// Sets the method that fails from now on. Returns the calls that the driver has received
+        /// since the previous fault was set.
         fn set_fault_and_take_calls(&self, fault: Option<(&'static str, Code)>) -> Vec<String> {
             std::mem::replace(
                 &mut *self.script.lock().unwrap(),
@@ -323,7 +339,7 @@ mod tests {
         node.tear_down_pod("a", true).await.unwrap();
         assert!(staging.path.join("data").exists());
 
-        // `skiff down` removes a pod without its driver.
+        // Simulate `skiff down`, which removes a pod's directory without calling the driver.
         std::fs::create_dir_all(target.path.join("data")).unwrap();
         std::fs::create_dir_all(node.dir.path().join("pods/a/drivers")).unwrap();
         crate::volume::remove(&node.dir.path().join("pods/a")).await.unwrap();

@@ -1,9 +1,10 @@
-//! The messages of `csi.v1.Node`, with the fields that the agent uses. Fields are numbered in
-//! their order, from 1.
+//! The protobuf messages of the CSI service `csi.v1.Node`, with only the fields that the agent
+//! uses. The fields of each message are numbered in their order here, starting at 1.
 
 pub(super) type StringMap = std::collections::BTreeMap<String, String>;
 
-/// Optional parts of a driver: `NodeServiceCapability.RPC.Type`.
+/// An optional capability of a CSI driver. The CSI specification calls this enum
+/// `NodeServiceCapability.RPC.Type`.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum NodeFeature {
     Stage = 1,
@@ -28,7 +29,7 @@ pub(super) enum UsageUnit {
     Inodes = 2,
 }
 
-/// `NodeGetInfoResponse`.
+/// The CSI message `NodeGetInfoResponse`, in which a driver describes this node.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct NodeInfo {
     #[prost(string)]
@@ -45,7 +46,7 @@ pub(super) struct Topology {
     pub(super) segments: StringMap,
 }
 
-/// `NodeGetCapabilitiesResponse`.
+/// The CSI message `NodeGetCapabilitiesResponse`, which lists a driver's optional capabilities.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct CapabilitiesResponse {
     #[prost(message, repeated)]
@@ -58,14 +59,16 @@ pub(super) struct NodeServiceCapability {
     pub(super) rpc: Option<EnumMessage>,
 }
 
-/// A message with one enum: `NodeServiceCapability.RPC` or `VolumeCapability.AccessMode`.
+/// A CSI message whose only field is an enum value. It stands for both `NodeServiceCapability.RPC`
+/// and `VolumeCapability.AccessMode`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct EnumMessage {
     #[prost(int32)]
     pub(super) value: i32,
 }
 
-/// Has either `block` or `mount`.
+/// Tells a driver how the volume will be accessed. Exactly one of the fields `block` and `mount` is
+/// set.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct VolumeCapability {
     #[prost(message, optional)]
@@ -86,7 +89,8 @@ pub(super) struct MountVolume {
     pub(super) volume_mount_group: String,
 }
 
-/// `NodeStageVolumeRequest`.
+/// The CSI message `NodeStageVolumeRequest`, which asks a driver to mount a volume once for the
+/// whole node.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StageVolumeRequest {
     #[prost(string)]
@@ -103,7 +107,7 @@ pub(super) struct StageVolumeRequest {
     pub(super) volume_context: StringMap,
 }
 
-/// `NodePublishVolumeRequest`.
+/// The CSI message `NodePublishVolumeRequest`, which asks a driver to mount a volume for one pod.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct PublishVolumeRequest {
     #[prost(string)]
@@ -124,7 +128,8 @@ pub(super) struct PublishVolumeRequest {
     pub(super) volume_context: StringMap,
 }
 
-/// The request of `NodeUnpublishVolume`, `NodeUnstageVolume` and `NodeGetVolumeStats`.
+/// The request for the CSI calls `NodeUnpublishVolume`, `NodeUnstageVolume` and
+/// `NodeGetVolumeStats`. All three take a volume ID and a path.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct VolumePathRequest {
     #[prost(string)]
@@ -133,7 +138,7 @@ pub(super) struct VolumePathRequest {
     pub(super) path: String,
 }
 
-/// `NodeExpandVolumeRequest`.
+/// The CSI message `NodeExpandVolumeRequest`, which asks a driver to expand a volume on the node.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ExpandVolumeRequest {
     #[prost(string)]
@@ -156,7 +161,8 @@ pub(super) struct CapacityRange {
     pub(super) required_bytes: i64,
 }
 
-/// `NodeGetVolumeStatsResponse`.
+/// The CSI message `NodeGetVolumeStatsResponse`, which reports a volume's usage of bytes and
+/// inodes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct VolumeStatsResponse {
     #[prost(message, repeated)]

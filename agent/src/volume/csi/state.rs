@@ -1,4 +1,5 @@
-//! The node's drivers and the pods' volumes in memory. Tasks wait for changes of this state.
+//! The in-memory state of the node's CSI drivers and of the pods' CSI volumes. Tasks can wait for
+//! changes of this state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,25 +19,28 @@ use crate::volume::driver::VolumeLocation;
 
 #[derive(Default)]
 pub(super) struct CsiState {
-    /// The registered instances of each driver that this agent has seen. The last one serves.
+    /// The registered instances of each driver that the agent has seen since it started, by driver
+    /// name. Calls are sent to the last instance.
     pub(super) drivers: BTreeMap<String, Vec<(Plugin, NodeInfo)>>,
-    /// Whether the drivers have had time to register with this agent.
+    /// Whether the agent has run long enough for all drivers to register again.
     pub(super) is_grace_period_over: bool,
     pub(super) specs: Cache<CSIDriverSpec>,
-    /// Pods' volumes from the first attempt to the end of the teardown, by directory.
+    /// The volumes of all pods, by the volume's directory. An entry exists from the first set-up
+    /// attempt until the teardown has finished.
     pub(super) users: BTreeMap<PathBuf, VolumeUser>,
-    /// Volumes that the Node lists as both in use and attached.
+    /// The unique names of the volumes that the Node lists as both in use and attached.
     pub(super) attached: BTreeSet<String>,
 }
 
+/// One pod's use of one CSI volume.
 pub(super) struct VolumeUser {
     pub(super) pod_uid: String,
     pub(super) volume: CsiVolume,
-    /// The same for all users of a volume.
+    /// The volume's lock. All pods that use the same volume share this lock.
     pub(super) lock: VolumeLock,
-    /// Whether a set-up or teardown has begun and not succeeded.
+    /// Whether a set-up or teardown of the volume has started, but has not succeeded yet.
     pub(super) is_waiting: bool,
-    /// Stops the task that expands the volume.
+    /// Dropping this guard stops the task that expands the volume.
     pub(super) expanding: Option<DropGuard>,
 }
 
@@ -47,7 +51,8 @@ impl CsiState {
         self.drivers.get(driver)?.last().map(|(plugin, _)| plugin)
     }
 
-    /// The spec of a CSIDriver, or the defaults if there is none.
+    /// Returns the spec of the CSIDriver with this name, or the default spec if no such CSIDriver
+    /// exists.
     pub(super) fn driver_spec(&self, driver: &str) -> CSIDriverSpec {
         let spec = self.specs.objects().and_then(|specs| specs.get(&Key::new("", driver)));
         spec.cloned().unwrap_or_default()
@@ -55,7 +60,8 @@ impl CsiState {
 }
 
 impl Csi {
-    /// Marks a pod's volume as waiting. A known one keeps its record.
+    /// Records that a pod is waiting for a volume, and returns the volume and its lock. If the
+    /// pod's volume is already known, it keeps its existing record.
     pub(super) fn add_volume_user(
         &self,
         place: &VolumeLocation,
@@ -94,11 +100,13 @@ impl Csi {
     }
 
     pub(super) async fn wait_until(&self, condition: impl FnMut(&CsiState) -> bool) {
-        // It fails only without a sender, and `self` is one.
+        // Waiting fails only if the channel has no sender. That cannot happen, because `self.state`
+        // is a sender.
         let _ = self.state.subscribe().wait_for(condition).await;
     }
 
-    /// Whether no other pod may have published the volume from its staging path.
+    /// Returns whether this pod is the volume's last user, which means that no other pod may have
+    /// published the volume from the same staging path.
     pub(super) fn is_last_user(&self, volume: &CsiVolume) -> bool {
         !self.state.borrow().users.values().any(|VolumeUser { volume: other, .. }| {
             other.staging == volume.staging

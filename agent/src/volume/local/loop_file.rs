@@ -1,10 +1,12 @@
-//! An ext4 file system in a file, which makes the size of a volume a limit.
+//! Enforces a volume's size limit by storing the volume in an ext4 file system inside a file. The
+//! file is mounted through a loop device.
 //!
-//! The file's space is reserved, so a full disk cannot damage the file system. The kernel
-//! frees the loop device with its last mount. Unmounting also removes the mount point, which
-//! would pass for an empty volume. Needs the host's mount namespace, util-linux and e2fsprogs.
+//! The file's disk space is reserved in advance, so a full disk cannot damage the file system. The
+//! kernel frees the loop device when its last mount is removed. Unmounting also removes the mount
+//! point, because an empty mount point could be mistaken for an empty volume.
 //!
-//! A grown file system gains inodes only with each further 128 MiB.
+//! The functions here must run in the host's mount namespace, and they need util-linux and
+//! e2fsprogs. An expanded file system gains more inodes only with each additional 128 MiB.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -22,14 +24,15 @@ use super::resource_busy_error;
 use crate::volume::mount_points::is_mount_point;
 use crate::volume::mounts::ensure_dir;
 
-/// Large blocks even for a small volume, which may grow, and none kept for root. Discarding
-/// and lazy initialization would give reserved space back.
+/// The command that formats the file. It chooses large blocks even for a small volume, because the
+/// volume may grow, and it reserves no blocks for root. Discarding and lazy initialization are
+/// turned off, because they would release the file's reserved disk space.
 const FORMAT_COMMAND: &str =
     "mkfs.ext4 -q -F -T default -i 8192 -m 0 -E nodiscard,lazy_itable_init=0";
-/// Exit code of `e2fsck`.
+/// The exit code with which `e2fsck` reports that it has repaired the file system.
 const E2FSCK_REPAIRED: i32 = 1;
 
-/// The file and its mount point.
+/// A file that contains a volume's file system, and the directory at which it is mounted.
 pub(super) struct LoopFile {
     pub(super) file: PathBuf,
     pub(super) mount_point: PathBuf,
@@ -40,7 +43,7 @@ impl LoopFile {
         self.file.try_exists()
     }
 
-    /// The file's length in bytes; `None` if it is missing.
+    /// Returns the file's length in bytes, or `None` if the file does not exist.
     pub(super) fn size(&self) -> io::Result<Option<u64>> {
         match fs::metadata(&self.file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -48,25 +51,28 @@ impl LoopFile {
         }
     }
 
-    /// Creates, formats and mounts the file. The root directory gets `mode`.
+    /// Creates the file, formats it and mounts it. The root directory of the new file system gets
+    /// the permissions `mode`.
     pub(super) fn create(&self, bytes: u64, mode: u32) -> io::Result<()> {
         File::options().write(true).create_new(true).mode(0o600).open(&self.file)?;
         self.reserve_disk_space(bytes)?;
         self.run_tool(FORMAT_COMMAND, &[&self.file])?;
-        // On some file systems, formatting punches holes.
+        // Reserve the space again, because on some host file systems formatting punches holes into
+        // the file.
         self.reserve_disk_space(bytes)?;
         self.mount()?;
         fs::set_permissions(&self.mount_point, Permissions::from_mode(mode))
     }
 
-    /// Checks and mounts the file system unless it is mounted.
+    /// Checks the file system and mounts it, unless it is already mounted.
     pub(super) fn mount(&self) -> io::Result<()> {
         if !is_mount_point(&self.mount_point)? {
             remove_if_empty(&self.mount_point)?;
-            // If a container still has the file system, `mount` takes the same device.
+            // Check the file system only if it has no loop device. Otherwise a container still uses
+            // it, and `mount` reuses that device.
             if self.find_loop_device()?.is_none() {
                 self.check_file_system(&self.file)?;
-                // `fstrim` gives reserved space back.
+                // Reserve the space again, because `fstrim` may have released it.
                 if let Err(error) = self.reserve_disk_space(self.size()?.unwrap_or_default()) {
                     tracing::warn!(%error, "space of a volume not reserved");
                 }
@@ -77,13 +83,15 @@ impl LoopFile {
             {
                 return remove_if_empty(&self.mount_point).and(Err(error));
             }
-            // Databases refuse a directory with anything in it. `e2fsck` creates it again.
+            // Remove `lost+found`, because databases refuse to initialize a directory that is not
+            // empty. `e2fsck` creates it again when necessary.
             remove_if_empty(&self.mount_point.join("lost+found"))?;
         }
         Ok(())
     }
 
-    /// Unmounts the file system, if there is one.
+    /// Unmounts the file system and removes its mount point. Does nothing if the file does not
+    /// exist.
     pub(super) fn unmount(&self) -> io::Result<()> {
         if !self.exists()? {
             return Ok(());
@@ -97,7 +105,7 @@ impl LoopFile {
                 ))
             })?;
         }
-        // This also ends the copies of the mount in other namespaces.
+        // Removing the mount point also removes the copies of this mount in other mount namespaces.
         remove_if_empty(&self.mount_point)
     }
 
@@ -107,7 +115,8 @@ impl LoopFile {
         skiff_files::remove_tree(&self.file)
     }
 
-    /// Makes the file at least this long. [`Self::fill`] has to follow.
+    /// Extends the file to at least `bytes` bytes. Afterwards, [`Self::grow_file_system`] must be
+    /// called to make the new space usable.
     pub(super) fn extend_file(&self, bytes: u64) -> io::Result<()> {
         if self.size()? >= Some(bytes) {
             return Ok(());
@@ -116,8 +125,11 @@ impl LoopFile {
         self.reserve_disk_space(bytes)
     }
 
-    /// Grows the file system to the length of an extended file. Without `CAP_SYS_RESOURCE` the
-    /// kernel refuses that for a mounted one: `ResourceBusy` if it `is_used`.
+    /// Grows the file system to the length of its file, if the file was extended.
+    ///
+    /// Without `CAP_SYS_RESOURCE`, the kernel refuses to grow a mounted file system, so it must be
+    /// unmounted first. If `is_used` is true, that is not possible, and the function fails with
+    /// `ResourceBusy`.
     pub(super) fn grow_file_system(&self, is_used: bool) -> io::Result<()> {
         if !self.growth_marker_path().try_exists()? {
             return Ok(());
@@ -144,24 +156,28 @@ impl LoopFile {
     }
 
     fn grow_while_unmounted(&self) -> io::Result<()> {
-        // The tools refuse a device that is mounted in any namespace, but not its file.
+        // Pass the loop device to the tools if there is one. They refuse a device that is still
+        // mounted in any namespace, but they do not make this check for a file.
         let device = self.find_loop_device()?;
         let target = device.as_ref().unwrap_or(&self.file);
         let size = self.size()?;
-        // Without `-f`, `resize2fs` demands a forced check, which fails without a free inode.
+        // Without `-f`, `resize2fs` demands a forced file system check first, and that check fails
+        // if no inode is free.
         let grown =
             self.check_file_system(target).and_then(|()| self.run_tool("resize2fs -f", &[target]));
         grown.map_err(|error| {
             if device.is_some() { resource_busy_error(error.to_string()) } else { error }
         })?;
-        // `resize2fs` cuts off a rest that is too short for it.
+        // Restore the file's length, because `resize2fs` cuts off a remainder that is too short to
+        // use.
         self.reserve_disk_space(size.unwrap_or_default())
     }
 
-    /// Replays the journal, and repairs a file system that is marked as faulty.
+    /// Runs `e2fsck`, which replays the journal and repairs a file system that is marked as faulty.
     fn check_file_system(&self, target: &Path) -> io::Result<()> {
         let mut output = self.run_tool_with_file_lock("e2fsck -p", &[target])?;
-        // A full volume stops `-p` at this question, after files and directories have passed.
+        // On a full volume, `e2fsck -p` stops when it cannot create `lost+found`. Files and
+        // directories have passed the check by then, so it is safe to repeat it with `-y`.
         if String::from_utf8_lossy(&output.stdout).contains("allocate space for /lost+found") {
             output = self.run_tool_with_file_lock("e2fsck -y", &[target])?;
         }
@@ -171,7 +187,8 @@ impl LoopFile {
         }
     }
 
-    /// Whether the host has a second mount of the file system.
+    /// Returns whether the file system is mounted more than once on the host, for example through a
+    /// bind mount.
     fn has_second_mount(&self) -> io::Result<bool> {
         let source = format!("{} ", self.find_loop_device()?.unwrap_or_default().display());
         let table = fs::read("/proc/thread-self/mounts")?;
@@ -190,7 +207,8 @@ impl LoopFile {
         Ok(listed.split_whitespace().next().map(PathBuf::from))
     }
 
-    /// Reserves the first `bytes` of the file, or leaves its length as it is.
+    /// Reserves disk space for the first `bytes` bytes of the file. If that fails, the file keeps
+    /// its previous length.
     fn reserve_disk_space(&self, bytes: u64) -> io::Result<()> {
         let file = File::options().write(true).open(&self.file)?;
         let length = file.metadata()?.len();
@@ -198,7 +216,8 @@ impl LoopFile {
         let reserved = length.min(file.metadata()?.blocks() * 512);
         let needed = bytes.saturating_sub(reserved);
         let free = disk.f_bavail * disk.f_frsize;
-        // Checked first, because the attempt would fill the disk for a moment.
+        // Check the free space first, because a failing `fallocate` would fill the disk for a
+        // moment.
         if needed > free {
             let message = format!(
                 "{} needs {} MiB more, which its disk lacks; free space or request less",
@@ -215,7 +234,7 @@ impl LoopFile {
         file.sync_all()
     }
 
-    /// Runs a tool that has to succeed, and returns its standard output.
+    /// Runs a command and returns its standard output. Fails if the command exits with an error.
     fn run_tool(&self, command: &str, paths: &[&Path]) -> io::Result<String> {
         let output = self.run_tool_with_file_lock(command, paths)?;
         if !output.status.success() {
@@ -224,8 +243,9 @@ impl LoopFile {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Runs a tool and returns its output. The tool holds a lock on the file, so one that
-    /// outlives a killed agent finishes before the next one starts.
+    /// Runs a command and returns its output and exit status. The command's process holds a lock on
+    /// the file. So if the agent is killed and the process keeps running, it finishes before the
+    /// next command starts.
     fn run_tool_with_file_lock(&self, command: &str, paths: &[&Path]) -> io::Result<Output> {
         let lock = File::open(&self.file)?;
         flock(&lock, FlockOperation::LockExclusive)?;
@@ -249,8 +269,9 @@ impl LoopFile {
     }
 }
 
-/// Tries for a second. A child that another thread has forked holds copies of our files until it
-/// runs its program, and no event tells when that is.
+/// Unmounts `point`, and retries for one second while the mount is busy. A child process that
+/// another thread has forked holds copies of the agent's open files until it calls `exec`, and
+/// there is no notification when that happens.
 fn unmount_with_retries(point: &Path) -> nix::Result<()> {
     let attempt = || umount2(point, MntFlags::UMOUNT_NOFOLLOW);
     for _ in 0..50 {

@@ -1,17 +1,20 @@
-//! Storage of provisioned volumes on this node.
+//! Stores the volumes that Skiff provisions on this node.
 //!
-//! | in `DATA/volumes` | holds |
+//! | Entry in `DATA/volumes` | Meaning |
 //! |---|---|
-//! | `NAME` | the content |
-//! | `NAME.img` | with a size limit: the file system that is mounted at `NAME` |
-//! | `NAME.grow` | nothing; it notes that the file system has yet to fill its file |
-//! | `NAME.new`, `NAME.img.new` | content that is being written or deleted |
-//! | `.NAME` | after a move: the node that got the content |
+//! | `NAME` | The directory with the volume's content. |
+//! | `NAME.img` | If the volume has a size limit, the file system that is mounted at `NAME`. |
+//! | `NAME.grow` | An empty marker. The file system must still grow to the size of its file. |
+//! | `NAME.new`, `NAME.img.new` | Content that is being written or deleted. |
+//! | `.NAME` | After a move, the name of the node that received the content. |
 //!
-//! Content gets and loses its name by one rename, so a volume is whole or absent after a crash.
-//! The files alone tell the kind of a volume, so it comes back without the API. Only the
-//! object tells a lost volume from an unused one: a note here would be lost with the disk.
-//! All functions block.
+//! Content appears and disappears through a single rename, so after a crash a volume is either
+//! complete or absent. The files alone show whether a volume has a size limit, so the agent can
+//! mount the volume again without the API server. But only the PersistentVolume shows whether a
+//! missing volume is lost or was never used, because a marker file here would be lost together with
+//! the disk.
+//!
+//! All functions in this module block.
 
 mod loop_file;
 
@@ -31,20 +34,21 @@ use super::mounts::{ensure_dir, in_host_namespace};
 use super::record;
 use loop_file::LoopFile;
 
-/// Mode of a new volume. Open to every user, like an emptyDir: the pod's user is unknown.
+/// The mode of a new volume's directory. As with an `emptyDir`, every user may write to it, because
+/// the user of the pod is not known yet.
 const NEW_VOLUME_MODE: u32 = 0o777;
 
-/// The place of one volume, which need not exist. A `limit` is its size in bytes, from
-/// [`skiff_api::volume::size_limit`].
+/// A provisioned volume on this node's disk. The volume may not exist yet. In the methods, `limit`
+/// is the volume's size in bytes, as [`skiff_api::volume::size_limit`] returns it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredVolume {
     path: PathBuf,
     expected: ExpectedContent,
-    /// `NAMESPACE/CLAIM`, for advice.
+    /// The volume's claim as `NAMESPACE/CLAIM`. It is only used for the advice in error messages.
     claim: Option<String>,
 }
 
-/// The content that a volume has had, according to its object.
+/// The content that must exist on disk for a volume, according to its PersistentVolume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExpectedContent {
     Nothing,
@@ -52,7 +56,8 @@ enum ExpectedContent {
     LoopFile,
 }
 
-/// New content of a volume. Dropping it without a commit deletes it, and blocks.
+/// New content for a volume, which is written beside the volume until it is committed. Dropping
+/// this value without a commit deletes the new content, which blocks.
 pub(crate) struct StagedContent {
     volume: StoredVolume,
     path: PathBuf,
@@ -61,7 +66,8 @@ pub(crate) struct StagedContent {
 }
 
 impl StoredVolume {
-    /// The volume of this object. If it is lost, it is neither created again nor read as empty.
+    /// Returns the stored volume for a PersistentVolume. If the object shows that the volume
+    /// existed but its files are lost, the volume is neither created again nor treated as empty.
     pub(crate) fn from_object(volume: &PersistentVolume, volumes_dir: &Path) -> io::Result<Self> {
         let expected = match (was_created(volume), size_limit(volume)) {
             (false, _) => ExpectedContent::Nothing,
@@ -76,7 +82,8 @@ impl StoredVolume {
         })
     }
 
-    /// The volume `name`. `InvalidInput` unless that is a plain file name.
+    /// Returns the stored volume with this name. Fails with `InvalidInput` unless `name` is a plain
+    /// file name without a reserved suffix.
     pub(crate) fn from_name(name: &str, volumes_dir: &Path) -> io::Result<Self> {
         let is_reserved = [".img", ".new", ".grow"].iter().any(|suffix| name.ends_with(suffix));
         if is_reserved || Path::new(name).file_name().is_none_or(|plain| plain != name) {
@@ -86,12 +93,13 @@ impl StoredVolume {
         Ok(Self { path: volumes_dir.join(name), expected: ExpectedContent::Nothing, claim: None })
     }
 
-    /// The directory of the content.
+    /// Returns the directory that contains the volume's files.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The directory of the content, mounted if need be. `None` if the volume is not here.
+    /// Returns the volume's directory, and mounts the volume's file system first if necessary.
+    /// Returns `None` if the volume is not on this node's disk.
     pub(crate) fn find_and_mount(&self) -> io::Result<Option<PathBuf>> {
         self.with_volume_lock(|| {
             if self.loop_file().exists()? {
@@ -101,18 +109,21 @@ impl StoredVolume {
         })
     }
 
-    /// Like [`Self::find`], but refuses a lost volume. `None` if it was never used.
+    /// Returns the volume's directory like [`Self::find_and_mount`], but fails if the volume's
+    /// files are lost. Returns `None` if the volume was never used.
     pub(crate) fn content_dir(&self) -> io::Result<Option<PathBuf>> {
         self.with_volume_lock(|| self.check_not_lost())?;
         self.find_and_mount()
     }
 
-    /// Like [`Self::content`], but creates an unused volume, and finishes a pending expansion.
+    /// Returns the volume's directory like [`Self::content_dir`], but creates the volume if it was
+    /// never used. Also finishes a pending expansion.
     pub(crate) fn open_or_create(&self, limit: Option<u64>) -> io::Result<PathBuf> {
         self.with_volume_lock(|| {
             self.create_if_unused(limit)?;
             if self.loop_file().exists()? {
-                // A pod is better off with the old size than without its volume.
+                // A failed expansion is only logged, because a volume with the old size is better
+                // for the pod than no volume.
                 if let Err(error) = self.loop_file().grow_file_system(self.is_set_up_for_pod()) {
                     warn!(volume = %self.path.display(), %error, "volume not expanded");
                 }
@@ -122,8 +133,8 @@ impl StoredVolume {
         })
     }
 
-    /// Creates the volume with this limit, or raises its limit. `ResourceBusy` if that has to
-    /// wait until no pod uses the volume.
+    /// Creates the volume with this size limit, or raises the limit of the existing volume. Fails
+    /// with `ResourceBusy` if the expansion must wait until no pod uses the volume.
     pub(crate) fn create_or_expand(&self, limit: u64) -> io::Result<()> {
         self.with_volume_lock(|| {
             self.create_if_unused(Some(limit))?;
@@ -132,8 +143,9 @@ impl StoredVolume {
         })
     }
 
-    /// An empty directory to fill beside the volume. `ResourceBusy` while there is another.
-    /// A volume that has a limit keeps at least that one.
+    /// Creates an empty directory beside the volume, which the caller fills with new content. Fails
+    /// with `ResourceBusy` while other new content is being written. If the volume has a size
+    /// limit, the new limit is at least as large.
     pub(crate) fn stage_new_content(&self, limit: Option<u64>) -> io::Result<StagedContent> {
         let lock = PathLock::try_acquire(&self.path_with_suffix(".new"))?;
         let limit = limit.max(self.loop_file().size()?);
@@ -156,13 +168,15 @@ impl StoredVolume {
         Ok(staged)
     }
 
-    /// The place for new content without a limit: on the disk that has the present one.
+    /// Returns the directory for new content if the volume has no size limit. It is on the same
+    /// disk as the current content, so that a rename can replace that content.
     pub(crate) fn staging_dir(&self) -> PathBuf {
         self.resolved_path().with_file_name(format!("{}.new", self.name()))
     }
 
-    /// Removes the volume with its content. A missing one is fine. `ResourceBusy` while it is
-    /// being filled, or something is mounted in it.
+    /// Removes the volume with its content. Succeeds if the volume does not exist. Fails with
+    /// `ResourceBusy` while new content is being written, or while something is mounted in the
+    /// volume.
     pub(crate) fn remove(&self) -> io::Result<()> {
         self.with_volume_lock(|| {
             let _staging = PathLock::try_acquire(&self.path_with_suffix(".new"))?;
@@ -170,7 +184,8 @@ impl StoredVolume {
             self.ensure_unmounted()?;
             self.loop_file().remove()?;
             skiff_files::remove_tree(&self.move_marker_path())?;
-            // A full disk may refuse the new name.
+            // Rename the directory first, so that the volume disappears in one step. On a full disk
+            // the rename may fail, and then the directory is removed directly.
             match skiff_files::rename(&self.path, &self.path_with_suffix(".new")) {
                 Ok(()) => self.discard_staged(),
                 Err(_) => skiff_files::remove_tree(&self.path),
@@ -178,7 +193,7 @@ impl StoredVolume {
         })
     }
 
-    /// Removes the volume, and notes that `node` has its content.
+    /// Removes the volume, and records on disk that its content has moved to `node`.
     pub(crate) fn remove_after_move_to(&self, node: &str) -> io::Result<()> {
         self.remove()?;
         self.ensure_volumes_dir()?;
@@ -189,21 +204,24 @@ impl StoredVolume {
         )
     }
 
-    /// The node that got the content, if the volume has left. An older backup names this one.
+    /// Returns the node that received the content, if the volume has moved away from this node.
+    /// After an older backup is restored, the PersistentVolume may still refer to this node.
     pub(crate) fn moved_to_node(&self) -> io::Result<Option<String>> {
         let marker = self.move_marker_path();
         let has_left = marker.is_file() && !self.path.try_exists()?;
         has_left.then(|| fs::read_to_string(marker)).transpose()
     }
 
-    /// Refuses a volume that had its content here and lacks it now.
+    /// Fails if the volume's files were on this node, but are now missing or have moved to another
+    /// node.
     fn check_not_lost(&self) -> io::Result<()> {
         if self.loop_file().exists()? {
             return Ok(());
         }
         let mut missing = self.path.clone();
         if self.expected == ExpectedContent::LoopFile {
-            // A reboot leaves the mount point, which would pass for the volume.
+            // A reboot leaves the empty mount point behind. Remove it, so that it is not mistaken
+            // for the volume.
             skiff_files::data_dir::remove_if_empty(&self.path)?;
             missing = self.loop_file().file;
         }
@@ -229,7 +247,7 @@ impl StoredVolume {
         )))
     }
 
-    /// Creates the volume unless it exists or is lost.
+    /// Creates the volume unless it already exists. Fails if the volume's files are lost.
     fn create_if_unused(&self, limit: Option<u64>) -> io::Result<()> {
         if self.loop_file().exists()? {
             return Ok(());
@@ -249,7 +267,8 @@ impl StoredVolume {
         self.stage_new_content(limit)?.replace_volume_content()
     }
 
-    /// Unmounts the volume's own file system, and refuses any other mount.
+    /// Unmounts the volume's file system, if it has one. Fails if anything else is mounted in the
+    /// volume.
     fn ensure_unmounted(&self) -> io::Result<()> {
         self.loop_file().unmount()?;
         if mount_points::mounts_below(&self.path)?.is_empty() {
@@ -258,7 +277,8 @@ impl StoredVolume {
         Err(resource_busy_error(format!("something is mounted in {}", self.path.display())))
     }
 
-    /// The directory of the content, which a user may have replaced by a link to another disk.
+    /// Returns the real directory of the volume's files. A user may have replaced the volume's
+    /// directory with a symbolic link to another disk.
     fn resolved_path(&self) -> PathBuf {
         if self.path.is_symlink()
             && let Ok(target) = self.path.canonicalize()
@@ -268,7 +288,8 @@ impl StoredVolume {
         self.path.clone()
     }
 
-    /// Refuses a link whose target no rename can replace.
+    /// Fails if the volume's directory is a symbolic link whose target is or contains a mount
+    /// point, because a rename cannot replace such a target.
     fn check_link_target_replaceable(&self) -> io::Result<()> {
         let target = self.resolved_path();
         if target == self.path || mount_points::mounts_below(&target)?.is_empty() {
@@ -287,12 +308,14 @@ impl StoredVolume {
         skiff_files::remove_tree(&self.path_with_suffix(".new"))
     }
 
-    /// Whether the volume is set up for a pod, whose containers may start at any time.
+    /// Returns whether the volume is set up for a pod. The containers of such a pod may start at
+    /// any time.
     pub(crate) fn is_set_up_for_pod(&self) -> bool {
         super::is_set_up_for_any_pod(&self.path, &self.pod_dirs())
     }
 
-    /// Whether a pod of this node has mounted the volume, as a shared one from any node.
+    /// Returns whether a driver has mounted the volume for a pod of this node. For a shared volume,
+    /// the mounted files may be stored on any node.
     pub(crate) fn is_mounted_for_pod(&self) -> bool {
         record::is_mounted_for_any_pod(self.name(), &self.pod_dirs())
     }
@@ -314,6 +337,7 @@ impl StoredVolume {
         self.path.parent().map_or(Ok(()), |parent| ensure_dir(parent, 0o711))
     }
 
+    /// Runs `work` in the host's mount namespace while holding the volume's lock.
     fn with_volume_lock<T: Send>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send,
@@ -341,13 +365,14 @@ impl StoredVolume {
 }
 
 impl StagedContent {
-    /// The directory to fill. Its owner and mode become the volume's.
+    /// Returns the directory into which to write the new content. The volume will get this
+    /// directory's owner and mode.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Makes this the volume's content, atomically and durably, and deletes any earlier one.
-    /// The caller makes sure that no pod uses the volume.
+    /// Replaces the volume's content with the new content, and deletes the old content. The change
+    /// is atomic and survives a crash. The caller must make sure that no pod uses the volume.
     pub(crate) fn commit(self) -> io::Result<()> {
         self.volume.with_volume_lock(|| self.replace_volume_content())?;
         skiff_files::remove_tree(&self.volume.move_marker_path())
@@ -382,7 +407,7 @@ impl Drop for StagedContent {
     }
 }
 
-/// The names of the volumes that have a directory or a loop file.
+/// Returns the names of all volumes in `volumes_dir` that have a directory or a loop file.
 pub(crate) fn list_volume_names(volumes_dir: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     let entries = match fs::read_dir(volumes_dir) {
@@ -392,7 +417,7 @@ pub(crate) fn list_volume_names(volumes_dir: &Path) -> io::Result<BTreeSet<Strin
     for entry in entries {
         let file = entry?.file_name().to_string_lossy().into_owned();
         let name = file.strip_suffix(".img").unwrap_or(&file);
-        // A link to another disk counts only while it leads somewhere.
+        // A symbolic link to another disk counts as a volume only if its target exists.
         let exists = volumes_dir.join(&file).exists();
         if exists && !name.starts_with('.') && StoredVolume::from_name(name, volumes_dir).is_ok() {
             names.insert(name.to_owned());
@@ -401,8 +426,9 @@ pub(crate) fn list_volume_names(volumes_dir: &Path) -> io::Result<BTreeSet<Strin
     Ok(names)
 }
 
-/// Mounts the volumes that have a limit, and deletes unfinished content. Runs before the first
-/// pod: after a reboot, a mount point looks like an empty volume.
+/// Mounts the volumes that have a size limit, and deletes unfinished new content. This must run
+/// before the first pod starts, because after a reboot an empty mount point looks like an empty
+/// volume.
 pub(crate) fn recover_after_restart(volumes_dir: &Path) {
     for volume in volumes_with_extra_files(volumes_dir) {
         if let Err(error) =
@@ -413,7 +439,8 @@ pub(crate) fn recover_after_restart(volumes_dir: &Path) {
     }
 }
 
-/// Unmounts the volumes that have a limit, which frees their loop devices. Returns the failures.
+/// Unmounts the volumes that have a size limit, which frees their loop devices. Returns an error
+/// message for each volume that could not be unmounted.
 pub(crate) fn unmount_all(volumes_dir: &Path) -> Vec<String> {
     let unmount = |volume: StoredVolume| {
         let done = volume.with_volume_lock(|| {
@@ -424,7 +451,8 @@ pub(crate) fn unmount_all(volumes_dir: &Path) -> Vec<String> {
     volumes_with_extra_files(volumes_dir).filter_map(unmount).collect()
 }
 
-/// The volumes that are more than a directory. Files of the user do not count.
+/// Returns the volumes that have an entry with a suffix, such as `.img` or `.new`, in
+/// `volumes_dir`. Files that a user has put there are ignored.
 fn volumes_with_extra_files(volumes_dir: &Path) -> impl Iterator<Item = StoredVolume> {
     let entries = fs::read_dir(volumes_dir).into_iter().flatten().flatten();
     let names: BTreeSet<String> = entries
@@ -439,7 +467,7 @@ fn resource_busy_error(message: String) -> io::Error {
     io::Error::new(ErrorKind::ResourceBusy, message)
 }
 
-/// Exclusive use of a path within this process.
+/// A guard that gives its owner exclusive use of a path within this process.
 struct PathLock(PathBuf);
 
 static LOCKED_PATHS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());

@@ -1,4 +1,4 @@
-//! Tests of stored volumes, with real loop devices.
+//! Tests of the volumes that Skiff provisions on a node. They use real loop devices.
 
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::process::Command;
@@ -7,7 +7,7 @@ use super::*;
 
 const MIB: u64 = 1 << 20;
 
-/// A data directory with the place of one volume.
+/// A temporary data directory, and one volume in it that does not exist yet.
 struct TestNode {
     dir: tempfile::TempDir,
     volume: StoredVolume,
@@ -53,7 +53,8 @@ fn a_limit_holds_and_grows() {
     assert_eq!(node.write_big_file(17), Err(ErrorKind::StorageFull));
     assert_eq!(node.volume.create_or_expand(1 << 60).unwrap_err().kind(), ErrorKind::StorageFull);
 
-    // In use, the volume grows only if the kernel permits it; else for the next pod.
+    // A volume that is in use grows only if the kernel permits that. Otherwise it grows when the
+    // next pod opens it.
     let markers = node.dir.path().join("pods/u/set-up");
     fs::create_dir_all(&markers).unwrap();
     symlink(&path, markers.join("data")).unwrap();

@@ -1,4 +1,5 @@
-//! Checks the answer of a volume's home, which may be a stolen node, before it is mounted.
+//! Checks the mount source that a volume's home node has reported, before this node mounts it. The
+//! home node is not trusted, because it may have been stolen.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,8 +15,12 @@ use super::state::{LOOPBACK, State};
 use crate::volume::mounts::ensure_bind_mount;
 use crate::volume::persistent::volumes_dir;
 
-/// The answers for the pods of `node`. An export has to be on the home, and have the volume's name.
-/// Only the node's own may have another, as the target of a link.
+/// Returns how the pods of `node` can access their shared volumes. An implausible NFS export is
+/// replaced with a refusal.
+///
+/// An export must be on the volume's home node, and its path must end in the volume's name. Only an
+/// export of this node itself may have another path, because the volume's directory may be a
+/// symbolic link.
 pub(super) fn verified_volume_access(state: &State, node: &str) -> BTreeMap<String, Used> {
     let mut volumes = state.used.clone();
     for (name, Used { home, access }) in &mut volumes {
@@ -34,8 +39,11 @@ pub(super) fn verified_volume_access(state: &State, node: &str) -> BTreeMap<Stri
     volumes
 }
 
-/// Fails unless `path` is the volume in the data directory of its home. That is this node's own,
-/// the one above `path`, or one beside its own as in a lab. Blocks.
+/// Fails unless `path` is the directory of the volume `name` in the data directory of its home
+/// node. This function blocks.
+///
+/// Three data directories are considered: this node's data directory, the directory two levels
+/// above `path`, and the directories beside this node's data directory, as in a lab.
 pub(super) fn check_volume_directory(
     data_dir: &Path,
     home: &str,
@@ -57,7 +65,8 @@ pub(super) fn check_volume_directory(
     Err(io::Error::other(wrong_source_message(home, name, &path.to_string_lossy())))
 }
 
-/// Mounts a checked directory, unless a link has got into its path since the check. Blocks.
+/// Bind-mounts a volume's directory that was checked before. Fails if a part of its path has become
+/// a symbolic link since the check. This function blocks.
 pub(super) fn bind_checked_directory(path: &Path, target: &Path) -> io::Result<()> {
     let handle = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     let source = PathBuf::from(format!("/proc/thread-self/fd/{}", handle.as_raw_fd()));

@@ -1,4 +1,4 @@
-//! nftables table that keeps pods from the NFS servers of shared volumes.
+//! Builds the nftables table that keeps pods from connecting to the NFS servers of shared volumes.
 //!
 //! ```text
 //! table ip skiff-shared {                  # each rule begins with `tcp dport 2049`
@@ -12,12 +12,13 @@
 //! }
 //! ```
 //!
-//! An export trusts a node's address, and a pod's packets get that address when they are
-//! masqueraded. So the pod's node drops them, after Services are translated. It knows one
-//! address of the server, which therefore refuses clients at its other ones.
+//! An NFS export trusts the address of a client node, and a pod's packets get that address when
+//! they are masqueraded. So the pod's node drops these packets, after Service addresses are
+//! translated. That node knows only one address of the server, so the server rejects clients that
+//! connect to its other addresses.
 //!
-//! `output` lets mounts follow a server to a new address. `postrouting` gives a client with
-//! several addresses the one that the export names.
+//! The chain `output` lets existing mounts follow a server to its new address. If a client node has
+//! several addresses, the chain `postrouting` makes it use the address that the export allows.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,7 +33,8 @@ use super::state::State;
 
 pub(super) const TABLE_NAME: &str = "skiff-shared";
 
-/// Commands that replace the table of `node`, whose address is `node_address`. None if it needs no table.
+/// Returns the nftables commands that replace the table of `node`, whose address is `node_address`.
+/// The list is empty if the node needs no table.
 pub(super) fn plan_firewall_table(state: &State, node: &str, node_address: IpAddr) -> Vec<Value> {
     let family = Family::of(node_address);
     let is_same_family = |address: &IpAddr| Family::of(*address) == family;
@@ -92,7 +94,8 @@ pub(super) fn plan_firewall_table(state: &State, node: &str, node_address: IpAdd
     commands
 }
 
-/// Commands that remove the table of this address's family, if there is one.
+/// Returns the nftables commands that remove the table for the IP family of `address`. The commands
+/// also succeed if the table does not exist.
 pub(super) fn plan_table_removal(address: IpAddr) -> Vec<Value> {
     ["add", "delete"].map(|verb| Table::of(Family::of(address), TABLE_NAME).itself(verb)).into()
 }

@@ -1,12 +1,13 @@
-//! Keeps inline `nfs` volumes from the exports of shared volumes.
+//! Keeps pods from mounting the exports of shared volumes through an inline `nfs` volume.
 //!
-//! The node mounts from its own address, which the exports trust. So in a namespace with a Pod
-//! Security level, a pod may not name a node's server with a path in or above the volumes. That
-//! holds for every node, because a mount of `/` also shows later exports. Without a level, a
-//! pod may be root on its node anyway.
+//! The node mounts an `nfs` volume from its own address, and the exports trust that address. So in
+//! a namespace with a Pod Security level, a pod may not specify a node's NFS server together with a
+//! path in or above the volumes directory. This applies to all nodes, because a mount of `/` also
+//! shows exports that are added later. In a namespace without a level, a pod can become root on its
+//! node anyway.
 //!
-//! The mount is checked again in the kernel's table: a name may resolve differently the second
-//! time, and a path may be a link.
+//! After mounting, the mount is checked again in the kernel's mount table. A host name may resolve
+//! differently the second time, and a path may be a symbolic link.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -68,7 +69,8 @@ impl Driver for InlineNfsDriver {
         {
             return Err(refusal.into());
         }
-        // A mount from before the namespace's level stays with its running pod.
+        // A mount that existed before the namespace got its Pod Security level is not removed,
+        // because a running pod uses it.
         let is_new = !mounts::is_mounted(&request.place.dir).await.unwrap_or_default();
         let mounted = NfsDriver.set_up(request).await?;
         let mut kernel_mounts = mounts::run_with_hang_timeout(
@@ -77,7 +79,8 @@ impl Driver for InlineNfsDriver {
             nfs_mounts_below,
         )
         .await?;
-        // NFS 3 hides the target of a link, but reaches only an export that exists by now.
+        // For NFS 3, the mount table does not show the real path. But such a mount only reaches
+        // exports that exist now, so it is harmless if no shared volume can be exported.
         let state = super::keeper::load_state(request.data_dir);
         if state.servers.is_empty() && state.retired.is_empty() && state.exports.is_empty() {
             kernel_mounts.retain(|mount| mount.path.is_some());
@@ -95,16 +98,18 @@ impl Driver for InlineNfsDriver {
     }
 }
 
-/// The exports that a pod may not name.
+/// The NFS servers and paths that a pod must not use in an inline `nfs` volume.
 struct ForbiddenExports {
-    /// The addresses that lead to a node's NFS server, besides the loopback.
+    /// The addresses that lead to the NFS server of a node. Loopback addresses are not listed, but
+    /// are forbidden too.
     servers: BTreeSet<IpAddr>,
-    /// The nodes' directories of volumes.
+    /// The directories in which the nodes store their volumes.
     dirs: BTreeSet<PathBuf>,
 }
 
 impl ForbiddenExports {
-    /// `None` if the pod may mount all that its node may.
+    /// Collects the servers and paths that are forbidden for this pod. Returns `None` if the pod
+    /// may mount everything that its node may mount.
     async fn read_for_pod(
         client: &Client,
         pod: &Pod,
@@ -156,7 +161,8 @@ impl ForbiddenExports {
         Ok(())
     }
 
-    /// Whether a mount is closed. An unknown server or path may be any.
+    /// Returns whether a mount with this server and path is forbidden. An unknown server or path is
+    /// assumed to be a forbidden one.
     fn is_forbidden(&self, server: Option<IpAddr>, path: Option<&Path>) -> bool {
         let is_node =
             |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || self.servers.contains(&ip);

@@ -1,10 +1,13 @@
-//! Applies assignments to the machine, and restores the last one after a restart.
+//! Applies the controllers' assignments of shared volumes to this machine, and restores the last
+//! assignment after a restart.
 //!
-//! The order fails closed: exports end before the state forgets them, and begin after the
-//! guard is loaded and the state is on disk.
+//! The order of the steps makes sure that a crash leaves no unwanted access. An export is removed
+//! before the stored state forgets it. An export is added only after the firewall table is loaded
+//! and the state is on disk.
 //!
-//! The agent's server has confirmed an assignment's sender before it arrives here. Another machine
-//! gets an export only if it runs one of the volume's pods and has loaded its guard.
+//! The agent's HTTP server has verified the sender of an assignment before the assignment arrives
+//! here. Another machine gets an export only if it runs one of the volume's pods and has loaded its
+//! firewall table.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,26 +34,29 @@ use crate::volume::mounts::{ensure_dir, in_host_namespace};
 use crate::volume::{persistent, run_blocking};
 
 const STATE_FILE: &str = "state.json";
-/// Pause after a failure to restore the guard or the exports.
+/// The delay before the next attempt if the firewall table or the exports could not be restored.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// An assignment, and the channel for its result.
+/// An assignment that must be applied, and the channel on which its result is returned.
 pub(super) type AssignmentJob = (Assignment, oneshot::Sender<anyhow::Result<Report>>);
 
+/// The task that keeps this node's NFS exports and firewall table in line with the latest
+/// assignment.
 pub(super) struct SharedVolumeManager {
     data_dir: PathBuf,
     node: String,
     address: IpAddr,
     state: State,
     used_tx: watch::Sender<BTreeMap<String, Used>>,
-    /// The exports that this process has given to the server.
+    /// The exports that this process has already added to the running NFS server.
     active_exports: BTreeMap<String, Export>,
-    /// The guard as it is loaded, and the notices of its removal.
+    /// The commands of the firewall table that is currently loaded, and the subscription that
+    /// reports changes to the table.
     firewall: Option<(Vec<Value>, TableNotices)>,
 }
 
 impl SharedVolumeManager {
-    /// Reads the state, and loads its guard.
+    /// Reads the stored state, and loads the firewall table for that state.
     pub(super) async fn open(data_dir: &Path, node: &str, address: IpAddr) -> anyhow::Result<Self> {
         let state = load_state(data_dir);
         let mut manager = Self {
@@ -64,7 +70,8 @@ impl SharedVolumeManager {
         };
         manager.ensure_firewall_table().await?;
         if manager.firewall.is_none() && data_dir.join(SHARED_STATE_DIR).join(STATE_FILE).exists() {
-            // A saved ruleset may have brought an old guard back.
+            // No table is needed, but a saved nftables ruleset may have restored an old table at
+            // boot. Remove it.
             let _ = nft::apply(guard::plan_table_removal(address)).await;
         }
         Ok(manager)
@@ -137,7 +144,8 @@ impl SharedVolumeManager {
         Ok(report.collect())
     }
 
-    /// The access of each client of a volume. Those that have to wait are left out.
+    /// Decides how each client node can access a volume that is stored on this node. Clients that
+    /// must still wait for their export are left out.
     fn access_by_client(
         &self,
         name: &str,
@@ -172,7 +180,8 @@ impl SharedVolumeManager {
         clients.filter_map(|(node, client)| Some((node.clone(), access(node, *client)?))).collect()
     }
 
-    /// Ends the exports that `next` lacks, and stores it.
+    /// Removes the exports that are missing from the state `next`. Then writes `next` to disk and
+    /// makes it the current state.
     async fn switch_to_state(&mut self, next: State) -> anyhow::Result<()> {
         if next == self.state {
             return Ok(());
@@ -190,7 +199,8 @@ impl SharedVolumeManager {
         Ok(())
     }
 
-    /// Makes the server run with the state's exports. Returns the failures by volume.
+    /// Makes sure that the NFS server runs and has all exports of the current state. Returns an
+    /// error message for each volume that could not be exported.
     async fn ensure_exports(&mut self) -> BTreeMap<String, String> {
         let exports = &self.state.exports;
         let mut failures = BTreeMap::new();
@@ -236,15 +246,16 @@ impl SharedVolumeManager {
         Ok(())
     }
 
-    /// Waits until another program has removed something of the guard.
+    /// Waits until another process has removed the firewall table or a part of it.
     async fn wait_for_firewall_removal(&mut self) {
         let Some((_, notices)) = &mut self.firewall else { return std::future::pending().await };
         while notices.changed().await.is_ok_and(|touched| !touched.own) {}
     }
 }
 
-/// Removes exports, guard and mounts of the node in `data_dir`. The state stays for the node's
-/// next start, and the NFS server keeps running: it may have other exports.
+/// Removes the exports, the firewall table and the NAS mounts of the node in `data_dir`. The stored
+/// state is kept for the node's next start. The NFS server keeps running, because it may have other
+/// exports.
 pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let state = load_state(data_dir);
     remove_outdated_exports(&state, &State::default()).await?;
@@ -255,8 +266,9 @@ pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     Ok(nas::unmount_all(data_dir).await?)
 }
 
-/// Forgets the former addresses of servers that no mount of a shared volume uses. They may
-/// belong to another NFS server, whose connections the home must not get.
+/// Forgets each former address of a server unless a mount of a shared volume still uses it. The
+/// address may now belong to another NFS server, and connections to that server must not be
+/// redirected to the home node.
 async fn drop_unused_addresses(state: &mut State) -> io::Result<()> {
     if !state.former.is_empty() {
         let mounts =
@@ -277,7 +289,8 @@ async fn remove_outdated_exports(observed: &State, desired: &State) -> io::Resul
     Ok(())
 }
 
-/// The stored state. The next assignment replaces one that is damaged.
+/// Reads the stored state of the shared volumes. A missing or damaged file counts as an empty
+/// state, and the next assignment replaces it.
 pub(super) fn load_state(data_dir: &Path) -> State {
     let file = data_dir.join(SHARED_STATE_DIR).join(STATE_FILE);
     let Ok(json) = std::fs::read(&file) else { return State::default() };
@@ -285,16 +298,17 @@ pub(super) fn load_state(data_dir: &Path) -> State {
     state.inspect_err(|error| warn!(file = %file.display(), %error, "ignored")).unwrap_or_default()
 }
 
-/// Creates or mounts the volume. Returns an export of it without clients.
+/// Creates or mounts the volume. Returns an export for the volume that has no clients yet.
 async fn open_volume(data_dir: &Path, held: &Held) -> io::Result<Export> {
     let stored = StoredVolume::from_object(&held.volume, &persistent::volumes_dir(data_dir))?;
-    // Its content is on the way, and an empty volume with a limit would take the space twice.
+    // Do not create a volume that is waiting to be restored. If it has a size limit, the empty
+    // volume and the restored content would each reserve the full size.
     if matches!(Transfer::of(&held.volume), Some(Transfer::Restore)) && !stored.path().exists() {
         return Err(io::Error::other(blocked(&held.volume).unwrap_or_default()));
     }
     let limit = size_limit(&held.volume);
     run_blocking(move || {
-        // The server knows a directory by its path without links.
+        // Resolve symbolic links, because the NFS server identifies a directory by its real path.
         let path = stored.open_or_create(limit)?.canonicalize()?;
         let is_file_system = in_host_namespace(|| is_mount_point(&path))?;
         Ok(Export {

@@ -1,10 +1,14 @@
-//! Volumes of the class `shared`: exports those on this node, and mounts those of its pods.
+//! Volumes of the class `shared`. The agent exports the shared volumes that are stored on this
+//! node, and mounts the shared volumes that this node's pods use.
 //!
-//! The controllers send the node its part as an [`Assignment`]. `keeper` applies it: `state`
-//! decides, `guard` keeps pods from the NFS servers, and `server` exports. This file has the
-//! volume driver, which waits until an assignment tells the way to the volume. `nas` creates
-//! and deletes directories on a NAS; pods mount those as plain `nfs` volumes. `answer` and
-//! `inline` check the sources that other nodes and pods name.
+//! The controllers send each node its tasks as an [`Assignment`]. The module `keeper` applies the
+//! assignment with the help of three other modules: `state` decides what must change, `guard` keeps
+//! pods from connecting to the NFS servers, and `server` exports the volumes.
+//!
+//! This file contains the volume driver. The driver waits until an assignment says how this node
+//! can access the volume. The modules `answer` and `inline` check the mount sources that other
+//! nodes and pods specify. The module `nas` creates and deletes directories on a NAS, which pods
+//! mount as plain `nfs` volumes.
 
 mod answer;
 mod guard;
@@ -33,14 +37,17 @@ pub(crate) use inline::InlineNfsDriver;
 pub(crate) use keeper::teardown;
 use keeper::{AssignmentJob, SharedVolumeManager};
 
-/// The driver's name in the paths of pods' mounts.
+/// The name of the driver for shared volumes. It appears in the paths of the pods' mounts.
 pub(super) const PLUGIN: &str = "skiff.dev~shared";
-/// Directory of the state and of temporary mounts, in the data directory.
+/// The directory for the state of shared volumes and for temporary mounts, relative to the data
+/// directory.
 const SHARED_STATE_DIR: &str = "agent/shared";
-/// Time that a pod waits for an assignment before it gets an Event.
+/// The time that a pod waits to learn how it can access its shared volume. After that, the set-up
+/// fails and the pod gets an Event.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Handle of a node's shared volumes.
+/// A handle to the task that manages this node's shared volumes. It is also the volume driver for
+/// them.
 #[derive(Clone)]
 pub struct Shared {
     jobs_tx: mpsc::Sender<AssignmentJob>,
@@ -48,27 +55,32 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Restores the guard, which has to precede the pod network. Returns the handle, and the
-    /// task that restores the exports and applies assignments.
+    /// Restores the firewall table that keeps pods from the NFS servers. This must happen before
+    /// the pod network starts. Returns the handle, and the task that restores the exports and
+    /// applies assignments.
     pub(crate) async fn start(
         data_dir: &Path,
         node: &str,
         address: IpAddr,
     ) -> anyhow::Result<(Self, impl Future<Output = ()> + Send + use<>)> {
         let keeper = SharedVolumeManager::open(data_dir, node, address).await?;
-        // The controllers send one assignment at a time; a second one waits.
+        // A capacity of one is enough, because the controllers send one assignment at a time. If
+        // the queue is full, the sender waits.
         let (jobs_tx, jobs_rx) = mpsc::channel(1);
         Ok((Self { jobs_tx, used_rx: keeper.subscribe() }, keeper.run(jobs_rx)))
     }
 
-    /// Applies an assignment, to its end even if the caller leaves.
+    /// Applies an assignment, and returns the report for the controllers. The assignment is applied
+    /// completely even if this future is dropped.
     pub(crate) async fn apply_assignment(&self, desired: Assignment) -> anyhow::Result<Report> {
         let (report_tx, report_rx) = oneshot::channel();
         anyhow::ensure!(self.jobs_tx.send((desired, report_tx)).await.is_ok(), "the agent stops");
         report_rx.await?
     }
 
-    /// Waits for the answer of `home`. That of an earlier home would lead to outdated files.
+    /// Waits until the volume's home node `home` has said how this node can access the volume.
+    /// Returns `None` after a timeout. A response from an earlier home node is ignored, because it
+    /// would lead to outdated files.
     async fn wait_for_access(&self, name: &str, home: &str) -> Option<Access> {
         let mut used_rx = self.used_rx.clone();
         let assigned =
@@ -108,7 +120,8 @@ impl Driver for Shared {
                 let is_limited = size_limit(volume).is_some();
                 let bind = move |target: &Path| {
                     answer::check_volume_directory(&data_dir, &node, &name, &source)?;
-                    // An answer from before a reboot may lead to a bare mount point.
+                    // The home node's response may be from before a reboot. The path may then be a
+                    // mount point without its file system.
                     if is_limited && !is_mount_point(&source)? {
                         return Err(io::Error::other(
                             "its file system is not mounted; see the node's log",
@@ -139,7 +152,8 @@ bound.map_err(|error| {
     }
 }
 
-/// Adds NFS 4 to options without a version. Version 3 would need more ports and daemons for locks.
+/// Adds `vers=4` to the mount options, unless they already specify an NFS version. Version 3 would
+/// need more ports, and additional daemons for file locks.
 fn with_default_nfs_version(options: &[String]) -> Vec<String> {
     let has_version = options.iter().any(|option| option.contains("vers="));
     options.iter().cloned().chain((!has_version).then(|| "vers=4".to_owned())).collect()

@@ -1,8 +1,9 @@
-//! Creates and deletes the directories of volumes on a NAS, through a temporary mount of
-//! their parent.
+//! Creates and deletes the directories of volumes on a NAS. For that, the agent temporarily mounts
+//! the parent directory.
 //!
-//! Only masters ask for this, for the NAS of a StorageClass. A directory is deleted only if it has
-//! its volume's name, and the agent's server has confirmed the deletion with the node's master.
+//! Only masters send these requests, and only for a NAS that a StorageClass specifies. A directory
+//! is deleted only if it has the name of its volume, and if the agent's HTTP server has confirmed
+//! the deletion with the node's master.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
@@ -18,10 +19,12 @@ use crate::volume::driver::VolumeSource;
 use crate::volume::mount_points::is_mount_point;
 use crate::volume::{mounts, nfs};
 
-/// Time after which a request fails. A long deletion goes on, and a later request finds it done.
+/// The time after which a request to create or delete a directory fails. A long deletion continues
+/// in the background, so a later request succeeds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Creates or deletes the directory. Safe to repeat.
+/// Creates or deletes a volume's directory on the NAS, as `desired` specifies. It is safe to repeat
+/// the call.
 pub(crate) async fn ensure_nas_directory(
     data_dir: &Path,
     desired: &NasDirectory,
@@ -56,7 +59,8 @@ pub(crate) async fn ensure_nas_directory(
     })
 }
 
-/// Removes the mounts and mount points of failed or interrupted requests.
+/// Removes the temporary NAS mounts and mount points that failed or interrupted requests have left
+/// behind.
 pub(super) async fn unmount_all(data_dir: &Path) -> io::Result<()> {
     let dir = mounts_dir(data_dir);
     if dir.exists() { mounts::detach_and_remove_tree(&dir).await } else { Ok(()) }
@@ -71,7 +75,8 @@ fn unmount_and_remove_mount_point(point: &Path) -> io::Result<()> {
     fs::remove_dir(point)
 }
 
-/// Server, parent and name of the directory, if it has the form that Skiff gives it.
+/// Returns the NFS server, the parent directory and the name of a volume's directory. Returns
+/// `None` unless the path has the form that Skiff uses for the directories that it creates.
 fn split_nas_path(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
     let source = volume.spec.as_ref()?.nfs.as_ref()?;
     let (parent, name) = source.path.rsplit_once('/')?;
@@ -81,10 +86,10 @@ fn split_nas_path(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
     is_created_by_skiff.then_some((source.server.as_str(), parent, name))
 }
 
-/// Creates a directory for every user, since the pod's user is unknown.
+/// Creates a directory that every user may write to, because the user of the pod is not known yet.
 fn create_world_writable_dir(dir: &Path) -> io::Result<()> {
     match fs::create_dir(dir) {
-        // A link would lead to a directory of this machine.
+        // Reject an existing symbolic link, because it would lead to a directory of this machine.
         Err(error) if error.kind() != ErrorKind::AlreadyExists || dir.is_symlink() => Err(error),
         _ => fs::set_permissions(dir, Permissions::from_mode(0o777)),
     }

@@ -1,8 +1,8 @@
-//! The machine's NFS server: starts it, and adds and removes Skiff's exports.
+//! Controls the host's NFS server: starts the server, and adds and removes Skiff's exports.
 //!
-//! Exports stand in a file that the server's service reads before it answers, so clients get
-//! no error after a reboot. A running server gets each change by itself: `exportfs -r` would
-//! drop exports that the user made by command.
+//! The exports are written to a file, which the server's service reads before it responds to
+//! clients. So clients get no error after a reboot. A running server is told about each change
+//! separately, because `exportfs -r` would drop the exports that the user has added with a command.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -20,18 +20,21 @@ use crate::volume::mounts::{ensure_dir, in_host_namespace, run_on_host};
 use crate::volume::run_blocking;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
-/// Commands that start the server, for systemd, Debian's init scripts and OpenRC.
+/// The commands that start the NFS server with systemd, with Debian's init scripts and with OpenRC.
 const START_COMMANDS: [(&str, [&str; 2]); 3] = [
     ("systemctl", ["start", "nfs-server.service"]),
     ("service", ["nfs-kernel-server", "start"]),
     ("rc-service", ["nfs", "start"]),
 ];
-/// Words of `exportfs -u` for an export that is gone. Its exit code does not tell.
+/// The phrase that `exportfs -u` prints if the export does not exist. The exit code does not
+/// distinguish this case from other errors.
 const NOT_EXPORTED: &str = "Could not find";
-/// A transient unit without a process; see [`order_shutdown`].
+/// The name of a transient systemd unit that only sets the shutdown order and has no process. See
+/// [`ensure_shutdown_order`].
 const SHUTDOWN_ORDER_UNIT: &str = "nfs-server-for-skiff.service";
 
-/// The reason why this machine cannot export until the user acts.
+/// Returns the reason why this machine cannot export volumes until the user fixes something, or
+/// `None` if there is no such reason.
 pub(super) async fn reason_export_is_impossible() -> Option<&'static str> {
     match run_on_host("exportfs", &["-s"], COMMAND_TIMEOUT).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Some(
@@ -45,7 +48,7 @@ pub(super) async fn reason_export_is_impossible() -> Option<&'static str> {
     }
 }
 
-/// Starts the server unless it runs.
+/// Starts the NFS server unless it is already running.
 pub(super) async fn ensure_running() -> io::Result<()> {
     let mut failure = None;
     for (program, args) in START_COMMANDS {
@@ -68,8 +71,9 @@ async fn is_running() -> bool {
     run_blocking(read).await.is_ok_and(|threads| threads.trim() != "0")
 }
 
-/// Makes systemd stop the server after containers and NFS mounts. Those on this machine would
-/// otherwise wait for it, and delay a reboot by minutes.
+/// Makes systemd stop the NFS server only after the containers and NFS mounts. Otherwise, the
+/// containers and mounts on this machine would wait for the stopped server, and would delay a
+/// reboot by minutes.
 pub(super) async fn ensure_shutdown_order() {
     let args = [
         "--unit",
@@ -88,7 +92,7 @@ pub(super) async fn ensure_shutdown_order() {
     }
 }
 
-/// Undoes [`order_shutdown`].
+/// Removes the systemd unit that [`ensure_shutdown_order`] has created.
 pub(super) async fn remove_shutdown_order() {
     if let Err(error) =
         run_on_host("systemctl", &["stop", SHUTDOWN_ORDER_UNIT], COMMAND_TIMEOUT).await
@@ -97,7 +101,8 @@ pub(super) async fn remove_shutdown_order() {
     }
 }
 
-/// Writes the exports for the server's next start.
+/// Writes the exports to the file that the NFS server reads at its next start. Removes the file if
+/// there are no exports.
 pub(super) async fn write_exports_file(exports: &BTreeMap<String, Export>) -> io::Result<()> {
     let text: String =
         exports.iter().map(|(name, export)| exports_file_line(name, export)).collect();
@@ -113,7 +118,7 @@ pub(super) async fn write_exports_file(exports: &BTreeMap<String, Export>) -> io
     written.map_err(|error| io::Error::other(format!("cannot write {EXPORTS_FILE}: {error}")))
 }
 
-/// Exports the volume to its clients.
+/// Tells the running NFS server to export the volume to its clients.
 pub(super) async fn add_export(name: &str, export: &Export) -> io::Result<()> {
     let mut args = vec!["-i".to_owned(), "-o".to_owned(), export_options(name, export)];
     args.extend(
@@ -122,7 +127,8 @@ pub(super) async fn add_export(name: &str, export: &Export) -> io::Result<()> {
     run_on_host("exportfs", &args, COMMAND_TIMEOUT).await.map(drop)
 }
 
-/// Ends the exports of `observed` that are not in `desired`.
+/// Tells the running NFS server to remove each export and client that is in `observed` but not in
+/// `desired`.
 pub(super) async fn revoke_exports(
     observed: &BTreeMap<String, Export>,
     desired: &BTreeMap<String, Export>,
@@ -145,11 +151,12 @@ pub(super) async fn revoke_exports(
     Ok(())
 }
 
-/// Makes the server close the files of a file system. Those of a client that died would keep
-/// it busy for a day. Older kernels do that for NFS 3 only.
+/// Makes the NFS server close its open files in the file system at `path`. The open files of a
+/// client that has died would keep the file system busy for a day. Older kernels close only the
+/// files of NFS 3.
 async fn close_server_files(path: String) {
     let close = move || {
-        // A plain directory would stand for the node's whole disk.
+        // Skip a plain directory, because the request would then apply to the node's whole disk.
         if !is_mount_point(Path::new(&path))? {
             return Ok(());
         }
@@ -173,10 +180,12 @@ fn exportfs_argument(client: IpAddr, export: &Export) -> String {
     }
 }
 
-/// The `fsid` keeps file handles valid when device numbers change. With `mountpoint`, clients
-/// wait until the volume is mounted. Without `subtree_check`, a client could guess the handles
-/// of all other files on the node's disk. A volume with a size limit is a file system of its own,
-/// and needs no such check.
+/// Returns the NFS options for a volume's export.
+///
+/// - `fsid` keeps file handles valid when device numbers change.
+/// - `subtree_check` keeps a client from guessing the handles of other files on the node's disk. A
+///   volume with a size limit is a separate file system, so it needs no such check.
+/// - `mountpoint` makes clients wait until such a file system is mounted.
 fn export_options(name: &str, export: &Export) -> String {
     let id: Vec<_> =
         Sha256::digest(name).iter().take(16).map(|byte| format!("{byte:02x}")).collect();
@@ -185,7 +194,8 @@ fn export_options(name: &str, export: &Export) -> String {
     format!("rw,sync,secure,no_root_squash,{scope_options},fsid={}", id.join(":"))
 }
 
-/// The path as one word, for exports(5) and the kernel.
+/// Escapes the special characters in a path, so that the exports file and the kernel read the path
+/// as one word.
 fn escape_export_path(path: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte) {
         true => char::from(byte).to_string(),
@@ -194,7 +204,7 @@ fn escape_export_path(path: &str) -> String {
     path.bytes().map(escape).collect()
 }
 
-/// The export in the syntax of exports(5).
+/// Formats the export as one line of the exports file, in the syntax of exports(5).
 fn exports_file_line(name: &str, export: &Export) -> String {
     let options = export_options(name, export);
     let clients =

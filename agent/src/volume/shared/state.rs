@@ -1,8 +1,10 @@
-//! The node's stored part in shared volumes, and its changes. Pure.
+//! The state of shared volumes that this node stores on disk, and the pure functions that compute
+//! its next version.
 //!
-//! On several machines even the pods on a volume's own node use NFS, over the loopback. A
-//! client's `flock` is a byte-range lock on the server, which a direct `flock` ignores. And
-//! after a reboot, only clients wait until the others have reclaimed their locks.
+//! In a cluster of several machines, even the pods on a volume's home node use NFS, over the
+//! loopback interface. There are two reasons. An NFS client's `flock` becomes a byte-range lock on
+//! the server, and a direct `flock` on the server ignores such a lock. And after a reboot, only NFS
+//! clients wait until the other clients have reclaimed their locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,34 +12,39 @@ use std::net::{IpAddr, Ipv4Addr};
 use serde::{Deserialize, Serialize};
 use skiff_api::shared_volume::{Assignment, Client, Held, Used};
 
-/// The address of the server, and of its client, on a volume's own node.
+/// The address of both the NFS server and its client when a pod runs on the volume's home node.
 pub(super) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
+/// Everything that this node must remember about shared volumes across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct State {
+    /// The addresses of the nodes that store shared volumes, by node name.
     pub(super) servers: BTreeMap<String, IpAddr>,
-    /// Earlier addresses of servers, which mounts may still use, with the server's name.
+    /// Maps each former address of a server to the server's node name. Existing mounts may still
+    /// use these addresses.
     pub(super) former: BTreeMap<IpAddr, String>,
-    /// The servers that pods here have used. `used` is empty while the controllers start.
+    /// The names of the servers that pods on this node have used. The field `used` cannot replace
+    /// this set, because it is empty while the controllers start.
     reached: BTreeSet<String>,
-    /// Addresses of reached servers that an assignment lacked. They stay guarded: one that has
-    /// left the cluster, or whose agent is down, still exports to this node.
+    /// The addresses of servers that this node has used, but that were missing from a later
+    /// assignment. The firewall still blocks them for pods, because a server still exports to this
+    /// node if it has left the cluster or if its agent is down.
     pub(super) retired: BTreeSet<IpAddr>,
     pub(super) used: BTreeMap<String, Used>,
     pub(super) exports: BTreeMap<String, Export>,
-    /// The volumes that pods use as plain directories.
+    /// The volumes on this node that pods use as plain directories, without NFS.
     pub(super) direct: BTreeSet<String>,
-    /// The one client of each `ReadWriteOnce` volume.
+    /// For each `ReadWriteOnce` volume, the only node that may use it.
     pub(super) owners: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Export {
     pub(super) path: String,
-    /// Whether the volume is a file system of its own, as with a size limit.
+    /// Whether the volume is a separate file system, as it is if it has a size limit.
     pub(super) is_file_system: bool,
-    /// The other machines that may mount it, by node name.
+    /// The addresses of the other machines that may mount the volume, by node name.
     pub(super) clients: BTreeMap<String, IpAddr>,
 }
 
@@ -46,7 +53,8 @@ impl Export {
         self.clients.values().copied().chain([LOOPBACK]).collect()
     }
 
-    /// The export for the volume's present clients, or for its owner alone.
+    /// Returns this export with the clients that may mount the volume now. If the volume has an
+    /// `owner` node, only that node is allowed.
     pub(super) fn with_allowed_clients(&self, held: &Held, owner: Option<&String>) -> Self {
         let admitted = held.clients.iter().filter_map(|(node, client)| match client {
             _ if owner.is_some_and(|owner| owner != node) => None,
@@ -59,8 +67,10 @@ impl Export {
 }
 
 impl State {
-    /// The state for an assignment, without volumes that are new in it.
+    /// Computes the next state for an assignment. Volumes that are new in the assignment get no
+    /// export yet, because the caller must open them first.
     pub(super) fn plan_next_state(&self, desired: &Assignment) -> Self {
+        // Remember the old addresses of the used servers whose address has changed.
         let mut former = self.former.clone();
         let reached_servers =
             self.servers.iter().filter(|(node, _)| self.reached.contains(node.as_str()));
@@ -69,6 +79,7 @@ impl State {
             desired.servers.contains_key(node.as_str())
                 && !desired.servers.values().any(|current| current == ip)
         });
+        // Retire the addresses of the used servers that are no longer in the assignment.
         let mut reached = self.reached.clone();
         reached.extend(desired.used.values().map(|used| used.home.clone()));
         let removed_servers = self.servers.iter().filter(|(node, _)| {
@@ -77,6 +88,7 @@ impl State {
         let mut retired = self.retired.clone();
         retired.extend(removed_servers.map(|(_, ip)| *ip));
         reached.retain(|node| desired.servers.contains_key(node));
+        // Keep the owners and exports only of the volumes that are still assigned to this node.
         let owner_entry = |(name, held): (&String, &Held)| {
             Some((name.clone(), self.choose_owner_node(name, held)?))
         };
@@ -104,7 +116,8 @@ impl State {
         }
     }
 
-    /// The only node that may use the volume, if its access modes say so: the one that has it.
+    /// Returns the only node that may use a `ReadWriteOnce` volume, or `None` if the volume allows
+    /// several nodes. The current owner is kept as long as it has a pod that uses the volume.
     fn choose_owner_node(&self, name: &str, held: &Held) -> Option<String> {
         let modes = held.volume.spec.as_ref()?.access_modes.as_ref()?;
         let allows_several_nodes = modes.iter().any(|mode| mode.ends_with("Many"));
@@ -115,8 +128,10 @@ impl State {
         current_owner.or(held.clients.keys().next()).cloned()
     }
 
-    /// Whether `node` has to begin exporting the volume. One that pods use as a directory
-    /// stays so until another machine needs it, so that their locks hold as long as possible.
+    /// Returns whether `node` must start to export the volume.
+    ///
+    /// If pods use the volume as a plain directory, it is exported only when another machine needs
+    /// it. In this way, the file locks of these pods remain effective for as long as possible.
     pub(super) fn needs_new_export(&self, node: &str, name: &str, held: &Held) -> bool {
         let has_remote_client =
             held.clients.values().any(|client| matches!(client, Client::Guarded(_)));
@@ -202,7 +217,8 @@ mod tests {
             state =
                 state.plan_next_state(&from_json(json!({"servers": {"n": ip(now)}, "used": used})));
             assert!(state.former.keys().copied().eq(former.into_iter().map(ip)), "{state:?}");
-            // The first assignment of restarted controllers.
+            // Simulate the first assignment after a restart of the controllers, which lists no used
+            // volumes.
             state = state.plan_next_state(&from_json(json!({"servers": {"n": ip(now)}})));
         }
         let left = State { retired: [ip(1)].into(), ..State::default() };

@@ -1,9 +1,11 @@
-//! This node's side of moves, clones, imports, exports and restores of volumes.
+//! Performs this node's part of moving, cloning, importing, exporting and restoring volumes.
 //!
-//! Reads PersistentVolumes and Nodes, and writes none: the caller marks the volume before a
-//! transfer and switches it afterwards ([`skiff_api::volume_transfer`]). A request is only a
-//! prompt. Every change of data is checked against the volume's object, under a lock, so a late
-//! or repeated request destroys nothing.
+//! This module reads PersistentVolumes and Nodes, but writes neither. The caller marks the
+//! PersistentVolume before a transfer, and updates it afterwards ([`skiff_api::volume_transfer`]).
+//!
+//! A request alone does not authorize anything. Every change of data is checked against the
+//! PersistentVolume while the volume's lock is held. So a late or repeated request destroys
+//! nothing.
 
 mod room;
 mod space;
@@ -44,23 +46,25 @@ const SOURCE_FILES_MISSING_ERROR: &str = "the volume's files are missing there; 
 const EMPTY_ARCHIVE_ERROR: &str = "the archive is empty or no tar, so the volume keeps its files; to \
                           delete them, import the tar of an empty directory";
 
-/// Sends and receives this node's volumes.
+/// Sends the content of this node's volumes to others, and receives new content for them.
 pub(crate) struct VolumeTransfers {
     client: kube::Client,
     peers: ClusterPeers,
     node: String,
     volumes_dir: PathBuf,
-    /// Locks of the volumes whose data is being changed.
+    /// A lock for each volume whose data is being changed, by volume name.
     locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Held from the check for room until a file system has taken it.
+    /// This lock is held from the check for free space until the new file system has reserved that
+    /// space.
     allocating: Mutex<()>,
     extra_space: room::ExtraSpace,
     pub(crate) space: DiskSpace,
-    /// Notified when a volume may have appeared.
+    /// Notified when a new volume may have appeared on the disk, so that its claim is recorded.
     changed: Notify,
 }
 
-/// The right to replace a volume's content.
+/// The permission to replace a volume's content. It consists of the volume's lock, and the
+/// PersistentVolume that was marked for the transfer.
 struct TransferPermit {
     volume: PersistentVolume,
     transfer: Transfer,
@@ -82,32 +86,37 @@ impl VolumeTransfers {
         }
     }
 
-    /// Keeps the names of the volumes' claims on the disk. Never ends.
+    /// Keeps the file on disk up to date that maps this node's volumes to their claims. Never
+    /// returns.
     pub(crate) async fn keep_claims_file_updated(&self) {
         claims::keep_claims_file_updated(&self.client, &self.space.data_dir, &self.changed).await;
     }
 
-    /// The bytes that new content of the volume may take.
+    /// Returns the number of bytes that are available on the disk for new content of the volume.
     pub(crate) async fn available_bytes_for(&self, name: &str) -> io::Result<u64> {
         Ok(self.disk_budget_for(self.stored_volume(name)?).await?.available_bytes)
     }
 
-    /// The names of the volumes on this node's disk, with or without an object.
+    /// Returns the names of the volumes on this node's disk, including volumes that have no
+    /// PersistentVolume.
     pub(crate) async fn list_volumes_on_disk(&self) -> io::Result<BTreeSet<String>> {
-        // The volume recorder asks after each creation.
+        // The controller that records created volumes requests this list after each creation. So
+        // this is a good moment to record the claims of new volumes.
         self.changed.notify_one();
         let dir = self.volumes_dir.clone();
         run_blocking(move || in_host_namespace(|| local::list_volume_names(&dir))).await
     }
 
-    /// The approximate bytes of the volume on this node; zero only without any file.
+    /// Estimates the size in bytes of the volume on this node. Returns zero only if the volume has
+    /// no files.
     pub(crate) async fn estimate_volume_size(&self, name: &str) -> anyhow::Result<u64> {
         let content_dir = match self.read_volume_of_this_node(name).await {
             Ok(volume) => {
                 let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
                 run_blocking(move || stored.content_dir()).await?
             }
-            // A spare copy, or files without an object.
+            // The volume is not assigned to this node. The files here may be a spare copy, or may
+            // have no PersistentVolume.
             Err(_) => {
                 let stored = self.stored_volume(name)?;
                 run_blocking(move || stored.find_and_mount()).await?
@@ -124,7 +133,7 @@ impl VolumeTransfers {
         Ok(run_blocking(move || has_files(&stored)).await?)
     }
 
-    /// The archive of a volume of this node.
+    /// Returns the content of a volume of this node as a stream that contains a tar archive.
     pub(crate) async fn export_archive(
         self: &Arc<Self>,
         name: &str,
@@ -142,11 +151,13 @@ impl VolumeTransfers {
         let root = run_blocking(move || open_volume_dir(&opened)).await?;
         let this = self.clone();
         let identity_before = device_and_inode(root.as_ref())?;
-        // Files that vanish with their whole volume must not pass for files that a pod deleted.
+        // After packing, confirm that the volume still exists. If the whole volume was removed
+        // meanwhile, the missing files must not look like files that a pod has deleted.
         let confirm = move || {
             let current =
                 Handle::current().block_on(this.read_volume_of_this_node(&volume.name_any()))?;
-            // The first pod may create an unused volume meanwhile.
+            // If the volume had no directory before, accept a new one, because the first pod may
+            // have created it meanwhile.
             let is_same = is_released(&current) == is_released(&volume)
                 && (identity_before.is_none()
                     || device_and_inode(open_volume_dir(&stored)?.as_ref())? == identity_before);
@@ -156,7 +167,8 @@ impl VolumeTransfers {
         Ok(stream::pack_into_stream(root, confirm))
     }
 
-    /// Checks that `node` may read the volume `name` in order to fill the volume `target`.
+    /// Checks that `node` may read the volume `name` in order to fill the volume `target`. For a
+    /// move, also checks that no pod uses the volume.
     pub(crate) async fn authorize_reading_node(
         &self,
         name: &str,
@@ -173,7 +185,8 @@ impl VolumeTransfers {
         Ok(())
     }
 
-    /// Copies the data of a volume that is moved or cloned to this node.
+    /// Copies the data of a volume that is being moved or cloned to this node. If the data does not
+    /// fit into the new file system, tries again with a larger one.
     pub(crate) async fn fetch_volume(
         self: &Arc<Self>,
         name: &str,
@@ -199,8 +212,9 @@ impl VolumeTransfers {
         let permit = self.acquire_permit(name, transfer).await?;
         let source = copy_source_for(&permit.volume, &self.read_node(&self.node).await?);
         let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
-        // A clone is whole or absent. After a restore, pods may even have written to it, or
-        // it may have moved on.
+        // Do not repeat a clone that was already made. A clone is either complete or absent. After
+        // a restore of the cluster, pods may even have written to the clone, or it may have moved
+        // to another node.
         let stored = self.stored_volume(name)?;
         let is_already_cloned =
             move || Ok(has_files(&stored)? || stored.moved_to_node()?.is_some());
@@ -221,7 +235,8 @@ impl VolumeTransfers {
         copy.await.with_context(|| format!("cannot copy from node {}", home.name_any()))
     }
 
-    /// Makes an archive the content of a volume of this node.
+    /// Replaces the content of a volume of this node with the files of an archive. Keeps existing
+    /// files unless `overwrite` is true.
     pub(crate) async fn import_archive(
         self: &Arc<Self>,
         name: &str,
@@ -252,7 +267,7 @@ impl VolumeTransfers {
         self.replace_content_from_archive(permit, None, chunks, progress).await
     }
 
-    /// Deletes the copy that a move has left here.
+    /// Deletes the old copy of a volume that has moved from this node to another node.
     pub(crate) async fn remove_spare_copy(&self, name: &str) -> anyhow::Result<()> {
         let stored = self.stored_volume(name)?;
         let lock = self.lock_volume(name).await;
@@ -261,7 +276,8 @@ impl VolumeTransfers {
         ensure!(is_spare_copy(&volume, &node), "the data of volume {name} here is no spare copy");
         let remove = move || {
             let _lock = lock;
-            // Pods of this node may have mounted a shared volume from its new node already.
+            // Check only the set-up markers, not the mounts. Pods of this node may already have
+            // mounted a shared volume from its new home node.
             if stored.is_set_up_for_pod() {
                 return Err(io::Error::other(VOLUME_IN_USE_ERROR));
             }
@@ -270,8 +286,9 @@ impl VolumeTransfers {
         Ok(run_blocking(remove).await?)
     }
 
-    /// Unpacks beside the volume, and replaces its content if the transfer is still wanted.
-    /// `original` is the volume that a move or a clone copies.
+    /// Unpacks an archive beside the volume. Then replaces the volume's content, if the volume is
+    /// still marked for this transfer. For a move or a clone, `original` is the volume that is
+    /// copied.
     async fn replace_content_from_archive(
         self: &Arc<Self>,
         TransferPermit { volume, transfer, lock }: TransferPermit,
@@ -281,7 +298,8 @@ impl VolumeTransfers {
     ) -> anyhow::Result<Report> {
         let this = self.clone();
         let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
-        // Content that was written under a limit has to fit. The master repeats a restore.
+        // Content that comes from a backup or from a volume with a size limit must fit, so it may
+        // get a larger file system. If a restore fails, the master repeats it.
         let is_backup =
             matches!(&transfer, Transfer::Import { attempt } if attempt.starts_with("backup-"));
         let must_fit =
@@ -289,7 +307,8 @@ impl VolumeTransfers {
         let had_directory = original.is_some_and(was_created);
         let mut budget = self.disk_budget_for(stored.clone()).await?;
         self.space.check_retry_allowed(&volume, budget.available_bytes)?;
-        // The size of a clone is known if its source is here.
+        // If the source of a clone is on this node, its size is known, so check the free space
+        // before copying.
         if let (Transfer::Clone { source }, None) = (&transfer, size_limit(&volume))
             && budget.room.check(self.estimate_volume_size(source).await.unwrap_or(0)).is_err()
         {
@@ -313,10 +332,12 @@ impl VolumeTransfers {
             let path = staged.path();
             let root = in_host_namespace(|| File::open(path))?;
             inherit_owner_and_mode(&stored, &root)?;
-            // A file system of its own has taken its space already.
+            // A volume with a size limit has already reserved its space, so count the unpacked
+            // bytes only for other volumes.
             let mut count_bytes =
                 |bytes| if limit.is_some() { Ok(()) } else { budget.count_unpacked(bytes) };
-            // The output of `tar` for a mistyped path has no members, nor has a disk image.
+            // An archive without members is suspicious. `tar` writes such an archive for a mistyped
+            // path, and a disk image looks the same.
             let has_members = match archive::unpack(archive, &root, &mut count_bytes) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if limit.is_none() {
@@ -333,13 +354,15 @@ impl VolumeTransfers {
                 unpacked => unpacked?,
             };
             this.extra_space.reset_steps(&name);
-            // An older agent sends a lost volume like an unused one: without even `./`.
+            // An older version of the agent sends a lost volume like an unused volume, as an
+            // archive that does not even contain `./`.
             ensure!(has_members || !had_directory, SOURCE_FILES_MISSING_ERROR);
             ensure!(has_members || !has_files(&stored)?, EMPTY_ARCHIVE_ERROR);
             if !has_members && matches!(transfer, Transfer::Import { .. }) {
                 stored.content_dir().context("the archive is empty or no tar")?;
             }
-            // Only a descriptor that is older than a failed write is sure to learn of it.
+            // Sync through `root`, which was opened before the unpacking. Linux is sure to report a
+            // failed write only to a descriptor that was opened before the failure.
             rustix::fs::syncfs(root)?;
             Handle::current().block_on(this.read_marked_volume(&name, &transfer.to_string()))?;
             check_not_used_by_pod(&stored)?;
@@ -382,7 +405,8 @@ impl VolumeTransfers {
         Ok(TransferPermit { volume, transfer, lock })
     }
 
-    /// The volume, if it is marked for this transfer.
+    /// Reads the PersistentVolume and its transfer. Fails unless the volume is marked for the
+    /// `requested` transfer.
     async fn read_marked_volume(
         &self,
         name: &str,
@@ -402,6 +426,7 @@ impl VolumeTransfers {
         lock.lock_owned().await
     }
 
+    /// Reads the PersistentVolume, and fails unless the volume is stored on this node.
     async fn read_volume_of_this_node(&self, name: &str) -> anyhow::Result<PersistentVolume> {
         let volume = self.read_volume(name).await?;
         let node = self.read_node(&self.node).await?;
@@ -410,6 +435,7 @@ impl VolumeTransfers {
     }
 
     async fn read_volume(&self, name: &str) -> anyhow::Result<PersistentVolume> {
+        // Reject an invalid volume name before it is used in a request.
         self.stored_volume(name)?;
         let volumes = Api::<PersistentVolume>::all(self.client.clone());
         volumes.get(name).await.with_context(|| format!("cannot read volume {name}"))
@@ -425,7 +451,8 @@ impl VolumeTransfers {
     }
 }
 
-/// The name of the volume that `node` may copy into `volume`.
+/// Returns the name of the volume whose data `node` may copy into `volume`. Returns `None` unless
+/// `volume` is being moved or cloned to that node.
 fn copy_source_for(volume: &PersistentVolume, node: &Node) -> Option<String> {
     match (Transfer::of(volume)?, is_home(volume, node)) {
         (Transfer::Move { to, .. }, false) if to == node.name_any() => Some(volume.name_any()),
@@ -434,13 +461,13 @@ fn copy_source_for(volume: &PersistentVolume, node: &Node) -> Option<String> {
     }
 }
 
-/// Whether the volume's data on `node` is a copy that nothing needs.
+/// Returns whether the volume's data on `node` is a spare copy that is no longer needed.
 fn is_spare_copy(volume: &PersistentVolume, node: &Node) -> bool {
     let is_needed = is_home(volume, node) || copy_source_for(volume, node).is_some();
     !is_needed && copies(volume).contains(&node.name_any().as_str())
 }
 
-/// Refuses a volume that is set up for a pod, even one that was deleted by force.
+/// Fails if the volume is set up for a pod, even if that pod was deleted by force.
 fn check_not_used_by_pod(stored: &StoredVolume) -> io::Result<()> {
     if fs::exists(stored.path())? && (stored.is_set_up_for_pod() || stored.is_mounted_for_pod()) {
         return Err(io::Error::other(VOLUME_IN_USE_ERROR));
@@ -453,9 +480,11 @@ fn is_released(volume: &PersistentVolume) -> bool {
     matches!(phase, Some("Released" | "Failed"))
 }
 
-/// Gives new content the owner and mode of the volume's directory, for an archive without `./`.
+/// Gives the directory of the new content the owner and mode of the volume's current directory.
+/// This matters if the archive has no entry `./` that sets them.
 fn inherit_owner_and_mode(stored: &StoredVolume, root: &File) -> io::Result<()> {
-    // An import also replaces a file system that is lost or cannot be mounted.
+    // Ignore errors, because an import must also be able to replace a file system that is lost or
+    // cannot be mounted.
     let Ok(Some(path)) = stored.content_dir() else { return Ok(()) };
     let old = in_host_namespace(|| path.metadata())?;
     std::os::unix::fs::fchown(root, Some(old.uid()), Some(old.gid()))?;
@@ -467,7 +496,8 @@ fn has_files(stored: &StoredVolume) -> io::Result<bool> {
     in_host_namespace(|| fs::read_dir(&path)?.next().transpose().map(|first| first.is_some()))
 }
 
-/// The directory of a volume; `None` if no pod has used it yet.
+/// Opens the directory of a volume. Returns `None` if no pod has used the volume yet. Fails if
+/// something is mounted below the directory.
 fn open_volume_dir(stored: &StoredVolume) -> io::Result<Option<File>> {
     let Some(path) = stored.content_dir()? else { return Ok(None) };
     in_host_namespace(|| {

@@ -1,23 +1,27 @@
-//! Sizes the file system for the copy of a volume that has a limit.
+//! Chooses the size of the file system for the copy of a volume that has a size limit.
 //!
-//! A full volume need not fit a new file system of its size: one that was expanded has kept its
-//! small journal and inode tables. So a copy that overflows gets more room at its next attempt.
-//! An import gets none.
+//! The files of a full volume may not fit into a new file system of the same size. A volume that
+//! was expanded has kept its small journal and inode tables, so it has more space for files.
+//! Therefore, a copy that does not fit gets more space in its next attempt. An ordinary import gets
+//! no extra space.
 
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
 const MIB: u64 = 1 << 20;
-/// Two steps cover the largest difference. The others serve a copy that was filled again.
+/// The maximum number of times that a copy's file system is enlarged. Two steps cover the largest
+/// difference between an expanded and a new file system. The other steps are for a copy that was
+/// filled up again.
 const MAX_STEPS: u64 = 4;
 
-/// The steps of extra room that unfinished copies have got, by volume.
+/// For each volume with an unfinished copy, the number of steps by which its file system is
+/// enlarged.
 #[derive(Default)]
 pub(super) struct ExtraSpace(Mutex<HashMap<String, u64>>);
 
 impl ExtraSpace {
-    /// The bytes for the next attempt.
+    /// Returns the size in bytes of the file system for the next attempt to copy the volume.
     pub(super) fn enlarged_size(&self, name: &str, limit: u64) -> u64 {
         let step = (limit / 8).next_multiple_of(MIB).saturating_add(4 * MIB);
         limit.saturating_add(step.saturating_mul(self.step_count(name)))

@@ -1,7 +1,8 @@
-//! Keeps new content of a volume from filling a disk to the node's eviction thresholds.
+//! Keeps the new content of a volume from filling a disk so far that the node would evict pods.
 //!
-//! Masters repeat clones and restores. One that did not fit is refused without a write until the
-//! disk has more room, the volume's object has changed, or [`RETRY`] has passed.
+//! Masters retry clones and restores. If such a transfer did not fit, the retries are rejected
+//! without writing anything. They are accepted again when the disk has more free space, when the
+//! PersistentVolume has changed, or when [`OVERFLOW_RETRY_DELAY`] has passed.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -20,14 +21,17 @@ use skiff_files::room::{self, Room};
 use crate::config::thresholds::{Signal, Thresholds};
 use crate::runtime::Runtime;
 
-/// Time for the runtime to name its directory. Volumes move without it too.
+/// The time to wait for the container runtime to report its data directory. After that, a transfer
+/// continues without checking the runtime's disk.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which content that did not fit is tried again. Inodes may have been short.
+/// The time after which content that did not fit is tried again, even without more free bytes. The
+/// cause may have been a lack of inodes.
 const OVERFLOW_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Inodes that stay free above their threshold.
+/// The number of inodes that a transfer must leave free in addition to the eviction threshold.
 const SPARE_INODES: u64 = 1024;
 
-/// The disks of a node.
+/// Knows the node's disks and their eviction thresholds, and remembers the transfers that did not
+/// fit.
 pub(crate) struct DiskSpace {
     pub(super) data_dir: PathBuf,
     thresholds: Thresholds,
@@ -35,23 +39,25 @@ pub(crate) struct DiskSpace {
     overflows: Mutex<HashMap<String, Overflow>>,
 }
 
-/// The revision of a volume's object, the bytes that were too few for it, and the time.
+/// A transfer that did not fit: the `resourceVersion` of the PersistentVolume, the number of bytes
+/// that were available, and the time of the failure.
 type Overflow = (Option<String>, u64, Instant);
 
-/// The free bytes and inodes at which the disk of `dir` evicts pods.
+/// The eviction thresholds of the disk that contains `dir`. The node evicts pods if fewer bytes or
+/// inodes are free.
 pub(crate) struct DiskThresholds {
     pub(crate) dir: PathBuf,
     pub(crate) bytes: u64,
     inodes: u64,
 }
 
-/// The room for one transfer.
+/// The disk space that one transfer may use.
 pub(super) struct DiskBudget {
     pub(super) room: Room,
-    /// The bytes that fit at its start.
+    /// The number of bytes that were available when the transfer started.
     pub(super) available_bytes: u64,
     unpacked_bytes: u64,
-    /// The thresholds on its disk.
+    /// The eviction thresholds that apply to the disk to which the transfer writes.
     thresholds: Vec<DiskThresholds>,
 }
 
@@ -64,7 +70,8 @@ impl DiskSpace {
         Self { data_dir: data_dir.to_owned(), thresholds, runtime, overflows: Mutex::default() }
     }
 
-    /// The disks whose shortage evicts pods.
+    /// Returns the eviction thresholds for the disk of the data directory and for the disk of the
+    /// container runtime.
     pub(crate) async fn disk_thresholds(&self) -> Vec<DiskThresholds> {
         let mut disks = Vec::from_iter(self.thresholds_for_dir(
             &self.data_dir,
@@ -84,7 +91,8 @@ impl DiskSpace {
         disks
     }
 
-    /// Refuses content that did not fit before. Small changes of the room are noise.
+    /// Fails if the volume's content recently did not fit and nothing has changed since then.
+    /// `available_bytes` must have grown noticeably to count as a change.
     pub(super) fn check_retry_allowed(
         &self,
         volume: &PersistentVolume,
@@ -150,7 +158,8 @@ impl DiskBudget {
         Ok(Self { available_bytes: room.left()?, room, unpacked_bytes: 0, thresholds: disks })
     }
 
-    /// Counts bytes of an archive that were unpacked.
+    /// Counts bytes that were unpacked from an archive. Fails with `StorageFull` if too few bytes
+    /// or inodes are left on the disk.
     pub(super) fn count_unpacked(&mut self, bytes: u64) -> io::Result<()> {
         if !self.thresholds.iter().all(DiskThresholds::has_enough_free_inodes) {
             return Err(io::Error::new(ErrorKind::StorageFull, "too few inodes are free"));
@@ -159,8 +168,11 @@ impl DiskBudget {
         self.room.take(bytes)
     }
 
-    /// The room that discarded content really had: others may have written meanwhile. Some file
-    /// systems free its blocks late.
+    /// Returns how many bytes were really available for content that did not fit and was discarded.
+    ///
+    /// This can be less than at the start, because other processes may have written to the disk. It
+    /// is at least the number of unpacked bytes, because some file systems free the discarded
+    /// blocks late.
     pub(super) fn bytes_available_at_overflow(&self) -> u64 {
         self.room.left().unwrap_or(0).max(self.unpacked_bytes).min(self.available_bytes)
     }

@@ -1,4 +1,4 @@
-//! Passes archives between connections and the threads that pack and unpack them.
+//! Passes archives between network connections and the blocking threads that pack and unpack them.
 
 use std::fs::File;
 use std::io::{self, BufRead, ErrorKind, Read};
@@ -16,27 +16,29 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::volume::archive::Packer;
 
-/// Pieces that may wait for their receiver; then the sender waits.
+/// The number of chunks that may wait in a channel for their receiver. If the channel is full, the
+/// sender waits.
 const CHANNEL_CAPACITY: usize = 4;
-/// Silence after which another node counts as gone.
+/// If another node sends nothing for this long, the transfer fails.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An archive on its way.
+/// A tar archive that is being transferred, as a stream of chunks.
 pub(crate) type ArchiveStream = BoxStream<'static, io::Result<Bytes>>;
-/// The bytes that a transfer has received.
+/// A shared counter of the bytes that a transfer has received so far.
 pub(crate) type ReceivedBytes = Arc<AtomicU64>;
 
-/// The archive of `root`, or an empty one, and then a [`Report`]. The archive is marked as whole
-/// only if `confirm` agrees.
+/// Streams the archive of `root`, followed by a [`Report`]. If `root` is `None`, the archive is
+/// empty. The archive gets its end marker only if `confirm` succeeds.
 ///
-/// If files changed meanwhile, their list stands between the two, padded like the report. A client
-/// that does not expect it takes it for part of the archive, and `tar` stops reading before it.
+/// If files have changed during packing, their list is sent between the archive and the report,
+/// padded to the same size as the report. A client that does not expect this list treats it as a
+/// part of the archive. That is harmless, because `tar` stops reading at the end marker.
 pub(super) fn pack_into_stream(
     root: Option<File>,
     confirm: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
 ) -> ArchiveStream {
     let (chunks_tx, chunks_rx) = mpsc::channel::<Bytes>(CHANNEL_CAPACITY);
-    // Ends when the stream is dropped.
+    // This thread exits when the returned stream is dropped, because sending then fails.
     skiff_panics::spawn_blocking(Work::Request, "the archive of a volume", move || {
         let mut sent = 0;
         let mut send = |chunk: Bytes| {
@@ -57,7 +59,8 @@ pub(super) fn pack_into_stream(
             Err(error) => {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "volume not sent");
-                // JSON takes at most six bytes for a character.
+                // Shorten the message so that the report fits into the trailer. JSON needs at most
+                // six bytes for one character.
                 Report::Failed(error.chars().take(TRAILER_BYTES / 7).collect())
             }
         };
@@ -67,7 +70,8 @@ pub(super) fn pack_into_stream(
     ReceiverStream::new(chunks_rx).map(Ok).boxed()
 }
 
-/// Gives `chunks` to blocking `work`. If this is dropped, `work` sees their end.
+/// Runs `work` on a blocking thread, and lets it read the archive from `chunks`. If this future is
+/// dropped, `work` sees the end of its input.
 pub(super) async fn read_in_blocking_thread<T: Send + 'static>(
     mut chunks: ArchiveStream,
     progress: &ReceivedBytes,
@@ -91,7 +95,8 @@ pub(super) async fn read_in_blocking_thread<T: Send + 'static>(
     done.await?
 }
 
-/// The body of another node's answer, which fails after [`SILENCE`].
+/// Converts the body of another node's response into a stream of chunks. The stream fails if no
+/// data arrives within [`IDLE_TIMEOUT`].
 pub(super) fn stream_from_response(body: hyper::body::Incoming) -> ArchiveStream {
     let pieces = http_body_util::BodyExt::into_data_stream(body);
     let pieces = tokio_stream::StreamExt::timeout(pieces, IDLE_TIMEOUT).map(|piece| match piece {

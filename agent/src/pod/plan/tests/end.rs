@@ -1,4 +1,4 @@
-//! Tests of plans for ending pods.
+//! Tests of the plans for pods that are deleted, evicted or stopped for another reason.
 
 use super::*;
 use crate::pod::testing::from_json;
@@ -29,7 +29,7 @@ fn a_deleted_pod_is_stopped_cleaned_up_and_deleted() {
     let mut pulling = observed_state(vec![sandbox(0, true)]);
     pulling.busy.insert("a".into(), Work::Starting);
     let cleaned = Observed { cleaned: true, ..Observed::default() };
-    // The deletion at 990 had 30 s, so 20 s are left.
+    // The deletion at second 990 had a grace period of 30 s, so 20 s are left at second 1000.
     let cases = vec![
         ("the time left", 30, running(), vec!["stop a 20s"]),
         ("at once", 0, running(), vec!["stop a 0s"]),
@@ -63,7 +63,7 @@ fn the_grace_period_counts_by_the_nodes_clock() {
         ("all of it is over", deleted_at(900), "stop a 1s"),
         ("the clock was set back since", deleted_at(5000), "stop a 30s"),
     ];
-    // Independent of the API server's clock.
+    // The deletion timestamp comes from the API server's clock, so it must not affect the plan.
     for deadline in [1, 1030, 9000] {
         let mut pod = pod(one_container_spec());
         pod.metadata.deletion_timestamp = Some(crate::time::to_api_time(at(deadline)));
@@ -85,7 +85,7 @@ fn a_stop_continues_when_the_clock_is_set_back() {
     assert!(plan_pod(&pod, true, &observed, at(1000)).actions.is_empty());
 }
 
-/// A pod with a single running container.
+/// Returns the observed state of a pod that has a single running container.
 fn one_running_container() -> Observed {
     observed_state(vec![sandbox(0, true), container("a", 0, RUNNING)])
 }

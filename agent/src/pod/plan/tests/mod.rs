@@ -17,7 +17,7 @@ fn observed_state(containers: Vec<crate::runtime::Container>) -> Observed {
     observed
 }
 
-/// The actions of a plan as short strings.
+/// Describes each action of a plan by a short string, such as `start a 0 0`.
 fn action_summaries(plan: &Plan) -> Vec<String> {
     plan.actions
         .iter()
@@ -40,7 +40,8 @@ fn action_summaries(plan: &Plan) -> Vec<String> {
         .collect()
 }
 
-/// Name, spec, observed state, plan as short strings, next deadline.
+/// A test case: its name, the pod's spec, the observed state, the expected actions as short
+/// strings, and the expected deadline of the plan.
 type PlanCase<'a> = (&'a str, Value, Observed, &'a [&'a str], Option<i64>);
 
 fn assert_plans(cases: Vec<PlanCase<'_>>) {
