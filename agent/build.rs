@@ -49,7 +49,7 @@ fn main() {
     match rustc.status() {
         Ok(status) if status.success() => {}
         Ok(status) => {
-            exit_with_error(&format!("cannot compile {SOURCE}: rustc ended with {status}"))
+            exit_with_error(&format!("cannot compile {SOURCE}: rustc failed with {status}"))
         }
         Err(error) => exit_with_error(&format!("cannot run rustc to compile {SOURCE}: {error}")),
     }

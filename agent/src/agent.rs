@@ -55,7 +55,7 @@ const RUNTIME_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The error with which [`run`] tells its caller to restart the agent. A restart is needed because
 /// address pools, routes and firewall rules depend on the node's podCIDR.
 #[derive(Debug, thiserror::Error)]
-#[error("the node has another podCIDR, and starts again with it")]
+#[error("the node's podCIDR has changed, so the agent restarts with the new podCIDR")]
 pub struct PodCidrChanged;
 
 /// Runs the node agent until it is cancelled or one of its parts fails.
@@ -170,7 +170,7 @@ impl<'a> Agent<'a> {
         let node =
             NodeAgent::new(config.clone(), client.clone(), runtime.clone(), recorder.clone());
         let node = Arc::new(node?);
-        info!(node = name, ip = %node.ips[0], instance = config.instance, "agent starts");
+        info!(node = name, ip = %node.ips[0], instance = config.instance, "the agent is starting");
         let Some(registered) = node.register(&tasks.cancel).await? else { return Ok(None) };
 
         let network_tx = watch::Sender::new(Some("waiting for the node's podCIDR".to_owned()));
@@ -232,7 +232,11 @@ impl<'a> Agent<'a> {
                 .with_images(self.images.clone())
                 .with_container_options(self.options);
         let listener = TcpListener::bind(config.listen).await.with_context(|| {
-            format!("cannot serve logs and exec on {}: is another agent there?", config.listen)
+            format!(
+                "cannot serve logs and exec on {}; check whether another agent already listens \
+                 there",
+                config.listen
+            )
         })?;
         let settings = server::Settings {
             ca_pem: config.server_ca_pem.clone(),
@@ -252,7 +256,7 @@ impl<'a> Agent<'a> {
             tasks.token(),
         );
         let log_failure = |error: anyhow::Error| {
-            error!(error = format!("{error:#}"), "logs and exec are not served")
+            error!(error = format!("{error:#}"), "the server for logs and exec has failed")
         };
         tasks.spawn("server", serving.unwrap_or_else(log_failure));
         Ok(())
@@ -334,7 +338,11 @@ impl<'a> Agent<'a> {
     /// pods keep their volumes, and restart with new addresses.
     async fn stop_sandboxes_outside_pod_cidr(&self, network: &PodNetwork) -> anyhow::Result<()> {
         for uid in self.config.pods_with_files().into_iter().filter(|uid| network.is_stray(uid)) {
-            warn!(uid, "the pod's address is outside the node's podCIDR, ending its sandbox");
+            warn!(
+                uid,
+                "stopping the pod's sandbox, because the pod's address is outside the node's \
+                 podCIDR"
+            );
             let mut selector = self.config.container_labels();
             selector.insert(labels::POD_UID.into(), uid.clone());
             selector.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
@@ -472,7 +480,10 @@ impl Tasks {
         self.cancel.cancel();
         let drain = async { while self.running.join_next().await.is_some() {} };
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, drain).await.is_err() {
-            warn!(unfinished = self.running.len(), "grace period over, aborting");
+            warn!(
+                unfinished = self.running.len(),
+                "aborting the agent's tasks that did not stop within the grace period"
+            );
             self.running.shutdown().await;
         }
         if was_stop_requested {
@@ -512,7 +523,7 @@ async fn wait_for_sandbox_image(
                 return Some(name);
             }
             Err(error) => {
-                warn!(%error, "sandbox image not loaded, will be tried again");
+                warn!(%error, "cannot load the sandbox image; the agent will try again");
                 runtime_tx.send_replace(Some(error.reason().to_owned()));
             }
         }

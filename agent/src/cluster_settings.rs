@@ -55,7 +55,8 @@ pub async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<ClusterSe
                 if let Ok(text) = std::fs::read(&copy) {
                     warn!(
                         error = format!("{error:#}"),
-                        "no master answers; starting with the settings of last time"
+                        "no master answers; starting with the saved copy of the cluster's \
+                         settings"
                     );
                     return serde_json::from_slice(&text)
                         .with_context(|| format!("cannot read {}", copy.display()));
@@ -92,7 +93,7 @@ pub async fn follow(
                 known = Some(info);
             }
             Ok(_) => {}
-            Err(error) => warn!(error = error.to_string(), "the cluster's settings"),
+            Err(error) => warn!(error = error.to_string(), "cannot parse the cluster's settings"),
         }
     }
 }
@@ -102,7 +103,7 @@ pub async fn follow(
 fn save_local_copy(info: &ClusterSettings, copy: &Path) {
     let text = serde_json::to_vec(info).map_err(std::io::Error::from);
     if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Public)) {
-        warn!(%error, file = %copy.display(), "the next start will not know the cluster's settings");
+        warn!(%error, file = %copy.display(), "cannot save a copy of the cluster's settings for the next start");
     }
 }
 

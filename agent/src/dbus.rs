@@ -15,7 +15,7 @@ pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Connection>
         None => connection::Builder::system()?,
     };
     let built = builder.method_timeout(REPLY_TIMEOUT).build();
-    built.await.context("no system bus (D-Bus) answers")
+    built.await.context("cannot connect to the system bus (D-Bus)")
 }
 
 /// Starts a private `dbus-daemon` for tests.

@@ -55,7 +55,7 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
         // A node must be able to start on a full disk. The ID is still correct without the new
         // record, so only warn.
         Err(error) if instance_of(data_dir) == id => {
-            tracing::warn!(%error, "the record of the instance is outdated");
+            tracing::warn!(%error, "cannot update the file that records the instance ID");
             Ok(())
         }
         saved => {
@@ -83,9 +83,9 @@ fn check_original_has_no_running_pods(
             Err(original_still_running_error(data_dir, pod))
         }
         Some(_) => bail!(
-            "{dir} was copied or moved to another disk while its pods ran, and they still use \
-             the old files; end them with `skiff down --data-dir {quoted}`, and copy again what \
-             they have written since",
+            "{dir} was copied or moved to another disk while its pods were running, and the \
+             pods still use the old files; stop the pods with `skiff down --data-dir {quoted}`, \
+             and then copy again the files that they have written since",
             dir = data_dir.display(),
             quoted = skiff_advice::quote(data_dir)
         ),
@@ -95,8 +95,8 @@ fn check_original_has_no_running_pods(
 
 fn original_still_running_error(data_dir: &Path, pod: &ContainerWithPodFiles) -> anyhow::Error {
     anyhow::anyhow!(
-        "{} is a copy of {original}, whose pods still run; end them with `skiff down \
-         --data-dir {}`",
+        "{} is a copy of {original}, whose pods still run; stop these pods with \
+         `skiff down --data-dir {}`",
         data_dir.display(),
         skiff_advice::quote(&pod.data_dir),
         original = pod.data_dir.display()
@@ -157,11 +157,16 @@ async fn choose_id_and_remove_duplicates(
         return Err(original_still_running_error(data_dir, pod));
     }
     let mut ids = candidate_ids(data_dir, &pod_files).into_iter();
-    let chosen_id = ids.next().context("no instance id is free")?;
+    let chosen_id =
+        ids.next().context("cannot find an unused instance ID for the data directory")?;
     for duplicate_id in ids {
         let selector = [(crate::runtime::labels::INSTANCE.to_owned(), duplicate_id)].into();
         for container in docker.ids(&selector).await? {
-            tracing::warn!(container, "removing a container of another spelling of --data-dir");
+            tracing::warn!(
+                container,
+                "removing a duplicate container that was started with another spelling of the \
+                 --data-dir path"
+            );
             docker.remove(&container).await?;
         }
     }

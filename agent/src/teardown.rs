@@ -121,9 +121,9 @@ pub async fn teardown_with(
             }
         }
         Err(RuntimeError::Unavailable(reason)) if !docker_socket.exists() => {
-            tracing::info!(reason, "no Docker here")
+            tracing::info!(reason, "Docker's socket does not exist, so no containers are removed")
         }
-        Err(error) => failures.push(format!("containers not removed: {error}")),
+        Err(error) => failures.push(format!("cannot remove the containers: {error}")),
     }
     // Keep the files of pods whose containers could not be removed, because these containers may
     // still use the files. If this directory is a copy and `pods` is a symbolic link, the
@@ -141,14 +141,14 @@ pub async fn teardown_with(
             failures.extend(cgroups.remove(&uid).await.err());
         }
         if let Err(error) = shutdown::teardown(config.logind_conf_dir.clone(), instance).await {
-            failures.push(format!("a setting of logind not removed: {error}"));
+            failures.push(format!("cannot remove Skiff's setting for logind: {error}"));
         }
     }
     if shared && !keep_images {
         match sandbox_image::remove_unused(runtime.as_ref()).await {
             Ok(count) => removed.images = count,
             Err(RuntimeError::Unavailable(_)) => {}
-            Err(error) => failures.push(format!("sandbox image not removed: {error}")),
+            Err(error) => failures.push(format!("cannot remove the sandbox image: {error}")),
         }
     }
     if shared {
@@ -163,21 +163,21 @@ pub async fn teardown_with(
     for (uid, result) in ended_pods.iter().zip(results) {
         match result {
             Ok(()) => removed.pod_dirs += 1,
-            Err(error) => failures.push(format!("files of pod {uid} not removed: {error}")),
+            Err(error) => failures.push(format!("cannot remove the files of pod {uid}: {error}")),
         }
     }
     if failures.is_empty()
         && let Err(error) = crate::mesh::teardown(data_dir)
     {
-        failures.push(format!("the mesh's socket not removed: {error}"));
+        failures.push(format!("cannot remove the mesh's socket: {error}"));
     }
     if let Err(error) = volume::shared::teardown(data_dir).await {
-        failures.push(format!("the exports of shared volumes not removed: {error:#}"));
+        failures.push(format!("cannot remove the exports of shared volumes: {error:#}"));
     }
     if failures.is_empty()
         && let Err(error) = volume::for_add_ons::KubeletDir::remove(data_dir).await
     {
-        failures.push(format!("the directories for add-ons not removed: {error}"));
+        failures.push(format!("cannot remove the directories for add-ons: {error}"));
     }
     if failures.is_empty() {
         failures = volume::local::unmount_all(&volume::persistent::volumes_dir(data_dir));
@@ -244,8 +244,8 @@ pub async fn need_own_docker(data_dir: &Path, docker_socket: &Path) -> anyhow::R
             && network::is_plugged_in(&uid).await.unwrap_or(false)
         {
             anyhow::bail!(
-                "pod {uid} still runs, and no Docker at {} has it; start Docker, or name its \
-                 socket with --docker-socket",
+                "pod {uid} still runs, but the Docker at {} is not running or does not have the \
+                 pod; start Docker, or specify its socket with --docker-socket",
                 docker_socket.display()
             );
         }

@@ -25,7 +25,7 @@ const NODE: (&str, &str) = ("system:node:", "system:nodes");
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TlsError {
     /// A certificate or a key is not valid PEM.
-    #[error("unreadable PEM: {0}")]
+    #[error("cannot parse a certificate or key as PEM: {0}")]
     Pem(#[source] rustls_pki_types::pem::Error),
     /// rustls rejected a certificate, a key or the configuration.
     #[error(transparent)]

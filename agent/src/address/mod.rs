@@ -38,7 +38,7 @@ pub fn towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
     // Connecting a UDP socket sends no packet. It only makes the kernel look up the route.
     let socket = UdpSocket::bind(any)?;
     socket.connect(peer).with_context(|| {
-        format!("there is no route to {peer}; give this machine's address with --node-ip")
+        format!("there is no route to {peer}; specify this machine's address with --node-ip")
     })?;
     let source = socket.local_addr()?.ip();
     // The kernel prefers temporary IPv6 addresses, which last only about a day. Use a stable
@@ -82,7 +82,10 @@ pub fn own_in(family: Family) -> anyhow::Result<IpAddr> {
     if family == Family::V4 {
         return own();
     }
-    best_address(family).context("the cluster's primary family is IPv6, but this machine has no IPv6 address; add one, or name the IPv4 range first")
+    best_address(family).context(
+        "the cluster's primary family is IPv6, but this machine has no IPv6 address; add an \
+         IPv6 address, or list the cluster's IPv4 range first",
+    )
 }
 
 /// Returns the InternalIPs of a node, with the address of the cluster's primary family first.
@@ -93,7 +96,10 @@ pub fn of_node(known: Ips, cluster_cidr: Cidrs) -> anyhow::Result<Ips> {
     let find = |family| known.get(family).or_else(|| beside(known.primary(), family));
     let family = cluster_cidr.family();
     let primary = find(family).with_context(|| {
-        format!("the cluster needs an {family} address beside {known}; give one with --node-ip")
+        format!(
+            "the cluster needs an {family} address in addition to {known}; specify one with \
+             --node-ip"
+        )
     })?;
     Ok(Ips::from(primary).with(cluster_cidr.families().filter_map(find)))
 }

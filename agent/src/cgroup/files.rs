@@ -351,7 +351,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
 }
 
 fn missing_controller_error() -> io::Error {
-    io::Error::new(ErrorKind::NotFound, "the machine has no such controller")
+    io::Error::new(ErrorKind::NotFound, "the machine does not have this cgroup controller")
 }
 
 fn prefix_error(error: io::Error, prefix: &str) -> io::Error {

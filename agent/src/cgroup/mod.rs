@@ -112,7 +112,8 @@ impl HostCgroups {
             .unified_mount_point()
             .filter(|_| !self.missing.contains(&Controller::Memory))?;
         let warn = |error: &std::io::Error| {
-            tracing::warn!(%error, "cannot watch cgroups with inotify; OOM kills end single processes");
+            tracing::warn!(%error, "cannot watch cgroups with inotify, so an OOM kill will stop only one process \
+                 of a container");
         };
         let groups = OomGroups::open(root).inspect_err(warn).ok()?;
         self.oom_groups = Some(groups.clone());
@@ -133,7 +134,8 @@ impl HostCgroups {
         let is_allowed = |character: char| character.is_ascii_alphanumeric() || character == '-';
         anyhow::ensure!(
             !uid.is_empty() && uid.chars().all(is_allowed),
-            "{uid:?} cannot name a cgroup"
+            "{uid:?} cannot name a cgroup, because a pod's UID must consist of letters, digits \
+             and dashes"
         );
         let hierarchies = self.hierarchies().await?;
         let runc = match hierarchies.is_unified() {
@@ -236,7 +238,7 @@ impl PodCgroups for HostCgroups {
             return Ok(());
         }
         let removed = self.remove_cgroup(uid).await;
-        removed.map_err(|error| format!("cgroup of pod {uid} not removed: {error:#}"))?;
+        removed.map_err(|error| format!("cannot remove the cgroup of pod {uid}: {error:#}"))?;
         self.known.lock().remove(uid);
         Ok(())
     }

@@ -147,7 +147,7 @@ impl OomGroups {
                     return group.expected_since.is_some_and(|since| since.elapsed() < CONTAINER_START_TIMEOUT);
                 }
                 Err(error) => {
-                    warn!(%error, id, "{OOM_GROUP_FILE} not kept; an OOM kill may end only one process");
+warn!(%error, id, "cannot keep {OOM_GROUP_FILE} set; an OOM kill may stop only one process");
                     return false;
                 }
             }

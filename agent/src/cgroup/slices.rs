@@ -47,7 +47,7 @@ impl Systemd {
         let mut unit_properties = slice_properties(limits, unified);
         if self.is_active(slice).await {
             let set = self.manager.call("SetUnitProperties", &(slice, true, unit_properties)).await;
-            return set.with_context(|| format!("systemd: limits of {slice}"));
+            return set.with_context(|| format!("systemd cannot update the limits of {slice}"));
         }
         unit_properties.extend([
             ("Description", Value::from(format!("Pod {uid} of Skiff"))),
@@ -81,7 +81,7 @@ impl Systemd {
     where
         B: serde::Serialize + zbus::zvariant::DynamicType,
     {
-        let failed = || format!("systemd: {method} of {slice}");
+        let failed = || format!("the systemd call {method} failed for {slice}");
         let mut finished_jobs =
             self.manager.receive_signal("JobRemoved").await.with_context(failed)?;
         let _: () = self.manager.call("Subscribe", &()).await.with_context(failed)?;
@@ -95,7 +95,10 @@ impl Systemd {
                 let (_, path, _, result): (u32, OwnedObjectPath, String, String) =
                     message.body().deserialize()?;
                 if path == job {
-                    anyhow::ensure!(result == "done", "it ended with {result:?}");
+                    anyhow::ensure!(
+                        result == "done",
+                        "systemd's job finished with the result {result:?}"
+                    );
                     return Ok(());
                 }
             }

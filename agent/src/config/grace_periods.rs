@@ -27,7 +27,10 @@ pub struct Rank {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GraceError {
     /// The grace period for critical pods is longer than the total grace period.
-    #[error("critical pods cannot have {critical:?} of {total:?} to shut down in")]
+    #[error(
+        "the shutdown grace period for critical pods ({critical:?}) cannot be longer than the \
+         total grace period ({total:?})"
+    )]
     TooMuchForCritical {
         /// The total grace period for all pods.
         total: Duration,

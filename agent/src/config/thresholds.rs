@@ -31,15 +31,15 @@ const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(5 * 60);
 enum FlagError {
     #[error("{0:?} is not one of {names}", names = Signal::ALL.map(Signal::name).join(", "))]
     Signal(String),
-    #[error("{0:?} is not a share from 0% to 100%")]
+    #[error("{0:?} is not a percentage from 0% to 100%")]
     Share(String),
-    #[error("{0:?} is neither an amount such as 500Mi nor a share such as 10%")]
+    #[error("{0:?} is neither an amount such as 500Mi nor a percentage such as 10%")]
     Amount(String),
     #[error("{0:?} is not a duration such as 90s or 1m30s")]
     Duration(String),
     #[error("{part:?} is not of the form {example}")]
     Form { part: String, example: &'static str },
-    #[error("{0} is there twice")]
+    #[error("the signal {0} is specified twice")]
     Twice(&'static str),
 }
 
@@ -264,8 +264,8 @@ mod tests {
             ("memory<1Mi", "\"memory\" is not one of memory.available, nodefs.available"),
             ("memory.available<much", "neither an amount"),
             ("memory.available<-1Mi", "neither an amount"),
-            ("memory.available<101%", "not a share"),
-            ("memory.available<1Mi,memory.available<2Mi", "memory.available is there twice"),
+            ("memory.available<101%", "not a percentage"),
+            ("memory.available<1Mi,memory.available<2Mi", "memory.available is specified twice"),
         ];
         for (text, expected) in wrong {
             let error = read_thresholds(text).unwrap_err();

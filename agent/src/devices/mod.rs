@@ -126,7 +126,9 @@ impl Devices {
                 let assigned = AssignedDevices { allocation, is_terminating: false };
                 self.assignments.lock().entry(uid.to_owned()).or_insert(assigned);
             }
-            Err(error) => warn!(uid, told = label, %error, "cannot read which devices the pod has"),
+            Err(error) => {
+                warn!(uid, told = label, %error, "cannot parse the sandbox's label that lists the pod's devices")
+            }
         }
     }
 
@@ -211,7 +213,7 @@ impl Devices {
         };
         for (resource, ids) in container_devices.into_iter().flatten() {
             let pool = self.offers.pools.get(resource).ok_or_else(|| {
-                format!("the container runtime no longer serves devices of {resource}")
+                format!("the container runtime no longer serves devices of the resource {resource}")
             })?;
             if pool.driver == offer::NVIDIA {
                 granted.visible = Some(ids.join(","));

@@ -54,7 +54,7 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
     let known = match runtime.version().await {
         Ok(version) => version.devices,
         Err(error) => {
-            debug!(%error, "devices of the runtime not known");
+            debug!(%error, "cannot read the container runtime's list of devices");
             Vec::new()
         }
     };
@@ -69,13 +69,19 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
                 "Docker has no driver for the machine's GPUs: install the NVIDIA container toolkit and restart Docker and Skiff"
             ),
             Err(error) => {
-                warn!(%error, "the machine's GPUs are not offered: Docker cannot tell whether it serves them")
+                warn!(%error, "the machine's GPUs are not offered, because the check whether Docker \
+                     supports them failed")
             }
         }
     }
     pools.retain(|name, _| !config.extended_resources.contains_key(name));
     for (resource, pool) in &pools {
-        info!(resource, count = pool.ids.len(), driver = pool.driver, "devices are offered");
+        info!(
+            resource,
+            count = pool.ids.len(),
+            driver = pool.driver,
+            "the node offers devices to pods"
+        );
     }
     Offers { pools, nvidia: !facts.nvidia.is_empty() }
 }
@@ -136,7 +142,7 @@ async fn supports_nvidia_driver(
     let id = runtime.create(&spec).await?;
     let started = runtime.start(&id).await;
     if let Err(error) = runtime.remove(&id).await {
-        warn!(%error, id, "container that asked for devices not removed");
+        warn!(%error, id, "cannot remove the container that tested Docker's GPU support");
     }
     match started {
         Ok(()) => Ok(true),

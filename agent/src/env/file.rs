@@ -24,9 +24,9 @@ pub(super) fn find_value(text: &str, key: &str) -> Result<Option<String>, EnvErr
             line = number;
             continue;
         }
-        let (name, _) = first.split_once('=').ok_or_else(|| syntax_error("it has no '='"))?;
+        let (name, _) = first.split_once('=').ok_or_else(|| syntax_error("the line has no '='"))?;
         if name.is_empty() {
-            return Err(syntax_error("it has no name"));
+            return Err(syntax_error("the variable has no name"));
         }
         if name.ends_with([' ', '\t']) {
             return Err(syntax_error("whitespace before '=' is not allowed"));
@@ -78,8 +78,8 @@ mod tests {
     #[test]
     fn ambiguous_shell_syntax_is_refused() {
         let cases = [
-            ("A='1'\nB\nC='2'", "at line 2: it has no '='"),
-            ("='1'", "at line 1: it has no name"),
+            ("A='1'\nB\nC='2'", "at line 2: the line has no '='"),
+            ("='1'", "at line 1: the variable has no name"),
             ("A ='1'", "at line 1: whitespace before '=' is not allowed"),
             ("A= '1'", "at line 1: value must be enclosed in single quotes"),
             ("A=1", "at line 1: value must be enclosed in single quotes"),

@@ -86,7 +86,8 @@ pub(crate) fn binary_data_warnings(container: &Container, sources: &Sources) -> 
         let key = variable.value_from.as_ref()?.config_map_key_ref.as_ref()?;
         binary_data_as_text(sources.config_maps.get(&key.name)?.as_deref()?, &key.key)?;
         Some(format!(
-            "Variable {} reads the key {} from binaryData of ConfigMap {}. Kubernetes refuses that; move the key to data",
+            "Variable {} reads the key {} from binaryData of ConfigMap {}. Kubernetes refuses \
+             to read variables from binaryData; move the key to data",
             variable.name, key.key, key.name
         ))
     });

@@ -55,8 +55,8 @@ fn every_source_of_variables_is_resolved() {
         (file("no.env", "KEY", false), Err("couldn't read env file \"no.env\": gone")),
         (
             file("bad.env", "KEY", true),
-            Err("couldn't parse env file \"bad.env\": \
-                 invalid environment variable format at line 1: it has no '='"),
+            Err("couldn't parse env file \"bad.env\": invalid environment variable format at \
+                 line 1: the line has no '='"),
         ),
         (
             json!({"name": "A", "value": "$(MY_DB_SERVICE_HOST):$(NOPE)$$(X)"}),

@@ -243,15 +243,15 @@ impl Evictor {
         for id in &dead {
             match self.runtime.remove(id).await {
                 Ok(()) => count += 1,
-                Err(error) => warn!(%error, id, "ended container not removed"),
+                Err(error) => warn!(%error, id, "cannot remove an exited container"),
             }
         }
         if count > 0 {
-            info!(count, "removed ended containers to make room");
+            info!(count, "removed exited containers to free disk space");
         }
         match self.images.remove_unused(Timestamp::now()).await {
             Ok(images) => count += images,
-            Err(error) => warn!(%error, "unused images not removed"),
+            Err(error) => warn!(%error, "cannot remove unused images"),
         }
         Ok(count)
     }
@@ -277,7 +277,7 @@ impl Evictor {
         match volume::remove_files_except_records(&dir).await {
             Ok(freed) => Ok(freed),
             Err(error) => {
-                warn!(%error, dir = %dir.display(), "files of an evicted pod not removed");
+                warn!(%error, dir = %dir.display(), "cannot remove the files of an evicted pod");
                 Ok(false)
             }
         }

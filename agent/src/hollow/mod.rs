@@ -94,7 +94,11 @@ impl HollowNodes {
         let all = stream::iter(1..=self.count);
         all.for_each_concurrent(CONCURRENCY, async |number| {
             while let Err(error) = self.register_one(number).await {
-                debug!(node = name(number), error = chain(&error), "not registered yet");
+                debug!(
+                    node = name(number),
+                    error = chain(&error),
+                    "cannot register the hollow node; it will be tried again"
+                );
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         })
@@ -141,7 +145,10 @@ impl HollowNodes {
             let renewed = join_all(numbers.map(|number| self.renew_lease(number))).await;
             if let Some(error) = renewed.into_iter().find_map(Result::err) {
                 if !std::mem::replace(&mut has_missed_renewals, true) {
-                    warn!(error = chain(&error), "leases not renewed, will be tried again");
+                    warn!(
+                        error = chain(&error),
+                        "cannot renew the Leases of hollow nodes; they will be tried again"
+                    );
                 }
             } else if has_missed_renewals {
                 // Renewals work again, but the masters may have marked the nodes as lost in the
@@ -222,7 +229,7 @@ async fn send_pod_report(client: Client, slots: Arc<ReportLimits>, pod: Pod, rep
         };
         drop(slot);
         let Err(error) = sent else { return };
-        debug!(error, "pod not reported, will be tried again");
+        debug!(error, "cannot report the pod's state; the report will be sent again");
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

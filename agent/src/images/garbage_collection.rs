@@ -112,7 +112,7 @@ impl Images {
                 warn!(%error, "image garbage collection failed");
             }
             if let Err(error) = self.prune_stale_records().await {
-                warn!(%error, "outdated image pull records stay");
+                warn!(%error, "cannot remove outdated image pull records");
             }
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -200,12 +200,12 @@ impl Images {
         ) {
             match runtime.remove_image(&name).await {
                 Ok(()) => {
-                    info!(image = name, "removed to make room");
+                    info!(image = name, "removed an unused image to free disk space");
                     self.records.gone(&name);
                     self.clear_cached_look_up(&name);
                     removed += 1;
                 }
-                Err(error) => warn!(image = name, %error, "image not removed"),
+                Err(error) => warn!(image = name, %error, "cannot remove an unused image"),
             }
         }
         Ok(removed)

@@ -67,7 +67,8 @@ pub enum ImageError {
     /// The image is on this node, but it was pulled with a secret that the pod does not have. The
     /// pull policy `Never` forbids checking the pod's credentials with the registry.
     #[error(
-        "Container image \"{0}\" is present with pull policy of Never, but came with an image pull secret that this pod does not bring"
+        "Container image \"{0}\" is present with pull policy of Never, but was pulled with an \
+         image pull secret that this pod does not have"
     )]
     Withheld(String),
     /// The registry or the runtime reported an error.
@@ -498,7 +499,7 @@ impl Images {
                     return None;
                 }
                 (Ok(None), None) => {
-                    errors.push(format!("node {} sent another image than {name}", offer.node));
+                    errors.push(format!("node {} sent a different image than {name}", offer.node));
                 }
             }
         }
@@ -618,7 +619,11 @@ fn track_transfer_error(tar: Tar) -> (Tar, Arc<OnceLock<RuntimeError>>) {
     let transfer_error = Arc::new(OnceLock::new());
     let first_error = transfer_error.clone();
     let pieces = tokio_stream::StreamExt::timeout(tar, PEER_READ_TIMEOUT).map(move |piece| {
-        let timed_out = |_| Err(RuntimeError::Refused("it went silent".into()));
+        let timed_out = |_| {
+            Err(RuntimeError::Refused(
+                "the transfer timed out because the node stopped sending data".into(),
+            ))
+        };
         piece.unwrap_or_else(timed_out).inspect_err(|error| {
             // The cell keeps the first error and ignores later errors.
             let _ = first_error.set(error.clone());

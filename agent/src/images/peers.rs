@@ -96,7 +96,7 @@ impl ClusterPeers {
         path: &str,
     ) -> anyhow::Result<http::Response<Incoming>> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let address = agent_address(node).context("it has no address")?;
+        let address = agent_address(node).context("the node has no internal IP address")?;
         send_to_agent(self.client_tls_config().await?, name, address, http::Request::get(path))
             .await
     }
@@ -128,17 +128,18 @@ impl Peers for ClusterPeers {
             let wanted = wanted.clone();
             async move {
                 let offer = async {
-                    anyhow::ensure!(candidate.ready, "it is not ready");
+                    anyhow::ensure!(candidate.ready, "the node is not ready");
                     let (name, pod) = wanted.as_ref();
                     request_image(self.client_tls_config().await?, &candidate, name, pod).await
                 };
                 match offer.await {
                     Ok(offer) => offer.map(Ok),
-                    Err(error) if error.is::<ImageAccessDenied>() => {
-                        Some(Err(format!("node {} does not give it: {error}", candidate.node)))
-                    }
+                    Err(error) if error.is::<ImageAccessDenied>() => Some(Err(format!(
+                        "node {} refuses to send the image: {error}",
+                        candidate.node
+                    ))),
                     Err(error) if candidate.lists_image => Some(Err(format!(
-                        "node {} has it and cannot be asked: {error:#}",
+                        "node {} has the image, but cannot be asked for it: {error:#}",
                         candidate.node
                     ))),
                     Err(error) => {
@@ -265,13 +266,18 @@ async fn request_image(
             if status == http::StatusCode::FORBIDDEN {
                 return Err(ImageAccessDenied(refusal.into_owned()).into());
             }
-            anyhow::bail!("it answered {status}: {refusal}");
+            anyhow::bail!("the node responded with {status}: {refusal}");
         }
     }
     let access = response.headers().get(ACCESS_HEADER).and_then(|value| value.to_str().ok());
-    let Ok(access) = access.context("it does not say who may use the image")?.parse();
+    let Ok(access) =
+        access.context("the node's response does not say which pods may use the image")?.parse();
     let body = response.into_body().into_data_stream().map(|piece| {
-        piece.map_err(|error| RuntimeError::Refused(format!("the other node broke off: {error}")))
+        piece.map_err(|error| {
+            RuntimeError::Refused(format!(
+                "the transfer from the other node was interrupted: {error}"
+            ))
+        })
     });
     Ok(Some(Offer { node: candidate.node.clone(), access, tar: Box::pin(body) }))
 }

@@ -132,8 +132,9 @@ impl PullRecords {
             Ok(images) => images,
             Err(error) => {
                 let message = format!(
-                    "local images are withheld because {} is unreadable ({error}); restore it, or \
-                     remove it to give all pods all local images, then restart the agent",
+                    "pods may not use local images, because {} is unreadable ({error}); restore \
+                     the file, or remove it to let all pods use all local images, then restart \
+                     the agent",
                     file.display()
                 );
                 tracing::error!("{message}");
@@ -302,7 +303,8 @@ impl PullRecords {
         let neighbours = match self.read_neighbour_records() {
             Ok(records) => records,
             Err(error) => {
-                tracing::error!(%error, "local images are withheld; restore or remove that file");
+                tracing::error!(%error, "pods may not use local images, because the pull records of another lab \
+                     node are unreadable; restore or remove the file");
                 return Access::of([]);
             }
         };
@@ -395,7 +397,7 @@ impl PullRecords {
             && let Some(file) = &self.file
         {
             let written = write_records_file(file, &self.to_saved_records(&images)).inspect_err(|error| {
-                tracing::warn!(%error, file = %file.display(), "the image pull records were not written");
+                tracing::warn!(%error, file = %file.display(), "cannot write the image pull records");
             });
             self.last_write_failed.store(written.is_err(), Ordering::Relaxed);
         }

@@ -68,8 +68,9 @@ async fn after_a_broken_transfer_the_next_node_is_tried() {
         (vec![("s", PeerBehaviour::SendAnother), ("n", PeerBehaviour::Send)], Ok("n")),
         (
             [&failing[..], &[("s", PeerBehaviour::SendAnother)]].concat(),
-            Err("manifest for a:1 not found; node x is not ready; from node y: cable cut; \
-                     from node z: it went silent; node s sent another image than a:1"),
+            Err("manifest for a:1 not found; node x is not ready; from node y: cable cut; from \
+                 node z: the transfer timed out because the node stopped sending data; node s \
+                 sent a different image than a:1"),
         ),
         (vec![], Err("manifest for a:1 not found")),
     ];

@@ -34,7 +34,7 @@ pub(crate) enum IdentityError {
     Pem(#[from] rustls_pki_types::pem::Error),
     Der(#[from] x509_parser::nom::Err<x509_parser::error::X509Error>),
     Key(#[from] rustls::Error),
-    #[error("not a certificate: {0}")]
+    #[error("the text is not a certificate in PEM format: {0}")]
     NoCertificate(rustls_pki_types::pem::Error),
 }
 

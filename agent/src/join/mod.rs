@@ -60,7 +60,8 @@ pub enum JoinError {
     Token(#[from] TokenError),
     /// The node has no valid stored identity, and no token was given.
     #[error(
-        "{0} holds no identity of this node that is still valid; give a token (skiff token create)"
+        "{0} holds no identity of this node that is still valid; give a token to join the \
+         cluster (`skiff token create`)"
     )]
     NoToken(PathBuf),
     /// The server's address is not an HTTPS URL with a host.
@@ -78,7 +79,7 @@ pub enum JoinError {
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The node's key and certificate cannot be read, stored or used.
-    #[error("identity in {}: {why}", path.display())]
+    #[error("cannot use the node's identity in {}: {why}", path.display())]
     Identity {
         /// The directory in which the identity is stored.
         path: PathBuf,
@@ -86,7 +87,7 @@ pub enum JoinError {
         why: String,
     },
     /// The API client cannot be created.
-    #[error("cannot build a client: {0}")]
+    #[error("cannot build a client for the API server: {0}")]
     Client(String),
 }
 
@@ -176,15 +177,16 @@ async fn obtain_identity_with_token(
         match request::obtain_certificate(&client, node_name, CertificatePurpose::Client).await {
             Ok(issued) => return Ok(Identity { ca_pem, ..Identity::from(issued) }),
             Err(RequestError::Denied(why)) if is_known && retries.next().is_some() => {
-                tracing::info!(why, "waiting for the node's name");
+                tracing::info!(why, "waiting for the node's name to become free");
                 tokio::time::sleep(REJOIN_PAUSE).await;
             }
             Err(error) if error.is_interrupted() && retries.next().is_some() => {
-                tracing::warn!(%error, "lost the master during the join, will try again");
+                tracing::warn!(%error, "lost the master during the join; the node will try again");
                 tokio::time::sleep(REJOIN_PAUSE).await;
             }
             Err(error) if error.is_unauthorized() => {
-                let old = if is_known { "the node's old one has expired, and " } else { "" };
+                let old =
+                    if is_known { "the node's old certificate has expired, and " } else { "" };
                 let why = format!(
                     "{old}the token has expired or was deleted (Unauthorized); give a new token \
                      (skiff token create)"
@@ -200,7 +202,7 @@ async fn obtain_identity_with_token(
 fn certificate_not_valid_warning() -> String {
     format!(
         "the node's certificate is not valid at {}; if that time is wrong, set the clock \
-         (`timedatectl set-ntp true`), else give a new token (`skiff token create`)",
+         (`timedatectl set-ntp true`), otherwise give a new token (`skiff token create`)",
         skiff_clock::now().strftime("%F %T UTC")
     )
 }

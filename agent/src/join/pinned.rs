@@ -41,12 +41,15 @@ pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<St
         let stream = TcpStream::connect((host, server.port_u16().unwrap_or(443))).await?;
         skiff_http::connect_tls(tls, name, stream).await
     };
-    let dialled =
-        tokio::time::timeout(TIMEOUT, dial).await.map_err(|_| untrusted("no answer in time"))?;
+    let dialled = tokio::time::timeout(TIMEOUT, dial)
+        .await
+        .map_err(|_| untrusted("no answer before the timeout"))?;
     let stream = dialled.map_err(|error| untrusted(&explain_handshake_error(&error, host)))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let authority = chain.iter().find(|certificate| token.pin_matches(certificate));
-    Ok(identity::der_to_pem(authority.ok_or_else(|| untrusted("it showed no authority"))?))
+    Ok(identity::der_to_pem(authority.ok_or_else(|| {
+        untrusted("the server did not present the CA certificate that the token refers to")
+    })?))
 }
 
 fn trust_pinned_ca(token: JoinToken) -> Trust {
@@ -57,19 +60,19 @@ fn trust_pinned_ca(token: JoinToken) -> Trust {
 fn explain_handshake_error(error: &std::io::Error, host: &str) -> String {
     match HandshakeFailure::of(error) {
         HandshakeFailure::Certificate(CertificateError::UnknownIssuer) => {
-            "it is not of the cluster that the token is for, and did not get the token; \
-             `skiff token create` on that master prints the right one"
+            "it is not of the cluster that the token is for, so the token was not sent; \
+             `skiff token create` on that master prints the right token"
                 .to_owned()
         }
         HandshakeFailure::Certificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         ) => format!(
-            "{WRONG_NAME} {host}; start that master with `--tls-san {host}`, or use \
-             an address of its own interfaces"
+            "{WRONG_NAME} {host}; start that master with `--tls-san {host}`, or connect to the \
+             address of one of its network interfaces"
         ),
         HandshakeFailure::OutOfDate => format!(
-            "its certificate is not valid at {}, the time of this machine; set the clocks of both \
-             (`timedatectl set-ntp true`)",
+            "its certificate is not valid at {}, the time of this machine; set the clocks of \
+             both machines (`timedatectl set-ntp true`)",
             Timestamp::now().strftime("%F %T UTC")
         ),
         _ => error.to_string(),

@@ -58,7 +58,7 @@ impl Renewal {
                     return JoinError::NoToken(self.dir);
                 }
                 Err(error) if self.identity.is_valid(now) => {
-                    tracing::warn!(%error, "cannot renew the node's certificate, will try again");
+                    tracing::warn!(%error, "cannot renew the node's certificate; the node will try again");
                 }
                 Err(error) => tracing::warn!(%error, "{}", super::certificate_not_valid_warning()),
             }
@@ -76,7 +76,8 @@ impl Renewal {
         let to_join_error = |error| JoinError::identity_error(&self.dir, error);
         let now = skiff_clock::now();
         if identity.has_expired(now) || (self.identity.is_valid(now) && !identity.is_valid(now)) {
-            let why = "the new certificate is not valid now; check the clocks of node and masters";
+            let why = "the new certificate is not valid now; check the clocks of this node and the \
+                 masters";
             return Err(JoinError::identity_error(&self.dir, why));
         }
         identity.save(&self.dir).map_err(to_join_error)?;

@@ -53,16 +53,16 @@ pub enum RequestError {
     #[error("the server refused the request for a certificate: {0}")]
     Refused(#[source] Box<kube::Error>),
     /// The CertificateSigningRequest was denied, or the server cannot sign it.
-    #[error("the certificate was not given: {0}")]
+    #[error("the certificate was not issued: {0}")]
     Denied(String),
     /// The CertificateSigningRequest with this name was not signed before the timeout.
-    #[error("request {0} was not signed in time; see kubectl get csr")]
+    #[error("the certificate request {0} was not signed in time; see `kubectl get csr`")]
     TimedOut(String),
     /// The watch that waits for the signed certificate failed.
     #[error("waiting for the certificate failed: {0}")]
     Wait(String),
     /// The private key or the signing request could not be generated.
-    #[error("cannot make a key and a request: {0}")]
+    #[error("cannot generate a private key and a certificate request: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
@@ -128,7 +128,7 @@ pub(super) async fn obtain_certificate(
         .await
         .map_err(|_| RequestError::TimedOut(name))?
         .map_err(|error| RequestError::Wait(error.to_string()))?;
-    let deleted = || RequestError::Denied("the request was deleted".to_owned());
+    let deleted = || RequestError::Denied("the CertificateSigningRequest was deleted".to_owned());
     let certificate_pem = decided.as_ref().and_then(signing_result).ok_or_else(deleted)??;
     Ok(IssuedCertificate { certificate_pem, key_pem: key.serialize_pem() })
 }

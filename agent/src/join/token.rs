@@ -16,10 +16,10 @@ pub struct JoinToken {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The token does not start with a known version prefix.
-    #[error("the token is of a version that this agent does not know")]
+    #[error("the token has a format version that this agent does not support")]
     Version,
     /// A part of the token is missing, is cut off or is too long.
-    #[error("the token is incomplete; copy all of what skiff token create printed")]
+    #[error("the token is incomplete; copy the whole token that `skiff token create` printed")]
     Shape,
 }
 

@@ -40,7 +40,7 @@ impl Layout {
             && !private_dir.exists()
             && let Err(why) = Self::standard().take_ownership(data_dir)
         {
-            tracing::warn!(%why, "/var/lib/kubelet is left alone; pods get {}", private_dir.display());
+            tracing::warn!(%why, "this node cannot use /var/lib/kubelet; its pods get {} instead", private_dir.display());
         }
         let layout = Self::of(data_dir);
         layout.make_directories()?;
@@ -101,11 +101,16 @@ impl Layout {
             fs::remove_file(self.owner_link())?;
         }
         if self.has_kubelet() || (owner.is_none() && !self.is_unused()) {
-            return Err(io::Error::other("it or /var/log/pods has files of a kubelet"));
+            return Err(io::Error::other(
+                "/var/lib/kubelet or /var/log/pods contains files of a kubelet",
+            ));
         }
         if let Some(other) = owner_with_pods {
             let other = skiff_advice::quote(other);
-            let why = format!("another Skiff has it until `skiff down --data-dir {other}`");
+            let why = format!(
+                "another Skiff node uses the directory until you run \
+                 `skiff down --data-dir {other}`"
+            );
             return Err(io::Error::other(why));
         }
         self.make_directories()?;

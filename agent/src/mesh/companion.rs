@@ -98,7 +98,9 @@ impl MeshCompanion {
             // This is tried again when the next warning Event is due. A running member is excluded
             // here, so that it keeps its rules and its condition.
             Err(error) if !has_begun || !mesh.hub.has_touched(uid(pod)) => {
-                return Some(Phase::Joining(format!("cannot open its network namespace: {error}")));
+                return Some(Phase::Joining(format!(
+                    "cannot open the pod's network namespace: {error}"
+                )));
             }
             Err(error) => {
                 tracing::warn!(%error, pid, "cannot open the sandbox's network namespace")

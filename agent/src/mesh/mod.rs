@@ -125,7 +125,7 @@ impl Mesh {
             // An API server that does not let nodes read Namespaces is too old to support the mesh.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => return Ok(()),
             Ok(Err(error)) => StepError::from(error),
-            Err(_) => "no answer from the API".into(),
+            Err(_) => "no answer from the API server".into(),
         };
         // Ignore the failure if the pod has run before or the label is cached. Pods must be able to
         // start again after Docker restarts, even while the masters are down.
@@ -156,7 +156,10 @@ impl Mesh {
         let source = self.directory.display();
         let mut listening_rx = self.listening_tx.subscribe();
         if timeout(RESPONSE_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
-            return Err(format!("the agent cannot listen in {source}; see its log").into());
+            return Err(format!(
+                "the agent cannot listen for the mesh proxy in {source}; see the agent's log"
+            )
+            .into());
         }
         Ok(Mount::without_propagation(&self.directory, DIRECTORY.into(), true))
     }
@@ -165,7 +168,9 @@ impl Mesh {
         let serving = loop {
             match self.hub.clone().listen(&self.directory) {
                 Ok(serving) => break serving,
-                Err(error) => warn!(%error, "cannot listen for the mesh, will be tried again"),
+                Err(error) => {
+                    warn!(%error, "cannot listen for the mesh proxy; the agent will try again")
+                }
             }
             sleep(RESPONSE_TIMEOUT).await;
         };

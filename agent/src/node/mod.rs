@@ -228,8 +228,8 @@ impl NodeAgent {
         while failures_rx.changed().await.is_ok() {
             let warning = failures_rx.borrow_and_update().as_ref().map(|cause| {
                 format!(
-                    "this node cannot enforce NetworkPolicies; `skiff check` on it names missing \
-                     kernel modules, such as nft_reject_inet: {cause}"
+                    "this node cannot enforce NetworkPolicies; run `skiff check` on the node to \
+                     find missing kernel modules, such as nft_reject_inet: {cause}"
                 )
             });
             if let Some(warning) = &warning {

@@ -120,7 +120,7 @@ impl<'a> Reconciler<'a> {
                     if !mem::replace(&mut self.is_api_down, true) {
                         warn!(
                             error = error.to_string(),
-                            "lease not renewed, will be tried until it is"
+                            "cannot renew the node's Lease; the agent will keep trying"
                         );
                     }
                     agent.measure_pressures(&self.facts);
@@ -166,7 +166,10 @@ impl<'a> Reconciler<'a> {
                     .take_if(|written| !condition::conditions_match(written, observed_conditions))
                     .is_some()
                 {
-                    info!("the API has another status of this node, writing ours again");
+                    info!(
+                        "the Node's conditions in the API differ from the agent's, so the \
+                         status is written again"
+                    );
                 }
                 return true;
             }
@@ -236,7 +239,10 @@ impl<'a> Reconciler<'a> {
                 self.written = Some(status);
             }
             Err(error) => {
-                warn!(error = error.to_string(), "node status not written, will be tried again");
+                warn!(
+                    error = error.to_string(),
+                    "cannot write the node's status; the agent will try again"
+                );
                 self.next_heartbeat =
                     self.next_heartbeat.min(after(Instant::now(), API_RETRY_DELAY));
             }
@@ -337,7 +343,7 @@ async fn call_with_timeout<T>(
 ) -> Result<T, StepError> {
     let period = config.lease_duration.checked_div(RENEWALS_PER_LEASE).unwrap_or_default();
     let response = tokio::time::timeout(MIN_REQUEST_TIMEOUT.max(period), call).await;
-    Ok(response.map_err(|_| "the API does not answer")??)
+    Ok(response.map_err(|_| "the API does not answer within the timeout")??)
 }
 
 /// Waits until the value in `receiver` changes. Waits forever if there is no receiver, or if its

@@ -65,8 +65,8 @@ impl NodeAgent {
                         && !self.config.data_dir.join(POD_CIDR_FILE).exists() =>
                 {
                     anyhow::bail!(
-                        "{}; leave them out of --node-labels, and set them afterwards with \
-                         `skiffctl label node {} KEY=VALUE`",
+                        "{}; leave these labels out of --node-labels, and set them afterwards \
+                         with `skiffctl label node {} KEY=VALUE`",
                         status.message,
                         self.config.node_name
                     );
@@ -76,9 +76,12 @@ impl NodeAgent {
                 Err(kube::Error::Api(status))
                     if is_admission_error(&status) && wait == RETRY_MAX =>
                 {
-                    warn!(error = status.message, "node not registered, will try again");
+                    warn!(
+                        error = status.message,
+                        "the API server refuses to register the node; the agent will try again"
+                    );
                 }
-                Err(error) => debug!(error = chain(&error), "node not registered yet"),
+                Err(error) => debug!(error = chain(&error), "cannot register the node yet"),
             }
             tokio::select! {
                 () = cancel.cancelled() => return Ok(None),
@@ -110,7 +113,11 @@ impl NodeAgent {
                 // Continue with the old labels. The update may fail because a webhook is down whose
                 // pod is waiting for this agent.
                 Err(kube::Error::Api(status)) if is_admission_error(&status) => {
-                    warn!(error = status.message, "the node keeps its labels until the next start");
+                    warn!(
+                        error = status.message,
+                        "cannot update the node's labels; the node keeps its labels until the \
+                         next start"
+                    );
                     Ok(known)
                 }
                 patched => patched,
@@ -131,7 +138,7 @@ impl NodeAgent {
             status: None,
         };
         let created = nodes.create(&PostParams::default(), &node).await?;
-        info!(node = name, "registered");
+        info!(node = name, "the node is registered");
         Ok(created)
     }
 
@@ -175,7 +182,7 @@ impl NodeAgent {
         let written = std::fs::create_dir_all(self.config.data_dir.join("agent"))
             .and_then(|()| skiff_files::ensure(&file, text.as_bytes(), Access::Public));
         if let Err(error) = written {
-            warn!(%error, file = %file.display(), "podCIDR not noted");
+            warn!(%error, file = %file.display(), "cannot save the node's podCIDR");
         }
     }
 

@@ -60,7 +60,8 @@ impl RuntimeFacts {
                     Err(RuntimeError::Unavailable(format!("no answer within {limit:?}")))
                 });
                 if let Err(error) = &images {
-                    tracing::warn!(%error, "the node's list of images is not updated; try `docker images`");
+                    tracing::warn!(%error, "cannot update the node's list of images; check whether `docker images` \
+                         works");
                 }
                 Ok((version, images.ok()))
             };

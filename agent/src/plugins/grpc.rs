@@ -52,9 +52,11 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
         let (client, _connection) = connect(socket).await?;
         let responses = client.call(method, request).await.map_err(to_status)?;
         let response = responses.single().await.map_err(to_status)?;
-        response.ok_or_else(|| Status::unavailable("the call ended without an answer"))
+        response.ok_or_else(|| Status::unavailable("the call ended without a response"))
     };
-    let timed_out = |_| Err(Status::deadline_exceeded(format!("no answer in {timeout:?}")));
+    let timed_out = |_| {
+        Err(Status::deadline_exceeded(format!("the plug-in did not respond within {timeout:?}")))
+    };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(timed_out)
 }
 
@@ -190,7 +192,7 @@ where
                 connections.spawn(serving.boxed());
             }
             Err(error) => {
-                warn!(%error, "connection of a plug-in not accepted");
+                warn!(%error, "cannot accept a connection from a plug-in");
                 tokio::time::sleep(ACCEPT_RETRY).await;
             }
         }
@@ -208,7 +210,7 @@ async fn serve_connection<F>(
         hyper::service::service_fn(move |request| route(request).map(Ok::<_, Infallible>));
     let server = http2::Builder::new(Executor(Work::Request));
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-        debug!(%error, "connection of a plug-in ended");
+        debug!(%error, "the connection to a plug-in closed with an error");
     }
 }
 

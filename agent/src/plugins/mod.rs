@@ -144,7 +144,7 @@ async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
         match register(&socket, handlers).await.map_err(String::from) {
             Ok(_registration) => return std::future::pending().await,
             Err(error) if error != logged => {
-                warn!(error, socket = %socket.display(), "plug-in not registered, will be tried again");
+                warn!(error, socket = %socket.display(), "cannot register the plug-in; the agent will try again");
                 logged = error;
             }
             Err(_) => {}

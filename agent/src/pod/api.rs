@@ -192,7 +192,9 @@ impl Lookup for VolumeSourceLookup<'_> {
             .create_subresource("token", account, &PostParams::default(), &request)
             .await
             .map_err(|error| format!("failed to fetch token: {}", chain(&error)))?;
-        let status = response.status.ok_or("failed to fetch token: the answer has none")?;
+        let status = response
+            .status
+            .ok_or("failed to fetch token: the API server's response contains no token")?;
 
         // If this node's clock is behind the master's clock, the token seems to last longer than
         // it really does. So the requested lifetime is the upper limit.

@@ -225,7 +225,7 @@ impl Context {
             Ok(Err(error)) => {
                 debug!(
                     error = chain(&error),
-                    "Node not read from the API, using cached labels and taints"
+                    "cannot read the Node from the API, using cached labels and taints"
                 );
                 None
             }

@@ -34,7 +34,12 @@ pub async fn run(
             _ => {
                 // The command's output may contain secrets, so it is only logged and never put into
                 // an Event.
-                tracing::warn!(container = container.name, code, output, "hook failed");
+                tracing::warn!(
+                    container = container.name,
+                    code,
+                    output,
+                    "the command of a lifecycle hook failed"
+                );
                 Err(format!("command '{}' exited with {code}", command.join(" ")))
             }
         };

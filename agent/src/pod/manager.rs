@@ -155,7 +155,7 @@ impl Manager {
                 changed = manifests_changed() => match (changed, &manifests) {
                     (Ok(()), Some(manifests)) => self.on_manifests_read(manifests.read()).await,
                     (Err(error), _) => {
-                        warn!(%error, "the directory of static pods is no longer watched");
+                        warn!(%error, "cannot watch the directory of static pods any longer");
                         break;
                     }
                     (Ok(()), None) => {}
@@ -175,9 +175,9 @@ impl Manager {
                     error_or_end => {
                         let reason = match error_or_end {
                             Some(Err(error)) => error.reason().to_owned(),
-                            _ => "the event stream ended".into(),
+                            _ => "the container runtime closed its event stream".into(),
                         };
-                        warn!(reason, "lost the container runtime, reconnecting");
+                        warn!(reason, "lost the connection to the container runtime, reconnecting");
                         self.workers.inboxes.lock().values().for_each(|inbox| inbox.runtime_lost());
                         self.runtime_tx.send_replace(Some(reason));
                         let Some(events) = self.connect_to_runtime().await else { break };
@@ -222,7 +222,7 @@ impl Manager {
                     return Some(events);
                 }
                 Err(error) => {
-                    warn!(%error, "container runtime does not answer, will be asked again");
+                    warn!(%error, "cannot connect to the container runtime, will retry");
                     self.runtime_tx.send_replace(Some(error.reason().to_owned()));
                 }
             }
@@ -427,7 +427,7 @@ impl Manager {
                 let ctx = self.ctx.clone();
                 let delete = async move {
                     if let Err(error) = api::delete_object(&ctx.client, &pod).await {
-                        warn!(error, name = pod.metadata.name, "mirror not deleted");
+                        warn!(error, name = pod.metadata.name, "cannot delete a mirror pod");
                     }
                     // This task is not a pod's worker, so it has no pod UID to return.
                     String::new()
@@ -517,7 +517,7 @@ impl Manager {
         let span = info_span!("pod", namespace = meta.namespace, name = meta.name);
         if !containers.is_empty() {
             span.in_scope(|| {
-                info!(containers = containers.len(), gone, "found containers of the pod")
+                info!(containers = containers.len(), gone, "found existing containers of the pod")
             });
         }
         let worker = Worker::new(self.ctx.clone(), inbox, pod, gone, containers, refusal);
@@ -590,7 +590,7 @@ impl Manager {
         let mut pod = vanished::reconstruct_pod(&self.ctx, &uid, containers);
         let namespace = &pod.metadata.namespace;
         let name = &pod.metadata.name;
-        info!(uid, namespace, name, "pod is not in the API, removing its remains");
+        info!(uid, namespace, name, "pod is not in the API, removing its containers and files");
         if is_restored && !is_static_uid(&uid) && containers.iter().any(Container::is_running) {
             pod = vanished::mark_as_terminating(&self.ctx, pod);
         }

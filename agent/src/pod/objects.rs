@@ -161,9 +161,9 @@ where
         let kind = K::kind(&()).to_lowercase();
         match result {
             Ok(Ok(newest)) => Ok(newest.clone().flatten()),
-            Ok(Err(_)) | Err(_) => {
-                Err(format!("failed to sync {kind} {namespace}/{name}: no answer from the API"))
-            }
+            Ok(Err(_)) | Err(_) => Err(format!(
+                "failed to sync {kind} {namespace}/{name}: the API server did not respond"
+            )),
         }
     }
 

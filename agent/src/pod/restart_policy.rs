@@ -115,7 +115,7 @@ fn rule_matches_exit_code(rule: &ContainerRestartRule, exit_code: i32) -> bool {
 }
 
 /// Whether an init container runs again when the pod gets a new sandbox. This is always true.
-#[deprecated(note = "every init container does")]
+#[deprecated(note = "always true, because every init container runs again in a new sandbox")]
 pub fn prepares_again(_pod: &Pod, _init: &Container) -> bool {
     true
 }

@@ -61,6 +61,9 @@ pub(super) fn save_revision(ctx: &Context, revision: u64) {
         None => Ok(()),
     };
     if let Err(error) = dir_created.and_then(|()| fs::write(file, revision.to_string())) {
-        tracing::debug!(%error, "the cluster's revision is not noted");
+        tracing::debug!(
+            %error,
+            "cannot save the cluster's revision, which is used to detect restores"
+        );
     }
 }

@@ -86,13 +86,21 @@ impl ManifestDir {
                 .and_then(|bytes| parse_manifest(&bytes, &file, &self.node_name));
             match parsed {
                 Ok(pod) if pods.values().any(|earlier| has_same_name(earlier, &pod)) => {
-                    warn!(file = %file.display(), "static pod ignored: an earlier file has its name");
+                    warn!(
+                        file = %file.display(),
+                        "static pod ignored, because an earlier file defines a pod with the same \
+                         name"
+                    );
                 }
                 Ok(pod) => {
                     pods.insert(uid(&pod).to_owned(), pod);
                 }
                 Err(error) => {
-                    warn!(file = %file.display(), error = error.to_string(), "invalid static pod manifest")
+                    warn!(
+                        file = %file.display(),
+                        error = error.to_string(),
+                        "static pod ignored, because its manifest is invalid or cannot be read"
+                    );
                 }
             }
         }
@@ -121,21 +129,34 @@ impl ManifestDir {
 fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepError> {
     let text = skiff_yaml::decode(bytes).map_err(StepError::other)?;
     let hash = manifest_hash(bytes, file, node);
-    let pod_of = |read: Result<Value, skiff_yaml::Error>| {
-        build_static_pod(read.map_err(StepError::other)?, node, &hash)
+    let to_pod = |manifest: Result<Value, skiff_yaml::Error>| {
+        build_static_pod(manifest.map_err(StepError::other)?, node, &hash)
     };
-    let read = skiff_yaml::read(&text).map_err(|error| mistakes::in_text(&text).unwrap_or(error));
-    pod_of(read).or_else(|error| {
-        // Released versions run such a pod, and an upgrade must not end it.
-        let Ok(pod) = pod_of(skiff_yaml::read_as_1_2(&text)) else {
-            return Err(match find_common_mistake(&text) {
-                Some(mistake) => format!("{error}; {mistake}").into(),
-                None => error,
-            });
-        };
-        warn!(file = %file.display(), error = error.to_string(), "static pod read as YAML 1.2; put text such as yes or 0440 in quotes");
-        Ok(pod)
-    })
+
+    // First read the YAML as Kubernetes does.
+    let manifest =
+        skiff_yaml::read(&text).map_err(|error| mistakes::in_text(&text).unwrap_or(error));
+    let error = match to_pod(manifest) {
+        Ok(pod) => return Ok(pod),
+        Err(error) => error,
+    };
+
+    // Released versions of Skiff run a manifest that is valid only as YAML 1.2. An upgrade must not
+    // stop such a pod.
+    if let Ok(pod) = to_pod(skiff_yaml::read_as_1_2(&text)) {
+        warn!(
+            file = %file.display(),
+            error = error.to_string(),
+            "the static pod's manifest is valid only when read as YAML 1.2; put text such as yes \
+             or 0440 in quotes"
+        );
+        return Ok(pod);
+    }
+
+    match find_common_mistake(&text) {
+        Some(mistake) => Err(format!("{error}; {mistake}").into()),
+        None => Err(error),
+    }
 }
 
 /// Looks for a common mistake in a manifest that is valid YAML but not a valid pod. The result
@@ -177,14 +198,15 @@ fn manifest_hash(bytes: &[u8], file: &Path, node: &str) -> String {
 /// the default values, and validates the result.
 fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepError> {
     if (pod["apiVersion"].as_str(), pod["kind"].as_str()) != (Some("v1"), Some("Pod")) {
-        return Err("it is not a Pod of v1".into());
+        return Err("the manifest must have `apiVersion: v1` and `kind: Pod`".into());
     }
-    let kind = catalogue::find("", "v1", "pods").ok_or("pods are unknown")?;
+    let kind = catalogue::find("", "v1", "pods")
+        .ok_or("the API catalogue does not contain the resource `pods`")?;
     let unknown_fields = kind.decode(&mut pod)?;
     if let Some(field) = unknown_fields.first() {
         return Err(format!("unknown field {field:?}").into());
     }
-    let name = pod["metadata"]["name"].as_str().ok_or("it has no name")?;
+    let name = pod["metadata"]["name"].as_str().ok_or("the manifest has no `metadata.name`")?;
     pod.put(&["metadata", "name"], json!(format!("{name}-{node}")));
     if pod["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
         pod.put(&["metadata", "namespace"], "default");
@@ -299,9 +321,12 @@ spec: {containers: [{name: a, image: 'img:1'}]}
     fn invalid_manifests_are_reported() {
         let cases = [
             ("{", "did not find"),
-            ("kind: Service\napiVersion: v1", "it is not a Pod of v1"),
+            (
+                "kind: Service\napiVersion: v1",
+                "the manifest must have `apiVersion: v1` and `kind: Pod`",
+            ),
             (&MANIFEST.replace("image", "imag"), "unknown field"),
-            (&MANIFEST.replace("{name: web}", "{}"), "it has no name"),
+            (&MANIFEST.replace("{name: web}", "{}"), "the manifest has no `metadata.name`"),
             (&MANIFEST.replace("name: a,", "name: A_,"), "spec.containers[0].name"),
             (
                 &MANIFEST.replace("kind: ", "kind:\u{a0}"),

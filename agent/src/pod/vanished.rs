@@ -43,7 +43,10 @@ fn write_stop_file(pod: &Pod, file: &Path) {
     let text = serde_json::json!(pod).to_string();
     let temp_file = file.with_extension("new");
     if let Err(error) = fs::write(&temp_file, text).and_then(|()| fs::rename(temp_file, file)) {
-        tracing::warn!(%error, "the pod's hooks and claims are not noted");
+        tracing::warn!(
+            %error,
+            "cannot save the pod's hooks and claims, which are needed to stop it after a restore"
+        );
     }
 }
 
@@ -98,12 +101,12 @@ pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
     ctx.pods.vanished_pods().iter().find_map(|old| {
         // If the vanished pod had no stop file, its claims are unknown. It may then be using any
         // claim of its namespace.
-        let has_unknown_claims =
-            spec(old).containers.is_empty() && volume::has_driver_records(&ctx.config.pod_dir(uid(old)));
+        let has_unknown_claims = spec(old).containers.is_empty()
+            && volume::has_driver_records(&ctx.config.pod_dir(uid(old)));
         let conflict = find_conflict(pod, old, has_unknown_claims)?;
         Some(format!(
-            "pod {}/{} is gone from the API, as after a restore, and still has {conflict}; this pod \
-             starts when that one has stopped, within {} s",
+            "pod {}/{} has disappeared from the API, for example in a restore, but still has \
+             {conflict}; this pod will start when the old pod has stopped, within {} s",
             namespace(old),
             name(old),
             spec_grace(old).as_secs()

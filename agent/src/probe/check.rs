@@ -25,7 +25,7 @@ use crate::runtime::Runtime;
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The error for a TCP or gRPC probe whose destination cannot be determined.
-const NO_ADDRESS: &str = "the pod has no such port or no address";
+const NO_ADDRESS: &str = "the container has no such port, or the pod has no IP address";
 
 /// The result of one run of a probe. The strings appear in Events.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,7 +165,7 @@ impl PreparedProbe {
             Ok(Err(error)) => return Outcome::Unknown(error.to_string()),
             Err(_) => {
                 let message =
-                    format!("the container runtime does not answer within {RUNTIME_TIMEOUT:?}");
+                    format!("the container runtime did not respond within {RUNTIME_TIMEOUT:?}");
                 return Outcome::Unknown(message);
             }
         };
@@ -240,8 +240,13 @@ const KILL_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 async fn kill_timed_out_command(runtime: &dyn Runtime, session: &str) {
     match timeout(KILL_COMMAND_TIMEOUT, runtime.end_exec(session)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, session, "cannot end the command of a probe"),
-        Err(_) => tracing::debug!(session, "cannot end the command of a probe"),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, session, "cannot kill a probe's timed-out command")
+        }
+        Err(_) => tracing::debug!(
+            session,
+            "the container runtime did not kill the command of a probe in time"
+        ),
     }
 }
 
@@ -302,7 +307,8 @@ mod tests {
         let outcome = PreparedProbe::new(&probe, &probe_target(&id, None)).run(&runtime).await;
         assert!(
             started_at.elapsed() >= Duration::from_millis(3900),
-            "the command has its full second"
+            "the time that the runtime needs to start the command does not count towards the \
+             time-out"
         );
         assert!(matches!(outcome, Outcome::Failure(_)), "{outcome:?}");
         let calls = runtime.calls();
@@ -310,7 +316,10 @@ mod tests {
 
         runtime.slow_creates(2 * RUNTIME_TIMEOUT);
         let outcome = PreparedProbe::new(&probe, &probe_target(&id, None)).run(&runtime).await;
-        assert!(matches!(outcome, Outcome::Unknown(_)), "a silent runtime: {outcome:?}");
+        assert!(
+            matches!(outcome, Outcome::Unknown(_)),
+            "a runtime that does not respond must give an unknown outcome: {outcome:?}"
+        );
     }
 
     #[tokio::test]

@@ -144,7 +144,7 @@ impl Request {
     ) -> Result<Self, String> {
         let to = match get.host.as_deref().filter(|host| !host.is_empty()) {
             Some(host) => host.to_owned(),
-            None => host.ok_or("the pod has no address")?.to_string(),
+            None => host.ok_or("the pod has no IP address")?.to_string(),
         };
         let port = port_number(&get.port, container).ok_or("the container has no such port")?;
         let (_, path) = split_url(get.path.as_deref().unwrap_or_default());

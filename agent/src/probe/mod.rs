@@ -617,7 +617,7 @@ mod tests {
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!(health.kill_request, None);
-        assert!(health_rx.try_recv().is_err(), "nothing else is found out");
+        assert!(health_rx.try_recv().is_err(), "no further change of health is reported");
         cancel.cancel();
         task.await.unwrap();
     }
@@ -672,14 +672,14 @@ mod tests {
         assert_eq!(
             (probe_count(), report_count.load(Ordering::Relaxed)),
             (10, 1),
-            "it became ready"
+            "the container became ready"
         );
         runtime.set_exec_code("ask", 1);
         tokio::time::sleep(Duration::from_secs(50)).await;
         assert_eq!(
             (probe_count(), report_count.load(Ordering::Relaxed)),
             (15, 2),
-            "it is no longer ready"
+            "the container is no longer ready"
         );
         cancel.cancel();
         task.await.unwrap();

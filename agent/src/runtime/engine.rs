@@ -58,10 +58,13 @@ pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
     if super::daemon::process(socket).is_none() {
         engine.warning = Some(Unfit {
             message: format!(
-                "{} leads to a Docker outside this container, whose pods cannot be connected",
+                "{} leads to a Docker outside this container, so Skiff cannot connect the pods \
+                 to the network",
                 socket.display()
             ),
-            cure: "use Skiff's own image, which has a Docker inside: `docker compose up` in a checkout".into(),
+            cure: "use Skiff's own image, which contains Docker: run `docker compose up` in a \
+                 checkout of Skiff's repository"
+                .into(),
         });
     }
     Ok(engine)
@@ -97,7 +100,8 @@ fn check_engine_suitability(
     let release = version["Version"].as_str().unwrap_or("unknown").to_owned();
     let is_snap = starts_with(&info["DockerRootDir"], "/var/snap/")
         || starts_with(&info["OperatingSystem"], "Ubuntu Core");
-    let replace_snap = "replace it: `snap remove docker`, which also removes its images and volumes, and `apt-get install docker.io`";
+    let replace_snap = "replace the snap: run `snap remove docker`, which also removes its images and volumes, \
+         and then `apt-get install docker.io`";
     if items(&version["Components"]).iter().any(|part| starts_with(&part["Name"], "Podman")) {
         Err(unfit(
             "Podman, which reports and removes containers differently from Docker",
@@ -110,23 +114,27 @@ fn check_engine_suitability(
         ))
     } else if has_option("name=rootless") {
         Err(unfit(
-            "a rootless Docker, which may not read the pods' files",
-            "start the system's Docker (`systemctl start docker`) and give --docker-socket its socket",
+            "a rootless Docker, which is not allowed to read the pods' files",
+            "start the system's Docker (`systemctl start docker`) and pass its socket to \
+             --docker-socket",
         ))
     } else if is_snap && !DIRS_VISIBLE_TO_SNAP.iter().any(|shared| data_dir.starts_with(shared)) {
         let what =
             format!("Docker's snap, which cannot see the pods' files in {}", data_dir.display());
         Err(unfit(&what, &format!("use a directory below /root, or {replace_snap}")))
     } else if choose_api_version(version) < ApiVersion::OLDEST {
-        Err(unfit(&format!("Docker {release}, which is too old"), "install 20.10 or newer"))
+        Err(unfit(&format!("Docker {release}, which is too old"), "install Docker 20.10 or newer"))
     } else if is_snap {
-        let what = "Docker's snap, which sees few hostPath volumes and starts no container with `allowPrivilegeEscalation: false`";
-        let warning = Some(unfit(what, &format!("for those, {replace_snap}")));
+        let what = "Docker's snap, which cannot see most hostPath volumes and cannot start containers \
+             with `allowPrivilegeEscalation: false`";
+        let warning = Some(unfit(what, &format!("to run such pods, {replace_snap}")));
         Ok(Engine { version: release, info, warning })
     } else {
         let warning = has_option("name=userns").then(|| unfit(
-            "a Docker with userns-remap, which runs no privileged pods and none in the host's namespaces",
-            "for those, remove userns-remap from /etc/docker/daemon.json and restart Docker",
+            "a Docker with userns-remap, which cannot run privileged pods or pods in the host's \
+             namespaces",
+            "to run such pods, remove userns-remap from /etc/docker/daemon.json and restart \
+             Docker",
         ));
         Ok(Engine { version: release, info, warning })
     }
@@ -140,9 +148,11 @@ fn explain_request_error(socket: &Path, error: &io::Error) -> Unfit {
         }
         ErrorKind::PermissionDenied => "run this command with sudo",
         ErrorKind::WouldBlock | ErrorKind::TimedOut => {
-            cause =
-                format!("it is busy or hangs, and was silent for {} s", RESPONSE_TIMEOUT.as_secs());
-            "try again, and if it stays silent, read `journalctl -u docker`"
+            cause = format!(
+                "Docker is busy or hangs, and sent nothing for {} s",
+                RESPONSE_TIMEOUT.as_secs()
+            );
+            "try again, and if Docker still does not respond, read `journalctl -u docker`"
         }
         _ => "check that this is Docker's socket, and read `journalctl -u docker`",
     };
@@ -160,7 +170,9 @@ fn get_json(socket: &Path, path: &str) -> io::Result<Value> {
     let status = response.lines().next().unwrap_or_default();
     let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body.trim());
     let parsed = serde_json::from_str(body).ok().filter(|_| status.contains(" 200"));
-    parsed.ok_or_else(|| io::Error::other(format!("{path} gives {status:?} {body:.200}")))
+    parsed.ok_or_else(|| {
+        io::Error::other(format!("unexpected response to {path}: {status:?} {body:.200}"))
+    })
 }
 
 #[cfg(test)]

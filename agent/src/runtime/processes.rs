@@ -48,7 +48,9 @@ pub(super) fn kill_first_process_and_wait(pid: i32, container: &str) -> io::Resu
     pidfd_send_signal(&process, process::Signal::KILL)?;
     let mut poll_fds = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
     match poll(&mut poll_fds, PollTimeout::from(EXIT_TIMEOUT_MILLIS))? {
-        0 => Err(io::Error::new(io::ErrorKind::TimedOut, "it is slow to go")),
+        0 => {
+            Err(io::Error::new(io::ErrorKind::TimedOut, "the killed process did not exit in time"))
+        }
         _ => Ok(()),
     }
 }

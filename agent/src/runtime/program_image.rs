@@ -67,7 +67,7 @@ pub async fn ensure(runtime: &dyn Runtime) -> Result<Image> {
     if let Err(error) =
         remove_unused_matching(runtime, |old| old.starts_with(REPOSITORY) && old != name).await
     {
-        tracing::warn!(%error, "an old image of the gateway stays");
+        tracing::warn!(%error, "cannot remove an old gateway image");
     }
     let config = json!({"Entrypoint": ["/skiff"], "Env": [content.library_path_variable()]});
     build_and_load_images(runtime, content, vec![(vec![name.clone()], config)]).await?;
@@ -119,7 +119,7 @@ impl Family {
             self.includes_image(name) && name.contains("-build-") && !name.ends_with(&*BUILD_ID)
         };
         if let Err(error) = remove_unused_matching(runtime, is_old).await {
-            tracing::warn!(%error, self.repository, "an old image stays");
+            tracing::warn!(%error, self.repository, "cannot remove an old image");
         }
         Ok(())
     }
@@ -170,7 +170,7 @@ async fn build_and_load_images(
 }
 
 fn image_build_error(error: io::Error) -> RuntimeError {
-    RuntimeError::Refused(format!("cannot make an image of the running program: {error}"))
+    RuntimeError::Refused(format!("cannot build an image from the running Skiff binary: {error}"))
 }
 
 /// The files that go into the image. They are read twice, first to hash them and then to send them.

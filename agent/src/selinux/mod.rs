@@ -73,7 +73,8 @@ pub fn can_label(dir: &Path) -> io::Result<()> {
     let dir = &dir.canonicalize()?;
     if is_in_system_tree(dir) && !has_container_file_type(dir) {
         return Err(io::Error::other(format!(
-            "files below {} keep their SELinux labels; choose a --data-dir below /var/lib",
+            "files below {} keep their SELinux labels, because they are system files; choose a \
+             --data-dir below /var/lib",
             dir.display()
         )));
     }
@@ -85,7 +86,8 @@ pub fn can_label(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(format!(
-        "the file system of {} takes no SELinux labels; choose a --data-dir on ext4, XFS or Btrfs",
+        "the file system of {} does not support SELinux labels; choose a --data-dir on ext4, \
+         XFS or Btrfs",
         dir.display()
     )))
 }
@@ -116,7 +118,7 @@ pub(crate) fn relabel(root: &Path, level: &str) {
     };
     if let Err(error) = for_each_file(root, set_label) {
         let path = root.display();
-        tracing::warn!(%error, %path, label, "SELinux label not set; the pod may be denied access");
+        tracing::warn!(%error, %path, label, "cannot set the SELinux label; the pod may be denied access");
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn load_or_request_certificate(
 ) -> anyhow::Result<Option<Identity>> {
     let dir = serving_certificate_dir(settings);
     let stored = Identity::load(&dir, &settings.node_name)
-        .with_context(|| format!("serving certificate in {}", dir.display()))?;
+        .with_context(|| format!("cannot load the serving certificate in {}", dir.display()))?;
     let now = skiff_clock::now();
     // Ignore a stored certificate that was issued by another CA, or that is not valid now.
     let stored = stored.filter(|stored| stored.ca_pem == settings.ca_pem && stored.is_valid(now));
@@ -56,7 +56,10 @@ pub(super) async fn load_or_request_certificate(
         match request_and_save_certificate(settings, &[], signer).await {
             Ok(identity) => return Ok(Some(identity)),
             Err(error) => {
-                tracing::warn!(error = format!("{error:#}"), "no serving certificate yet")
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "cannot obtain a serving certificate yet, will try again"
+                )
             }
         }
         tokio::select! {
@@ -99,10 +102,14 @@ pub(super) async fn keep_certificate_renewed(
             if let RequestError::Denied(why) = error {
                 // This is normal on a machine that also runs `skiff server`, because the API never
                 // issues a certificate for a master's address.
-                tracing::debug!(why, "the serving certificate gets no addresses");
+                tracing::debug!(
+                    why,
+                    "the request to add the node's addresses to the serving certificate was \
+                     denied"
+                );
                 address_retry = None;
             } else {
-                tracing::warn!(%error, "the serving certificate lacks addresses, will ask again");
+                tracing::warn!(%error, "cannot add the node's addresses to the serving certificate, will try again");
             }
             if early_renewal.is_some() {
                 continue;
@@ -155,7 +162,8 @@ async fn request_and_save_certificate(
     if let Err(error) = identity.save(&serving_certificate_dir(settings)) {
         tracing::warn!(
             error = error.to_string(),
-            "serving certificate not saved; the next start requests another"
+            "cannot save the serving certificate; the agent will request a new certificate at \
+             its next start"
         );
     }
     Ok(identity)

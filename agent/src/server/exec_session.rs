@@ -79,7 +79,7 @@ pub(super) async fn copy_session_streams(
     // The client has disconnected. Kill its command, because the command might otherwise run
     // forever.
     if is_exec && let Err(error) = runtime.end_exec(&id).await {
-        tracing::debug!(%error, "cannot end a command after its client disconnected");
+        tracing::debug!(%error, "cannot kill a command after its client disconnected");
     }
     None
 }
@@ -101,7 +101,7 @@ async fn forward_client_input(
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "the process has ended or closed its input");
+            tracing::debug!(%error, "cannot forward input, because the process has exited or closed its input");
         }
     }
     // This fails if the input is already closed, which is harmless.
@@ -169,7 +169,7 @@ async fn poll_exit_status(runtime: &dyn Runtime, session: &str) -> Value {
             Err(error) => return internal_error_status(&error.to_string()),
         }
     }
-    internal_error_status("the command closed its output and runs on")
+    internal_error_status("the command closed its output but is still running")
 }
 
 fn success_status() -> Value {

@@ -40,7 +40,7 @@ pub(super) async fn run_spdy_transport<T>(
         copy_stream_data(accepted_rx, wanted, incoming, outgoing),
     );
     if let Err(error) = served {
-        tracing::debug!(%error, "SPDY connection ended");
+        tracing::debug!(%error, "a SPDY connection closed with an error");
     }
 }
 
@@ -56,7 +56,7 @@ async fn copy_stream_data(
         tokio::time::timeout(STREAM_OPEN_TIMEOUT, accept_requested_streams(&mut accepted, wanted))
             .await;
     let Ok(Some(mut streams)) = opened else {
-        return tracing::debug!("the client did not open the streams that it asked for");
+        return tracing::debug!("the client did not open the streams that it requested");
     };
     let stdin = streams.remove("stdin");
     let resize = streams.remove("resize");

@@ -33,7 +33,7 @@ impl Named {
     /// name is invalid.
     fn normalized_name(&self) -> Result<String, BackendError> {
         normalized(&self.name).ok_or_else(|| {
-            BackendError::BadState(format!("{:?} is not the name of an image", self.name))
+            BackendError::BadState(format!("{:?} is not a valid image name", self.name))
         })
     }
 }
@@ -66,7 +66,7 @@ pub(super) async fn export_image(
     let access_header = headers.get(ACCESS_HEADER).and_then(|value| value.to_str().ok());
     let Ok(pod_access) = access_header.unwrap_or_default().parse::<Access>();
     if !access.permits(&pod_access) {
-        let message = "it came with an image pull secret that this pod does not bring";
+        let message = "the image was pulled with an image pull secret that this pod does not have";
         return Err(BackendError::Forbidden(message.into()));
     }
     let tar = images.save(&name).await?;
@@ -84,7 +84,9 @@ pub(super) async fn export_image(
 pub(super) async fn load_images(State(node): State<SharedBackend>, body: Body) -> Response {
     let loading = async move {
         let pieces = body.into_data_stream().map(|piece| {
-            piece.map_err(|error| RuntimeError::Refused(format!("the image broke off: {error}")))
+            piece.map_err(|error| {
+                RuntimeError::Refused(format!("the upload of the image was interrupted: {error}"))
+            })
         });
         let outcome = match node.images().load(Box::pin(pieces)).await {
             Ok(loaded) => json!({ "loaded": loaded }),

@@ -64,7 +64,10 @@ impl VolumeRequestVerifier {
             }
             None => false,
         };
-        self.require_confirmation(is_wanted, &format!("{bytes} bytes for volume {name}"))?;
+        self.require_confirmation(
+            is_wanted,
+            &format!("a size of {bytes} bytes for volume {name}"),
+        )?;
         Ok(volume)
     }
 
@@ -140,8 +143,8 @@ impl VolumeRequestVerifier {
             return Ok(());
         }
         let message = format!(
-            "the master that node {} follows does not confirm {request}; make the change through \
-             the claim in that cluster",
+            "the master of node {} does not confirm {request}; make the change through the \
+             PersistentVolumeClaim in that master's cluster",
             self.node
         );
         Err(io::Error::new(ErrorKind::PermissionDenied, message))

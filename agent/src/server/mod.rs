@@ -180,7 +180,8 @@ async fn serve_routes(
             },
         };
         let Some(slot) = anonymous.try_add_connection(address.ip().to_canonical()) else {
-            tracing::debug!(%address, "too many connections without a certificate");
+            tracing::debug!(%address, "rejected a connection, because its address has too many connections without a \
+                 client certificate");
             continue;
         };
         let acceptor = acceptor.clone();
@@ -206,7 +207,7 @@ async fn serve_tls_connection(
 ) {
     // Turn off Nagle's algorithm, so that the small messages of a terminal are sent without delay.
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "the client left at once");
+        tracing::debug!(%error, "the client disconnected before the TLS handshake");
         return;
     }
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
@@ -231,7 +232,7 @@ async fn serve_tls_connection(
         .with_upgrades()
         .await;
     if let Err(error) = served {
-        tracing::debug!(%error, "connection ended");
+        tracing::debug!(%error, "a client connection closed with an error");
     }
 }
 
@@ -343,12 +344,15 @@ async fn require_api_server_or_token(
     match token_access::authorize_token(&reviewer, token, subresource).await {
         Ok(Verdict::Allowed) => next.run(request).await,
         Ok(Verdict::Forbidden) => {
-            let message = format!("Forbidden: it takes the verb get on nodes/{subresource}");
+            let message = format!(
+                "Forbidden: the token's user needs permission for the verb get on \
+                 nodes/{subresource}"
+            );
             (StatusCode::FORBIDDEN, message).into_response()
         }
         Ok(Verdict::Unknown) => (StatusCode::UNAUTHORIZED, "Unauthorized").into_response(),
         Err(error) => {
-            let message = format!("the API server cannot be asked about the token: {error}");
+            let message = format!("cannot check the token with the API server: {error}");
             (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
     }

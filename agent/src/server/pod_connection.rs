@@ -55,7 +55,7 @@ pub(super) async fn serve_pod_connection(
             Ok::<(), std::io::Error>(())
         };
         if let Err(error) = tunnel.await {
-            tracing::debug!(%error, "no connection to a pod");
+            tracing::debug!(%error, "cannot set up the tunnel to a pod");
         }
     });
     let headers = [

@@ -99,15 +99,16 @@ async fn listening_sockets_of_pod(
     };
     let handler = sandbox.label(labels::HANDLER);
     if labels::has_own_network_stack(handler) {
-        return Err(format!("the runtime {handler} hides its sockets from the node").into());
+        return Err(format!("the runtime {handler} hides the pod's sockets from the node").into());
     }
     let read = blocking::spawn_catching_panics(Work::Request, "a pod's sockets", move || {
         sockets::read_listening_sockets(pid)
     })
     .await;
     let read = read.map_err(StepError::other)?;
-    let mut sockets =
-        read.map_err(|error| StepError::during("the node cannot list its sockets".into(), error))?;
+    let mut sockets = read.map_err(|error| {
+        StepError::during("the node cannot list the pod's sockets".into(), error)
+    })?;
     sockets.of_node = pod["spec"]["hostNetwork"] == true;
     if conditions::find(conditions::of(&pod["status"]), mesh::CONDITION).is_some() {
         // Leave out the sockets that the mesh proxy opens inside a member pod. They use the mesh's

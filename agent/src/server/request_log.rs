@@ -8,6 +8,6 @@ pub(super) async fn log_request(request: Request, next: Next) -> Response {
     // Log only the path, because the query may contain a command with confidential arguments.
     let span = tracing::info_span!("request", request_id = id, path = request.uri().path());
     let response = next.run(request).instrument(span.clone()).await;
-    span.in_scope(|| tracing::debug!(code = response.status().as_u16(), "request answered"));
+    span.in_scope(|| tracing::debug!(code = response.status().as_u16(), "responded to a request"));
     response
 }

@@ -66,6 +66,7 @@ fn forbidden_response(error: std::io::Error) -> ErrorResponse {
 /// Decodes the JSON body into `T`. The extractor `Json<T>` is not used, because it would compile a
 /// second parser for `T` and for every type within `T`.
 fn decode_body<T: DeserializeOwned>(body: &Value) -> Result<T, ErrorResponse> {
-    skiff_codec::decode(body)
-        .map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, format!("invalid body: {error}")))
+    skiff_codec::decode(body).map_err(|error| {
+        (StatusCode::UNPROCESSABLE_ENTITY, format!("invalid request body: {error}"))
+    })
 }

@@ -91,7 +91,9 @@ fn parse_socket_table(table: impl BufRead, wanted_state: u8) -> io::Result<BTree
             break;
         }
         if sockets.len() > MAX_SOCKETS {
-            return Err(io::Error::other(format!("there are more than {MAX_SOCKETS}")));
+            return Err(io::Error::other(format!(
+                "there are more than {MAX_SOCKETS} listening sockets"
+            )));
         }
     }
     Ok(sockets)
@@ -144,7 +146,9 @@ impl TcpListeners {
                 // is zero on success.
                 return match message.payload() {
                     [0, 0, 0, 0, ..] => Ok(ControlFlow::Break(())),
-                    _ => Err(io::Error::other("sock_diag does not list TCP sockets")),
+                    _ => Err(io::Error::other(
+                        "the kernel's sock_diag interface cannot list TCP sockets",
+                    )),
                 };
             };
             // The address family is at byte offset 0, the port at offset 4, and the IP address at
@@ -162,7 +166,9 @@ impl TcpListeners {
                 self.ipv6_only.insert(port);
             }
             if self.tcp.len() > 2 * MAX_SOCKETS {
-                return Err(io::Error::other("there are too many for both families' tables"));
+                return Err(io::Error::other(
+                    "there are too many listening TCP sockets for IPv4 and IPv6 together",
+                ));
             }
             datagram = datagram.get(message.length() as usize..).unwrap_or_default();
         }

@@ -37,8 +37,8 @@ async fn log_response_or_error(dir: &FilePath, path: &str) -> Response {
                 io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => StatusCode::NOT_FOUND,
                 _ => StatusCode::FORBIDDEN,
             };
-            tracing::debug!(%error, path, "log not served");
-            (status, format!("{path:?} is no file or directory below {}", dir.display()))
+            tracing::debug!(%error, path, "cannot serve a system log");
+            (status, format!("{path:?} is not a file or directory below {}", dir.display()))
                 .into_response()
         }
     }

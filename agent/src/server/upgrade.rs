@@ -36,7 +36,7 @@ pub(super) enum InvalidQuery {
     NoStreams,
     #[error("query parameter \"ports\" is required")]
     NoPorts,
-    #[error("{0:?} is not a port")]
+    #[error("{0:?} is not a valid port number")]
     NotAPort(String),
     #[error("at most {0} ports can be forwarded at once")]
     TooManyPorts(usize),
@@ -78,7 +78,12 @@ fn negotiate_websocket(
             format_subprotocol_list(web)
         )));
     };
-    let invalid = || bad_request("a WebSocket needs a GET with Sec-WebSocket-Key and version 13");
+    let invalid = || {
+        bad_request(
+            "a WebSocket upgrade needs a GET request with the header Sec-WebSocket-Key and \
+             WebSocket version 13",
+        )
+    };
     Ok(RequestedUpgrade::WebSocket(Upgrade::requested(parts).ok_or_else(invalid)?, protocol))
 }
 
@@ -119,7 +124,9 @@ impl RequestedUpgrade {
                 spawn_connection("a stream to a container", async move {
                     match upgrade.await {
                         Ok(upgraded) => spdy(TokioIo::new(upgraded)).await,
-                        Err(error) => tracing::debug!(%error, "upgrade failed"),
+                        Err(error) => {
+                            tracing::debug!(%error, "cannot upgrade the connection to SPDY")
+                        }
                     }
                 });
                 let headers = [

@@ -105,7 +105,8 @@ impl Shutdown {
                 }
                 Err(error) => warn!(
                     error = format!("{error:#}"),
-                    "shutdowns of this machine cannot be awaited, its pods will end without grace"
+                    "cannot watch for shutdowns of this machine, so its pods will be stopped \
+                     without their grace periods"
                 ),
                 Ok(()) => {}
             }
@@ -146,7 +147,10 @@ impl Shutdown {
             } else {
                 if lock.is_none() {
                     lock = Some(logind.delay_shutdowns().await?);
-                    info!(seconds = periods.total().as_secs(), "shutdowns wait for pods");
+                    info!(
+                        seconds = periods.total().as_secs(),
+                        "a shutdown of the machine will wait for the pods to stop"
+                    );
                 }
                 wait_for_state_change(&mut notices, begun).await?;
             }
@@ -196,7 +200,11 @@ impl Shutdown {
         for (number, group) in groups.iter().enumerate() {
             let until = Some(later(skiff_clock::now(), signed(group.grace)));
             let uids: Vec<_> = group.pods.iter().map(|pod| uid(pod)).collect();
-            info!(pods = uids.len(), seconds = group.grace.as_secs(), "ending pods");
+            info!(
+                pods = uids.len(),
+                seconds = group.grace.as_secs(),
+                "stopping a group of pods, because the machine is shutting down"
+            );
             for uid in &uids {
                 self.workers.disrupt(uid, Disruption::Shutdown { until });
             }
@@ -207,7 +215,7 @@ impl Shutdown {
                 (group.grace, &uids)
             };
             if timeout(time_limit, self.workers.all_over(awaited)).await.is_err() {
-                warn!("some pods did not end in their time");
+                warn!("some pods did not stop within their grace period");
             }
             disrupted.extend(uids);
         }
@@ -224,7 +232,7 @@ impl Shutdown {
 /// starts or is cancelled.
 async fn wait_for_state_change(notices: &mut Notices, begun: bool) -> anyhow::Result<()> {
     loop {
-        if notices.next().await.context("the system bus is gone")?? != begun {
+        if notices.next().await.context("the connection to the system bus is gone")?? != begun {
             return Ok(());
         }
     }

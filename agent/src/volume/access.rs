@@ -34,19 +34,30 @@ impl DriverVolumeAccess {
             let is_device =
                 container.volume_devices.iter().flatten().any(|device| device.name == *name);
             if is_mounted && ready.is_block {
-                return Err(format!("volume {name} has volumeMode Block; use volumeDevices").into());
+                return Err(format!(
+                    "volume {name} has volumeMode Block; use volumeDevices instead of \
+                     volumeMounts"
+                )
+                .into());
             }
             if is_device && !ready.is_block {
-                return Err(
-                    format!("volume {name} has volumeMode Filesystem; use volumeMounts").into()
-                );
+                return Err(format!(
+                    "volume {name} has volumeMode Filesystem; use volumeMounts instead of \
+                     volumeDevices"
+                )
+                .into());
             }
             if (is_mounted || is_device) && !ready.is_intact().await {
-                return Err(format!("volume {name} has lost its mount, and is set up again").into());
+                return Err(format!(
+                    "volume {name} has lost its mount, so Skiff sets the volume up again"
+                )
+                .into());
             }
             if is_mounted && ready.is_mount {
                 let checked = hanging::check_mount_responds(&ready.path).await;
-                checked.map_err(|error| format!("volume {name}: {error}; check its server"))?;
+                checked.map_err(|error| {
+                    format!("cannot access volume {name}: {error}; check the volume's server")
+                })?;
             }
         }
         Ok(all)

@@ -41,7 +41,7 @@ pub(super) async fn keep_claims_file_updated(
     let mut requested_volumes = BTreeSet::new();
     loop {
         if let Err(error) = ensure_claims_file(&api, data_dir, &mut requested_volumes).await {
-            tracing::warn!(%error, "claims of the volumes not noted");
+            tracing::warn!(%error, "cannot record which claims belong to the volumes on this node");
         }
         changed.notified().await;
     }

@@ -215,7 +215,8 @@ impl Drivers {
 
     async fn tear_down_volume(&self, record: &Record, pod_dir: &Path) -> Result<(), StepError> {
         let driver = self.find_driver(|driver| driver.plugin_name() == record.plugin);
-        let driver = driver.ok_or_else(|| format!("this agent has no driver {}", record.plugin))?;
+        let driver = driver
+            .ok_or_else(|| format!("this agent has no volume driver named {}", record.plugin))?;
         let place = record.volume_location(pod_dir);
         record_storage_call("volume_unmount", driver.plugin_name(), driver.tear_down(&place))
             .await?;
@@ -286,16 +287,22 @@ fn plan_record(
     };
     if records.iter().any(collides) {
         let name = directory_name(&new_record);
-        return Err(
-            format!("{name} names a PersistentVolume and an inline volume; rename that").into()
-        );
+        return Err(format!(
+            "the pod has both a PersistentVolume and an inline volume named {name}; rename \
+             the inline volume"
+        )
+        .into());
     }
     match records.iter().find(|known| known.volume == volume) {
         None => Ok(new_record),
         Some(known) if known.plugin == plugin && known.persistent == new_record.persistent => {
             Ok(known.clone())
         }
-        Some(_) => Err("the claim has another volume than before; delete the pod".into()),
+        Some(_) => {
+            Err("the claim is now bound to a different volume than at the previous set-up; delete \
+                 the pod"
+                .into())
+        }
     }
 }
 
@@ -308,7 +315,10 @@ async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> Result<(
         return Err(format!("{path} is not mounted any more; mount it, or delete the pod").into());
     }
     if ready.is_block && !is_block_device(&ready.path).await.unwrap_or(false) {
-        return Err(format!("the {DRIVER} has put no block device at {path}; see its log").into());
+        return Err(format!(
+            "the {DRIVER} has put no block device at {path}; see the driver's log"
+        )
+        .into());
     }
     Ok(())
 }
@@ -397,9 +407,10 @@ fn unsupported_volume_message(source: VolumeSource<'_>) -> String {
     });
     let kind = kind.map_or("such", |(key, _)| key.as_str());
     let advice = match kind {
-        "gitRepo" => "clone into an emptyDir with an init container",
+        "gitRepo" => "clone the repository into an emptyDir with an init container",
         _ => &format!(
-            "install the CSI {DRIVER} of that storage, and use a csi volume or a claim of its class"
+            "install the CSI {DRIVER} for that storage, and use a csi volume or a claim with \
+             its StorageClass"
         ),
     };
     format!("{kind} volumes are not supported; {advice}")

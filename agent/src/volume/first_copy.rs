@@ -320,7 +320,7 @@ fn acquire_lock_file(path: &Path) -> io::Result<File> {
             let handle = open_no_follow(path, OFlags::PATH)?;
             if !handle.metadata()?.is_file() {
                 return Err(io::Error::other(format!(
-                    "{:?} is not a file",
+                    "the lock file {:?} is not a regular file",
                     path.file_name().unwrap_or_default()
                 )));
             }

@@ -39,7 +39,7 @@ impl KubeletDir {
         let share =
             |layout: Layout| in_host_namespace(|| ensure_on_shared_mount(&layout.kubelet_dir()));
         if let Err(error) = Layout::create(data_dir).and_then(share) {
-            warn!(%error, "the kubelet's directories are not set up; add-ons may fail");
+            warn!(%error, "cannot set up the kubelet's directories, so add-ons may fail");
         }
         Self(Layout::of(data_dir))
     }
@@ -66,7 +66,7 @@ impl KubeletDir {
                     .try_for_each(|point| unmount(point))?;
             }
             if !remove_self_bind_mount(dir)? {
-                warn!("{} stays, because something is mounted in it", dir.display());
+                warn!("cannot remove {}, because something is mounted in it", dir.display());
                 return Ok(());
             }
             layout.remove()
@@ -80,7 +80,7 @@ impl Drop for KubeletDir {
         if fs::read_dir(self.0.pods()).is_ok_and(|mut pods| pods.next().is_none())
             && let Err(error) = in_host_namespace(|| remove_self_bind_mount(&self.0.kubelet_dir()))
         {
-            warn!(%error, "the kubelet's directory stays mounted");
+            warn!(%error, "cannot unmount the kubelet's directory");
         }
     }
 }

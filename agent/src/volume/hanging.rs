@@ -78,7 +78,10 @@ fn lock_for_path(path: &Path) -> Arc<tokio::sync::Mutex<()>> {
 }
 
 fn timeout_error(who: impl std::fmt::Display, limit: Duration) -> io::Error {
-    io::Error::new(ErrorKind::TimedOut, format!("{who} gave no answer in {} s", limit.as_secs()))
+    io::Error::new(
+        ErrorKind::TimedOut,
+        format!("{who} did not respond within {} s", limit.as_secs()),
+    )
 }
 
 /// Fails if the mount at `path` hangs, is stale, or has lost its FUSE daemon.
@@ -160,7 +163,7 @@ pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
         // resolving the path (`-c`).
         let args = [OsStr::new("-lic"), point.as_os_str()];
         if let Err(error) = run_on_host("umount", &args, RESPONSE_TIMEOUT).await {
-            tracing::debug!(%error, ?point, "unmount not confirmed");
+            tracing::debug!(%error, ?point, "umount did not confirm that the mount was removed");
         }
     };
     let points = run_blocking(move || in_host_namespace(find)).await?;
@@ -177,7 +180,10 @@ pub(crate) async fn aborting_hung_mounts<T>(dir: &Path, work: impl Future<Output
             .await
             .is_err_and(|error| error.kind() == ErrorKind::TimedOut)
         {
-            tracing::warn!(?point, "the volume's server does not answer, aborting its requests");
+            tracing::warn!(
+                ?point,
+                "the volume's server does not respond, so Skiff aborts the pending requests to it"
+            );
             let force = move || {
                 // The open descriptor keeps the mount busy. So the forced unmount aborts the
                 // requests, but the mount remains for the next iteration.
@@ -229,7 +235,7 @@ mod tests {
         for (script, limit, expected) in [
             ("echo a", Duration::MAX, Ok("a\n")),
             ("echo no >&2; exit 32", Duration::MAX, Err("sh failed (exit status: 32): no")),
-            ("sleep 600", SHORT, Err("sh gave no answer in 0 s")),
+            ("sleep 600", SHORT, Err("sh did not respond within 0 s")),
         ] {
             let ran = run_on_host("sh", &["-c", script], limit).await;
             let ran = ran.map_err(|error| error.to_string());

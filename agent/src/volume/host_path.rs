@@ -65,11 +65,11 @@ pub(super) fn ensure_host_path(path: &Path, kind: Option<&str>) -> io::Result<()
         _ => None,
     };
     if let Some(created) = created {
-        return created.map_err(|error| failed("make", error));
+        return created.map_err(|error| failed("create", error));
     }
     let file_type = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        other => Some(other.map_err(|error| failed("look at", error))?.file_type()),
+        other => Some(other.map_err(|error| failed("inspect", error))?.file_type()),
     };
     let (has_expected_type, noun) = match kind {
         "Directory" | "DirectoryOrCreate" => {
@@ -132,7 +132,7 @@ mod tests {
         for kind in [None, Some("DirectoryOrCreate"), Some("FileOrCreate")] {
             let refused =
                 ensure_host_path(Path::new("/proc/skiff/there"), kind).unwrap_err().to_string();
-            assert!(refused.starts_with("cannot make /proc/skiff/there: "), "{refused}");
+            assert!(refused.starts_with("cannot create /proc/skiff/there: "), "{refused}");
         }
     }
 }

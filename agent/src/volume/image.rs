@@ -81,8 +81,9 @@ fn unpack_layers(tar_path: &Path, root: &Path) -> io::Result<()> {
     let mut file = File::open(tar_path)?;
     let index = TarIndex::from_tar_file(&mut file)?;
     let manifest: Value = serde_json::from_reader(index.open_entry(&file, "manifest.json")?)?;
-    let layers =
-        manifest[0]["Layers"].as_array().ok_or_else(|| invalid_image_error("it has no layers"))?;
+    let layers = manifest[0]["Layers"]
+        .as_array()
+        .ok_or_else(|| invalid_image_error("its manifest lists no layers"))?;
     for layer in layers.iter().filter_map(Value::as_str) {
         let mut reader = BufReader::new(index.open_entry(&file, layer)?);
         let mut magic = [0; 4];
@@ -133,7 +134,7 @@ impl<R: BufRead> Read for MultiFrameZstdReader<R> {
 }
 
 fn invalid_image_error(reason: &str) -> io::Error {
-    io::Error::other(format!("the image cannot be laid out: {reason}"))
+    io::Error::other(format!("cannot unpack the image: {reason}"))
 }
 
 /// The position and size of each entry in a tar archive, by the entry's name.
@@ -168,10 +169,9 @@ impl TarIndex {
     fn open_entry<'a>(&self, mut file: &'a File, name: &str) -> io::Result<io::Take<&'a File>> {
         let path = Path::new(name);
         let path = self.links.get(path).map_or(path, PathBuf::as_path);
-        let (start, size) = self
-            .offsets_and_sizes
-            .get(path)
-            .ok_or_else(|| invalid_image_error(&format!("{name} is missing")))?;
+        let (start, size) = self.offsets_and_sizes.get(path).ok_or_else(|| {
+            invalid_image_error(&format!("{name} is missing from the image's archive"))
+        })?;
         file.seek(SeekFrom::Start(*start))?;
         Ok(file.take(*size))
     }
@@ -231,7 +231,9 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
         if kind.is_hard_link() {
             let source = entry_path_inside_root(root, &entry.link_name()?.unwrap_or_default())?;
             fs::hard_link(
-                source.ok_or_else(|| invalid_image_error("a hard link has no source"))?,
+                source.ok_or_else(|| {
+                    invalid_image_error("a hard link in a layer has no source file")
+                })?,
                 &target,
             )?;
             continue;

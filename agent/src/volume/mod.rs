@@ -349,7 +349,7 @@ async fn prepare_non_image_volume(
     let timeout = if atomic::has_current_version(&dir) { LOOKUP_TIMEOUT } else { Duration::MAX };
     let gathered =
         tokio::time::timeout(timeout, payload::collect_payload(pod, volume, sources, lookup)).await;
-    let content = gathered.map_err(|_| "the API does not answer")??;
+    let content = gathered.map_err(|_| "the API server did not respond in time")??;
     let content = content.ok_or_else(|| format!("this kind of volume is {UNSUPPORTED_VOLUME}"))?;
     if let Some(renew_at) = content.renew_at {
         volumes.renew_no_later_than(renew_at);
@@ -391,7 +391,10 @@ pub(crate) fn ensure_pod_dirs(pod_dir: &Path) -> std::io::Result<()> {
     // A failure is only logged, because the agent must adopt a running pod even if the disk is
     // full.
     if let Err(error) = mounts::ensure_dir(&record::kubelet_pod_dir(pod_dir), 0o750) {
-        tracing::warn!(%error, "pod not shown to add-ons");
+        tracing::warn!(
+            %error,
+            "cannot create the pod's entry in the kubelet's directory, so add-ons will not find it"
+        );
     }
     Ok(())
 }
@@ -404,7 +407,11 @@ fn expose_empty_dir_to_add_ons(pod_dir: &Path, name: &str) {
     if kubelet_dir.exists()
         && let Err(error) = mounts::ensure_bind_mount(&volume_path(pod_dir, name), &target)
     {
-        tracing::warn!(%error, ?target, "volume not shown to add-ons");
+        tracing::warn!(
+            %error,
+            ?target,
+            "cannot mount the volume in the kubelet's directory, so add-ons will not find it"
+        );
     }
 }
 

@@ -131,7 +131,7 @@ pub(super) async fn run_mount_command(
     if is_mounted(target).await? {
         return Ok(());
     }
-    Err(io::Error::other("mount reported success, but mounted nothing"))
+    Err(io::Error::other("the mount command reported success, but mounted nothing"))
 }
 
 /// Unmounts everything in a directory and then removes the directory, so that the mounted files of
@@ -156,7 +156,7 @@ fn unmount_below(dir: &Path) -> io::Result<()> {
         }
         points.iter().try_for_each(|point| unmount(point))?;
     }
-    let message = format!("something is mounted in {}", dir.display());
+    let message = format!("cannot remove {}, because something is mounted in it", dir.display());
     Err(io::Error::new(io::ErrorKind::ResourceBusy, message))
 }
 
@@ -216,7 +216,9 @@ pub(crate) fn in_host_namespace<T: Send>(
 ) -> io::Result<T> {
     let mut output = None;
     run_in_host_namespace(Box::new(|| work().map(|done| output = Some(done))))?;
-    output.ok_or_else(|| io::Error::other("the mounting thread gave no result"))
+    output.ok_or_else(|| {
+        io::Error::other("the thread in the host's mount namespace returned no result")
+    })
 }
 
 /// The non-generic part of [`in_host_namespace`]. It is a separate function, so that it is compiled
@@ -239,10 +241,9 @@ fn run_in_host_namespace(work: Box<dyn FnOnce() -> io::Result<()> + Send + '_>) 
         work()
     };
     std::thread::scope(|scope| {
-        scope
-            .spawn(worker)
-            .join()
-            .unwrap_or_else(|_| Err(io::Error::other("the mounting thread panicked")))
+        scope.spawn(worker).join().unwrap_or_else(|_| {
+            Err(io::Error::other("the thread in the host's mount namespace panicked"))
+        })
     })
 }
 

@@ -21,18 +21,28 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 const MISSING_CLIENT_ADVICE: &str =
     "install the NFS client on this node: nfs-common (Debian, Ubuntu) or nfs-utils (others)";
 const UNREACHABLE_SERVER_ADVICE: &str =
-    "check that the server runs, and that this node reaches its port 2049";
+    "check that the server is running, and that this node can reach the server's port 2049";
 
 /// Pairs of a phrase in the error output of `mount` or `mount.nfs`, and the advice for that error.
 const ADVICE_BY_ERROR_PHRASE: [(&str, &str); 9] = [
     ("helper program", MISSING_CLIENT_ADVICE),
     ("didn't pass remote address", MISSING_CLIENT_ADVICE),
     ("unknown filesystem type", MISSING_CLIENT_ADVICE),
-    ("No such device", "this node's kernel has no NFS client; install its module nfs"),
-    ("resolve", "the node resolves the name, not the cluster's DNS; give a Service's IP address"),
-    ("access denied", "export the path to this node's address"),
-    ("No such file", "check the path, and that it is exported to this node's address"),
-    ("not supported", "set a version that the server speaks in mountOptions, such as nfsvers=3"),
+    ("No such device", "this node's kernel has no NFS client; install the kernel module nfs"),
+    (
+        "resolve",
+        "the node looks up the server's name without the cluster's DNS; to use a Service, \
+         specify its IP address",
+    ),
+    ("access denied", "on the NFS server, export the path to this node's address"),
+    (
+        "No such file",
+        "check that the path exists on the server, and that it is exported to this node's address",
+    ),
+    (
+        "not supported",
+        "set an NFS version that the server supports in mountOptions, such as nfsvers=3",
+    ),
     ("mount option", "correct the mountOptions of the PersistentVolume"),
 ];
 
@@ -51,7 +61,7 @@ impl Driver for NfsDriver {
 
     async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
         let export = nfs_source_of(request.source).filter(|_| !request.source.is_block());
-        let export = export.ok_or("NFS has no block devices; use volumeMode Filesystem")?;
+        let export = export.ok_or("NFS cannot provide block devices; use volumeMode Filesystem")?;
         let read_only = request.read_only || export.read_only == Some(true);
         let mut options = request.source.mount_options().to_vec();
         options.extend(read_only.then(|| "ro".to_owned()));

@@ -50,9 +50,13 @@ impl Driver for NodeLocalDriver {
                 ..MountedVolume::default()
             });
         }
-        let (VolumeSource::Persistent(volume), false) = (request.source, request.source.is_block())
-        else {
-            return Err("volumeMode is Block, but local.path names no block device here".into());
+        let volume = match request.source {
+            VolumeSource::Persistent(volume) if !request.source.is_block() => volume,
+            _ => {
+                return Err(
+                    "volumeMode is Block, but local.path is not a block device on this node".into(),
+                );
+            }
         };
         let source =
             persistent::locate_on_node(volume, &persistent::volumes_dir(request.data_dir))?;
@@ -66,7 +70,11 @@ impl Driver for NodeLocalDriver {
         if is_managed
             && let Err(error) = mounts::bind_mount_with_timeout(&path, &request.place.dir).await
         {
-            tracing::warn!(%error, dir = ?request.place.dir, "volume not shown to add-ons");
+            tracing::warn!(
+                %error,
+                dir = ?request.place.dir,
+                "cannot mount the volume in the kubelet's directory, so add-ons will not find it"
+            );
         }
         let relabel = is_managed && !(is_created_by_user && request.read_only);
         Ok(MountedVolume { path, needs_fs_group: is_managed, relabel, ..MountedVolume::default() })
@@ -106,7 +114,10 @@ async fn mount_disk(
         // `-M` skips a disk that another pod has mounted.
         && let Err(error) = run_on_host("fsck", &["-M", "-a", device], DISK_OPERATION_TIMEOUT).await
     {
-        request.lookup.warn("FileSystemCheck", format!("disk {device}: {error}"));
+        request.lookup.warn(
+            "FileSystemCheck",
+            format!("the file system check of disk {device} reported a problem: {error}"),
+        );
     }
     drop(formatting);
     let options = request.source.mount_options().join(",");

@@ -161,7 +161,11 @@ mod tests {
         let group = i64::from(nix::unistd::getegid().as_raw());
         apply_fs_group_by_policy(dir.path(), group, FsGroupChangePolicy::OnRootMismatch).unwrap();
         let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
-        assert_eq!(mode() & 0o660, 0o660, "the root was another's");
+        assert_eq!(
+            mode() & 0o660,
+            0o660,
+            "the root directory did not match, so all files are changed"
+        );
         fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
         apply_fs_group_by_policy(dir.path(), group, FsGroupChangePolicy::OnRootMismatch).unwrap();
         assert_eq!(mode(), 0o600);

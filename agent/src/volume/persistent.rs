@@ -112,7 +112,10 @@ pub(super) fn locate_on_node(
     } else {
         let path = &local.path;
         let expected_dir = volumes_dir.display();
-        Err(format!("volume lies in {path}, this node keeps its volumes in {expected_dir}").into())
+        Err(format!(
+            "the volume's path is {path}, but this node keeps its volumes in {expected_dir}"
+        )
+        .into())
     }
 }
 
@@ -221,7 +224,11 @@ mod tests {
             from_json(json!({"metadata": meta}))
         };
         assert_eq!(refused_claim(&claim("u"), &pod, true), None);
-        assert_eq!(refused_claim(&claim("other"), &pod, false), None, "it was named");
+        assert_eq!(
+            refused_claim(&claim("other"), &pod, false),
+            None,
+            "a pod need not own a claim that it refers to by name"
+        );
         assert_eq!(
             refused_claim(&claim("other"), &pod, true).as_deref(),
             Some("PVC ns/p-v was not created for pod ns/p (pod is not owner)")

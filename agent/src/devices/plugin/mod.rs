@@ -65,7 +65,8 @@ impl Plugins {
         let read = std::fs::read(&file).and_then(|text| Ok(serde_json::from_slice(&text)?));
         let mut state: State = read.unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
-                warn!(%error, ?file, "assignments are lost; delete the pods that have devices of plug-ins");
+                warn!(%error, ?file, "cannot read the saved device assignments; delete the pods that use devices \
+                     of plug-ins");
             }
             State::default()
         });
@@ -168,7 +169,7 @@ impl Plugins {
         let lists = DeviceIdsPerContainer { containers: vec![DeviceIds { ids: ids.clone() }] };
         let response: AllocateResponse = plugin.call(messages::ALLOCATE, lists).await?;
         let access = response.containers.into_iter().next();
-        let mut access = access.ok_or("the device plug-in's answer to Allocate is empty")?;
+        let mut access = access.ok_or("the device plug-in's response to Allocate is empty")?;
         access.translate_host_paths(&crate::layout::Layout::of(&self.data_dir));
         let assignment = state::Assignment { ids, access, boot_id: Some(self.boot_id.clone()) };
         self.state.send_modify(|state| state.assign(request, assignment.clone()));

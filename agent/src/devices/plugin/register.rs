@@ -66,7 +66,7 @@ impl Plugins {
         let serve = async {
             let dir = Layout::of(&self.data_dir).device_plugins();
             if let Err(error) = self.clone().serve_registrations(dir.clone()).await {
-                warn!(%error, ?dir, "device plug-ins cannot register");
+                warn!(%error, ?dir, "cannot open the socket through which device plug-ins register");
             }
         };
         cancel
@@ -80,7 +80,8 @@ impl Plugins {
     async fn serve_registrations(self: Arc<Self>, dir: PathBuf) -> io::Result<()> {
         if Layout::of(&self.data_dir).has_kubelet() {
             return Err(io::Error::other(
-                "a kubelet has the directory; remove it, or run `skiff down`",
+                "a kubelet uses the directory for device plug-ins; remove that kubelet, or run \
+                 `skiff down`",
             ));
         }
         remove_sockets(&dir)?;
@@ -92,7 +93,7 @@ impl Plugins {
                 let resource = request.resource_name;
                 plugins.connect(&resource, socket, &[request.version]).await.map_err(|error| {
                     let error = error.to_string();
-                    warn!(resource, error, "device plug-in not registered");
+                    warn!(resource, error, "cannot register the device plug-in");
                     Status::unknown(error)
                 })
             };
@@ -109,14 +110,16 @@ impl Plugins {
         versions: &[String],
     ) -> Result<(), StepError> {
         if !versions.iter().any(|version| version == VERSION) {
-            return Err(
-                format!("the API versions {versions:?} are not supported; use {VERSION}").into()
-            );
+            return Err(format!(
+                "the plug-in's API versions {versions:?} are not supported; use {VERSION}"
+            )
+            .into());
         }
         if !is_extended_resource_name(name) {
-            return Err(
-                format!("{name:?} is no extended resource such as example.com/device").into()
-            );
+            return Err(format!(
+                "{name:?} is not the name of an extended resource, such as example.com/device"
+            )
+            .into());
         }
         let begun = Instant::now();
         let options = loop {
@@ -173,7 +176,7 @@ impl Plugins {
                 state.expire_disconnected_plugins(Instant::now(), &self.built_in)
             });
             if let Err(error) = self.save_state().await {
-                warn!(error = error.to_string(), "devices of plug-ins not saved");
+                warn!(error = error.to_string(), "cannot save the device assignments of plug-ins");
             }
             changed();
         }
@@ -197,7 +200,7 @@ impl Plugins {
         };
         let ended = guard(Work::Request, || name.clone(), watch).await;
         let error = ended.ok().and_then(Result::err).map(|status| grpc::format_status(&status));
-        warn!(resource = name, error, "lost a device plug-in");
+        warn!(resource = name, error, "lost the connection to a device plug-in");
         self.update_resource(&name, is_this_plugin, Resource::disconnect);
     }
 

@@ -145,7 +145,9 @@ impl State {
         let plugin =
             self.resources.get(request.resource).and_then(|resource| resource.plugin.clone());
         plugin.ok_or_else(|| {
-            "no device plug-in is registered for it; check the plug-in's pod on this node".into()
+            "no device plug-in is registered for this resource; check the plug-in's pod on this \
+             node"
+                .into()
         })
     }
 
@@ -172,8 +174,10 @@ impl State {
         for gpu in &request.built_in {
             if !resource.healthy.iter().any(|id| is_same_gpu(gpu, id)) {
                 return Err(format!(
-                    "a pod got {gpu} before the device plug-in came, which has another name for it; delete that pod"
-                ).into());
+                    "a pod got the GPU {gpu} before the device plug-in registered, and the \
+                     plug-in uses another name for this GPU; delete that pod"
+                )
+                .into());
             }
             free.retain(|id| !is_same_gpu(gpu, id));
         }
@@ -194,7 +198,7 @@ impl State {
         let free_count = free.len();
         if free_count < count {
             return Err(format!(
-                "{free_count} devices are healthy and free, and the container needs {count}; see the device plug-in's log"
+"{free_count} devices are healthy and free, but the container needs {count}; see the device plug-in's log"
             ).into());
         }
         let available = free.iter().cloned().collect();

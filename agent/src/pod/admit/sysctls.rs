@@ -46,8 +46,8 @@ pub fn sysctl_pattern(text: &str) -> Result<String, &'static str> {
     if (is_valid_name && is_namespaced) || pattern.is_empty() {
         return Ok(pattern);
     }
-    Err("expected a sysctl within net.*, kernel.shm*, kernel.msg*, kernel.sem or fs.mqueue.*; \
-         all others would change the whole machine")
+    Err("expected a sysctl within net.*, kernel.shm*, kernel.msg*, kernel.sem or fs.mqueue.*, \
+         because all other sysctls would change the whole machine")
 }
 
 /// Looks for the first sysctl that the pod may not set, and returns the kubelet's message about it.

@@ -26,9 +26,9 @@ pub(super) async fn ensure_pod_cgroup(
     let started_at = std::time::Instant::now();
     let result = ctx.cgroups.ensure(uid(pod), &limits).await;
     crate::metrics::operations::CGROUPS.observe(&[("operation_type", "update")], started_at);
-    result
-        .map(Some)
-        .map_err(|error| StepError::during("cannot make the pod's cgroup".into(), error))
+    result.map(Some).map_err(|error| {
+        StepError::during("cannot create or update the pod's cgroup".into(), error)
+    })
 }
 
 /// Records a warning Event for each limit of a container that this node's kernel cannot enforce.
@@ -71,7 +71,9 @@ pub async fn resize(
     if enforced == *limits {
         Ok(container)
     } else {
-        Err(format!("the runtime enforces {enforced} instead of {limits}"))
+        Err(format!(
+            "after the resize, the container runtime enforces {enforced} instead of {limits}"
+        ))
     }
 }
 

@@ -366,9 +366,9 @@ async fn create_volume_from_image(
     // that never starts. The real container has the same name and replaces it, just as after an
     // interrupted start.
     let id = create_container(ctx, spec, &start.shared).await?;
-    anonymous_volume_dir(ctx, &id, path)
-        .await?
-        .with_context(|| format!("Docker has made no volume for {path:?}"))
+    anonymous_volume_dir(ctx, &id, path).await?.with_context(|| {
+        format!("Docker did not create an anonymous volume for the image's VOLUME {path:?}")
+    })
 }
 
 /// Returns the directory on the host of the anonymous volume that the container `id` has at `path`,

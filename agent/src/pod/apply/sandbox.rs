@@ -165,7 +165,7 @@ async fn add_selinux_options(
 /// Removes a sandbox that has been replaced. A failure is only logged.
 async fn remove_dead_sandbox(ctx: &Context, dead_sandbox: &Attempt) {
     if let Err(error) = ctx.runtime.remove(dead_sandbox.id()).await {
-        tracing::warn!(%error, id = dead_sandbox.id(), "dead sandbox not removed");
+        tracing::warn!(%error, id = dead_sandbox.id(), "cannot remove a dead sandbox");
     }
 }
 
@@ -177,7 +177,7 @@ async fn attach_to_network(
     sandbox: &Container,
 ) -> Result<Vec<IpAddr>, Failed> {
     let State::Running { pid, .. } = sandbox.state else {
-        return Err(sandbox_failure("the sandbox ended right after its start"));
+        return Err(sandbox_failure("the pod's sandbox container exited right after it started"));
     };
 
     // Add-ons are notified before and after the sandbox gets its interface and addresses.
@@ -242,7 +242,11 @@ async fn start_with_seccomp_filter(
             Ok(sandbox) if sandbox.is_running() => return Ok(sandbox),
             Ok(exited_sandbox) => ctx.runtime.remove(&exited_sandbox.id).await?,
             Err(RuntimeError::Refused(error)) => {
-                tracing::debug!(error, "sandbox not started, trying Docker's seccomp filter");
+                tracing::debug!(
+                    error,
+                    "cannot start the sandbox with Skiff's seccomp filter, trying Docker's \
+                     seccomp filter"
+                );
             }
             Err(error) => return Err(error),
         }
@@ -270,7 +274,7 @@ async fn create_and_start_sandbox(
     if let Err(error) = ctx.runtime.start(&id).await {
         // Remove the container, because every failed attempt would otherwise leave one behind.
         if let Err(error) = ctx.runtime.remove(&id).await {
-            tracing::warn!(%error, id, "sandbox that did not start is not removed");
+            tracing::warn!(%error, id, "cannot remove a sandbox that failed to start");
         }
         return Err(error);
     }
@@ -434,7 +438,7 @@ pub async fn release_sandbox(
     // next plan tries again.
     tear_down_volumes(ctx, pod).await?;
     let released = volume::release(&ctx.config.pod_dir(uid(pod))).await;
-    released.map_err(|error| format!("volumes not removed: {error}"))?;
+    released.map_err(|error| format!("cannot remove the pod's volumes: {error}"))?;
 
     // Remove the sandbox, and then the cgroup in which it ran.
     if let Some(sandbox) = sandbox {

@@ -45,7 +45,7 @@ const HANGING_CALL_THRESHOLD: Duration = Duration::from_secs(30);
 /// state after the start.
 pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container, Failed> {
     let Some(desired) = container_named(pod, &start.name) else {
-        return Err(config_error(format!("no container {} in the pod", start.name)));
+        return Err(config_error(format!("the pod's spec has no container named {}", start.name)));
     };
     let record_event = |severity, reason: &str, message: String| {
         ctx.recorder.pod(pod, Some(&start.name), severity, reason, message);
@@ -352,7 +352,11 @@ async fn read_env_sources(
     // Do not start the container until the Services are known. Without the variable
     // `KUBERNETES_SERVICE_HOST`, the container would never find the API server.
     if !is_static(pod) && !ctx.objects.wait_for_services_synced().await {
-        return Err("the API has not listed the Services for the container's variables yet".into());
+        return Err(
+            "cannot set the container's environment variables yet, because the API server has \
+             not listed the Services"
+                .into(),
+        );
     }
     sources.services = ctx.services(pod).await;
 
@@ -403,7 +407,7 @@ async fn read_env_files(container: &Spec, volumes: &Volumes) -> BTreeMap<FileKey
                     .await
                     .map_err(|error| error.to_string())
             }
-            None => Err(format!("volume {:?} is not there", key.volume_name)),
+            None => Err(format!("the pod has no prepared volume named {:?}", key.volume_name)),
         };
         files.insert((key.volume_name.clone(), key.path.clone()), content);
     }

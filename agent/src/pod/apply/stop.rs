@@ -107,7 +107,7 @@ pub async fn discard(
     let removal = tokio::fs::remove_file(&message_path).await;
     if let Err(error) = ignore_error_kind(std::io::ErrorKind::NotFound, removal) {
         // The failure is harmless, because the file is later removed with the pod's directory.
-        tracing::debug!(%error, file = %message_path.display(), "termination message not removed");
+        tracing::debug!(%error, file = %message_path.display(), "cannot remove a termination log");
     }
     Ok(())
 }
@@ -237,7 +237,7 @@ async fn stop_even_if_throttled(
 
     if let Err(error) = remove_cpu_limit().await {
         // The container may have just exited. If not, it exits later even with its CPU limit.
-        tracing::debug!(error, container = id, "CPU limit not lifted");
+        tracing::debug!(error, container = id, "cannot remove the CPU limit of a killed container");
     }
     stopping.await
 }

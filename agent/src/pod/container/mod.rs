@@ -457,8 +457,8 @@ fn docker_security_options(
         Some(("Unconfined", _)) => options.push("apparmor=unconfined".to_owned()),
         Some(("Localhost", Some(profile))) if !is_safe_app_armor_profile_name(profile) => {
             return Err(ConfigError(format!(
-                "AppArmor profile {profile:?} is no profile of the node; name a loaded one, or use \
-                 the type Unconfined"
+                "the AppArmor profile name {profile:?} is not allowed; specify a profile that \
+                 is loaded on the node, or use the type Unconfined"
             )));
         }
         Some(("Localhost", Some(profile))) => options.push(format!("apparmor={profile}")),

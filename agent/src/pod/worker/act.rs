@@ -91,7 +91,7 @@ impl Worker {
             let Some((name, attempt)) = self.observed.find(id) else { continue };
             match apply::discard(&self.ctx, &self.pod, name, attempt).await {
                 Ok(()) => self.observed.remove(id),
-                Err(error) => warn!(%error, id, "old container not removed"),
+                Err(error) => warn!(%error, id, "cannot remove an old container"),
             }
         }
     }
@@ -305,7 +305,7 @@ impl Worker {
         match apply::containers_of(&self.ctx, &self.pod).await {
             Ok(containers) => self.observe_container_list(containers).await,
             // This error does no harm, because the clean-up lists the containers again.
-            Err(error) => debug!(%error, "containers not listed"),
+            Err(error) => debug!(%error, "cannot list the pod's containers"),
         }
     }
 }

@@ -128,7 +128,10 @@ impl Worker {
                 }
             }
             Err(error) => {
-                tracing::debug!(error = error.to_string(), "mirror not made, will be tried again");
+                tracing::debug!(
+                    error = error.to_string(),
+                    "cannot create the mirror pod, will try again"
+                );
                 self.mirror.retry.record_failure(now);
                 if is_still_creating {
                     self.mirror.state = MirrorState::Missing;
@@ -142,7 +145,7 @@ impl Worker {
         let MirrorState::Present(api_pod) = &self.mirror.state else { return };
         if let Err(error) = api::delete_object(&self.ctx.client, api_pod).await {
             // There is no retry here. The agent deletes the mirror pod after its next start.
-            tracing::warn!(error, "mirror not deleted");
+            tracing::warn!(error, "cannot delete the mirror pod of a removed static pod");
         }
     }
 }

@@ -269,7 +269,7 @@ impl Worker {
             // The runtime will not repeat its event, so the worker must retry. Otherwise it could
             // miss the container's exit.
             Err(error) => {
-                debug!(%error, id, "container not inspected, will be tried again");
+                debug!(%error, id, "cannot inspect the container, will try again");
                 let retry = JobResult::Inspect(id.to_owned());
                 self.spawn_job(async move {
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -292,7 +292,11 @@ impl Worker {
             && live.container.state != old_state
             && let Err(error) = self.ctx.runtime.kill(live.id(), "SIGKILL").await
         {
-            tracing::warn!(%error, id = live.id(), "restarted sandbox not killed");
+            tracing::warn!(
+                %error,
+                id = live.id(),
+                "cannot kill a sandbox that was restarted outside Skiff"
+            );
         }
         self.read_container_details().await;
     }

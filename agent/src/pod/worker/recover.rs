@@ -79,7 +79,7 @@ impl Worker {
             self.inbox.discard_container_list();
             match self.ctx.runtime.list(&pod_labels).await {
                 Ok(containers) => break containers,
-                Err(error) => debug!(%error, "containers not listed"),
+                Err(error) => debug!(%error, "cannot list the pod's containers, will try again"),
             }
         };
 

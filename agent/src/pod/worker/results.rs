@@ -72,18 +72,20 @@ impl Worker {
             }
             JobResult::Inspect(id) => self.inspect_container(&id).await,
             JobResult::Released(result) => {
-                if self.on_removal_step_finished(result, "sandbox not released", now) {
+                if self.on_removal_step_finished(result, "cannot release the pod's sandbox", now) {
                     self.observed.sandbox = None;
                     self.observed.ips.clear();
                 }
             }
             JobResult::Cleaned(result) => {
-                self.observed.cleaned |=
-                    self.on_removal_step_finished(result, "pod not cleaned up", now);
+                if self.on_removal_step_finished(result, "cannot clean up the pod", now) {
+                    self.observed.cleaned = true;
+                }
             }
             JobResult::Deleted(result) => {
-                self.has_deleted_object |=
-                    self.on_removal_step_finished(result, "pod's object not deleted", now);
+                if self.on_removal_step_finished(result, "cannot delete the Pod object", now) {
+                    self.has_deleted_object = true;
+                }
             }
             JobResult::Mirrored(result) => self.on_mirror_created(result, now),
             JobResult::Reported(status, result) => {
@@ -251,7 +253,7 @@ impl Worker {
                 self.reported = Some(ReportedStatus { status, revision });
             }
             Err(error) => {
-                debug!(error = error.to_string(), "status not written, will be tried again");
+                debug!(error = error.to_string(), "cannot write the pod's status, will try again");
                 self.report_retry.record_failure(now);
             }
         }
@@ -271,7 +273,7 @@ impl Worker {
             self.end_retry.reset();
             return true;
         };
-        warn!(error, pod = self.pod.metadata.name, "{failure_message}, will be tried again");
+        warn!(error, pod = self.pod.metadata.name, "{failure_message}, will try again");
         self.end_retry.record_failure(now);
         false
     }

@@ -155,7 +155,7 @@ impl Runtime for Docker {
         let created = operations::record_runtime_call("create_container", started_at, result)
             .map_err(to_runtime_error)?;
         for warning in &created.warnings {
-            warn!(container = spec.name, "Docker warns: {warning}");
+            warn!(container = spec.name, "Docker created the container with a warning: {warning}");
         }
         Ok(created.id)
     }
@@ -200,7 +200,7 @@ impl Runtime for Docker {
             blocking::spawn(move || processes::kill_first_process_and_wait(pid, &id)).await;
         let result = joined.unwrap_or_else(|error| Err(error.into()));
         if let Err(error) = result {
-            debug!(%error, pid, "cannot kill the process, leaving it to Docker");
+            debug!(%error, pid, "cannot kill the container's process, so Docker will kill it");
             return;
         }
 
@@ -209,7 +209,7 @@ impl Runtime for Docker {
         let Ok(client) = self.client().await else { return };
         let mut exits = pin!(client.wait_container(&container.id, None));
         if timeout(EXIT_TIMEOUT, exits.next()).await.is_err() {
-            debug!(pid, "Docker has not noticed the container's end");
+            debug!(pid, "Docker has not noticed in time that the killed container has exited");
         }
     }
 
@@ -290,7 +290,9 @@ impl Runtime for Docker {
 
         // The pull does not return the image's details, so look the image up.
         self.image(name).await?.ok_or_else(|| {
-            RuntimeError::NotFound(format!("{name} was pulled but is not among the images"))
+            RuntimeError::NotFound(format!(
+                "the image {name} was pulled, but Docker cannot find it on this node"
+            ))
         })
     }
 
@@ -332,7 +334,7 @@ impl Runtime for Docker {
     async fn process_ended(&self, terminal: &Terminal) {
         let Some(pid) = self.pid_of_terminal(terminal).await else { return };
         if let Err(error) = processes::wait_for_exit(i32::try_from(pid).unwrap_or_default()).await {
-            debug!(%error, pid, "cannot wait for the end of a process");
+            debug!(%error, pid, "cannot wait for the process of an exec or attach session to exit");
         }
     }
 
@@ -362,7 +364,9 @@ impl Runtime for Docker {
             && let Some(container) = exec.container_id
         {
             processes::kill_process_and_group(pid, &container).map_err(|error| {
-                RuntimeError::Refused(format!("cannot end process {pid} of {container}: {error}"))
+                RuntimeError::Refused(format!(
+                    "cannot kill process {pid} in container {container}: {error}"
+                ))
             })?;
         }
         Ok(())

@@ -19,9 +19,11 @@ pub(super) fn to_runtime_error(error: Error) -> RuntimeError {
         Error::DockerStreamError { error } => RuntimeError::Refused(error),
         Error::DockerContainerWaitError { error, .. } => RuntimeError::Refused(error),
         Error::SocketNotFoundError(path) => {
-            RuntimeError::Unavailable(format!("{path} does not exist"))
+            RuntimeError::Unavailable(format!("Docker's socket {path} does not exist"))
         }
-        Error::RequestTimeoutError => RuntimeError::Unavailable("no answer in time".into()),
+        Error::RequestTimeoutError => {
+            RuntimeError::Unavailable("Docker did not respond in time".into())
+        }
         other => RuntimeError::Unavailable(root_cause(&other)),
     }
 }

@@ -34,7 +34,9 @@ pub(super) async fn read_container_file(
                 Err(error) => return Err(error),
             }
             if tar.len() > MAX_FILE_BYTES {
-                return Err(RuntimeError::Refused(format!("{path} in the image is too large")));
+                return Err(RuntimeError::Refused(format!(
+                    "the file {path} in the image is too large"
+                )));
             }
         }
         match archive::read_first_entry(&tar, &path) {

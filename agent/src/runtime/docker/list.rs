@@ -109,7 +109,11 @@ fn skip_if_uninspectable(id: &str, result: Result<Container>) -> Option<Result<C
     match result {
         Err(RuntimeError::NotFound(_)) => None,
         Err(error @ (RuntimeError::Refused(_) | RuntimeError::Conflict(_))) => {
-            warn!(container = id, %error, "Docker cannot inspect it; `docker rm -f` removes it");
+            warn!(
+                container = id,
+                %error,
+                "Docker cannot inspect this container, so it is ignored; `docker rm -f` removes it"
+            );
             None
         }
         other => Some(other),

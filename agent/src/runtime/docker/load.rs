@@ -29,7 +29,9 @@ impl Docker {
         for name in &names {
             if self.image(name).await?.is_none() {
                 self.remove_incomplete_image(name).await;
-                return Err(RuntimeError::NotFound(format!("the tar lacks the layers of {name}")));
+                return Err(RuntimeError::NotFound(format!(
+                    "the tar archive lacks the layers of the image {name}"
+                )));
             }
         }
         Ok(names)
@@ -38,7 +40,7 @@ impl Docker {
     /// Removes the incomplete image that a failed load has left behind.
     async fn remove_incomplete_image(&self, name: &str) {
         if let Err(error) = self.remove_image(name).await {
-            warn!(image = name, %error, "an incomplete image stays; `docker rmi` removes it");
+            warn!(image = name, %error, "cannot remove an incomplete image; remove it with `docker rmi`");
         }
     }
 }

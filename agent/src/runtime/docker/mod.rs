@@ -136,8 +136,11 @@ impl Docker {
         id: &str,
         read: stats::CounterReader<T>,
     ) -> Result<T> {
-        let no_statistics =
-            || RuntimeError::NotFound(format!("{id} has no cgroup with statistics"));
+        let no_statistics = || {
+            RuntimeError::NotFound(format!(
+                "cannot read the statistics of container {id}: it has no readable cgroup"
+            ))
+        };
 
         // Find the container's process. Prefer the cache, which also works while Docker hangs.
         let cached = self.container_cache.as_ref().and_then(|cache| cache.running_container(id));

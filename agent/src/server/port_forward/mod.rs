@@ -128,7 +128,7 @@ where
         forward_stream_pairs(accepted_rx, node, target)
     );
     if let Err(error) = served {
-        tracing::debug!(%error, "port-forward connection ended");
+        tracing::debug!(%error, "a port-forward connection closed with an error");
     }
 }
 
@@ -149,7 +149,10 @@ async fn forward_stream_pairs(
             }
             Ok(None) => {}
             Err(why) => {
-                tracing::debug!(why = why.to_string(), "port-forward client broke the protocol");
+                tracing::debug!(
+                    why = why.to_string(),
+                    "the port-forward client violated the protocol"
+                );
                 break;
             }
         }
@@ -165,13 +168,13 @@ async fn forward_stream_pairs(
 /// The ways in which a new stream from the client can violate the port-forward protocol.
 #[derive(Debug, thiserror::Error)]
 enum InvalidStream {
-    #[error("a stream without a port")]
+    #[error("the stream has no valid port header")]
     NoPort,
-    #[error("a stream of unknown type")]
+    #[error("the stream's type is neither data nor error")]
     UnknownType,
-    #[error("too many streams without their other half")]
+    #[error("too many streams are waiting for their matching data or error stream")]
     TooManyWaiting,
-    #[error("two streams of one type")]
+    #[error("two streams of the same type have the same request id and port")]
     SameType,
 }
 

@@ -60,7 +60,7 @@ pub struct StreamWriter {
 
 /// The error that a stream's writer gets if the client has disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the client has gone")]
+#[error("the client has disconnected")]
 pub struct Gone;
 
 impl StreamWriter {
@@ -167,7 +167,9 @@ async fn read_frames<R: AsyncRead + Unpin>(
                 Frame::SynStream { id, fin, block } => {
                     let headers = decoder.decode(&block)?;
                     if id % 2 == 0 || id <= newest_stream_id {
-                        return Err(SpdyError::Protocol("stream ids must be odd and rise"));
+                        return Err(SpdyError::Protocol(
+                            "the client's stream ids must be odd and increasing",
+                        ));
                     }
                     newest_stream_id = id;
                     if streams.len() >= MAX_STREAMS {
@@ -222,7 +224,9 @@ async fn read_frames<R: AsyncRead + Unpin>(
                     None
                 }
                 Frame::SynReply { .. } => {
-                    return Err(SpdyError::Protocol("a reply to a stream nobody opened"));
+                    return Err(SpdyError::Protocol(
+                        "the client replied to a stream that the server never opened",
+                    ));
                 }
                 Frame::Reset { id, .. } => {
                     wanted.remove(&id);

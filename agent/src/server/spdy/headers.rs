@@ -112,7 +112,7 @@ impl Encoder {
     pub fn new() -> Result<Self, SpdyError> {
         let mut zlib = Compress::new(Compression::default(), true);
         zlib.set_dictionary(&compression_dictionary())
-            .map_err(|_| SpdyError::Protocol("the dictionary was refused"))?;
+            .map_err(|_| SpdyError::Protocol("zlib rejected the compression dictionary"))?;
         Ok(Self(zlib))
     }
 

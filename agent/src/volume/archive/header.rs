@@ -159,7 +159,10 @@ impl ArchiveMember {
         let (size, extents) = if let Some(size) = get("GNU.sparse.realsize") {
             (parse_decimal(size)?, read_posix_sparse_map(input)?)
         } else if get("GNU.sparse.size").is_some() {
-            return Err(io::Error::other("old sparse format; pack with --sparse-version=1.0"));
+            return Err(io::Error::other(
+                "the archive uses an old format for sparse files; create it with \
+                 --sparse-version=1.0",
+            ));
         } else if kind.is_gnu_sparse() {
             (header.size()?, read_gnu_sparse_map(header, input)?)
         } else if kind.is_file() || kind.is_contiguous() {
@@ -200,7 +203,10 @@ fn pad_to_block(data: &mut Vec<u8>) {
 }
 
 fn damaged_archive_error() -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, "the archive is damaged, or neither tar nor tar.gz")
+    io::Error::new(
+        ErrorKind::InvalidData,
+        "the archive is damaged, or its format is neither tar nor tar.gz",
+    )
 }
 
 /// Reads a header block and verifies its checksum. Returns `None` if the block contains only zeros.

@@ -147,7 +147,10 @@ fn split_parent_and_name(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
     let mut last = b".".as_slice();
     for name in path_components(path) {
         if name == b".." {
-            return Err(io::Error::new(ErrorKind::InvalidData, "a path may not contain `..`"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "a path in the archive must not contain `..`",
+            ));
         }
         parent.extend_from_slice(last);
         parent.push(b'/');

@@ -234,8 +234,12 @@ pub(super) async fn read_secret_data(
         .with_context(|| format!("cannot read the {DRIVER}'s Secret {namespace}/{name}"))?;
     let mut texts = StringMap::new();
     for (key, value) in secret.data.unwrap_or_default() {
-        let not_utf8_error =
-            |_| anyhow!("{key} of Secret {namespace}/{name} is not UTF-8, as CSI requires");
+        let not_utf8_error = |_| {
+            anyhow!(
+                "the value of key {key} in Secret {namespace}/{name} is not UTF-8, but CSI \
+                 requires UTF-8"
+            )
+        };
         let text = String::from_utf8(value.0).map_err(not_utf8_error)?;
         texts.insert(key, text);
     }

@@ -54,13 +54,13 @@ pub(crate) async fn flush_and_unmount(data_dir: &Path, pods: &BTreeSet<String>) 
 async fn flush_file_system(path: PathBuf) {
     let args = [OsStr::new("-f"), path.as_os_str()];
     if let Err(error) = run_on_host("sync", &args, SYNC_TIMEOUT).await {
-        warn!(%error, ?path, "volume not synced");
+        warn!(%error, ?path, "cannot write the cached data to the volume");
     }
 }
 
 async fn detach_or_warn(path: PathBuf) {
     if let Err(error) = detach_mounts(&path).await {
-        warn!(%error, ?path, "volume not unmounted");
+        warn!(%error, ?path, "cannot unmount the volume");
     }
 }
 

@@ -137,7 +137,7 @@ impl Expander {
     ) -> Result<()> {
         anyhow::ensure!(
             !self.description.read_only,
-            "it is read-only; a pod must mount it for writing"
+            "the volume is mounted read-only; a pod must mount it for writing"
         );
         let size = match step {
             ExpansionStep::CatchUp(size) => return self.call_node_expand(size, progress).await,

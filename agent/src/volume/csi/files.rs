@@ -207,9 +207,16 @@ pub(crate) async fn rescue_files_outside_volumes(layout: &Layout, pod_uid: &str)
             let rescue_dir = layout.kubelet_dir().join("kept").join(&place.name).join(pod_uid);
             let moved = create_dir_without_stat(&rescue_dir)
                 .and_then(|()| std::fs::rename(&target.path, &rescue_dir));
-            moved
-                .with_context(|| format!("cannot keep {}; move it away", target.path.display()))?;
-            tracing::warn!(path = %rescue_dir.display(), "files that never reached their volume are kept");
+            moved.with_context(|| {
+                format!(
+                    "cannot move the files in {} to a safe place; move them away by hand",
+                    target.path.display()
+                )
+            })?;
+            tracing::warn!(
+                path = %rescue_dir.display(),
+                "a pod's files never reached their volume, so Skiff keeps them at this path"
+            );
         }
     }
     Ok(())

@@ -150,7 +150,10 @@ impl Csi {
             match Record::read(&place) {
                 Ok(Some(record)) => drop(csi.add_volume_user(&place, record)),
                 Ok(None) => {}
-                Err(error) => warn!(error = format!("{error:#}"), "CSI volume not recovered"),
+                Err(error) => warn!(
+                    error = format!("{error:#}"),
+                    "cannot read the record of a CSI volume from before the restart"
+                ),
             }
         }
         csi
@@ -165,7 +168,7 @@ impl Csi {
         // Wait for the driver, its CSIDriver object and the attachment.
         let client = self.connect(&record.driver_name).await?;
         let listed = timeout(API_TIMEOUT, self.wait_until(|state| state.specs.objects().is_some()));
-        listed.await.context("the API does not list CSIDrivers")?;
+        listed.await.context("the API server did not list the CSIDrivers in time")?;
         description.check_lifecycle_mode(&self.state.borrow().driver_spec(&client.name))?;
         if !description.is_inline {
             volume.record.attachment = self.wait_for_attachment(place, &record).await?;
@@ -305,7 +308,8 @@ impl Csi {
             ensure!(
                 timeout(ATTACH_WAIT, done).await.is_ok(),
                 "the volume is not attached to this node; check VolumeAttachment {name} and the \
-                 attacher of {driver}, or set attachRequired: false in its CSIDriver if it has none"
+                 attacher of {driver}, or set attachRequired: false in the CSIDriver if there \
+                 is no attacher"
             );
         }
         Ok(String::new())
@@ -348,7 +352,7 @@ impl Csi {
     ) -> JoinHandle<Result<()>> {
         let name = place.name.clone();
         let work = self.cancel.clone().run_until_cancelled_owned(Box::pin(work));
-        let work = async { work.await.context("the agent stops")? };
+        let work = async { work.await.context("the agent is stopping")? };
         tokio::spawn(subtask(Work::Pod, move || format!("CSI volume {name}"), work).boxed())
     }
 
@@ -365,8 +369,9 @@ impl Csi {
         }
         let Record { name, driver_name, .. } = record;
         let message = format!(
-            "CSI {DRIVER} {driver_name} has not answered for volume {name:?} in {SLOW_OPERATION_THRESHOLD:?}; still \
-             waiting, check its pod on this node"
+            "CSI {DRIVER} {driver_name} has not responded for volume {name:?} within \
+             {SLOW_OPERATION_THRESHOLD:?}; Skiff is still waiting, check the driver's pod on \
+             this node"
         );
         self.recorder.pod(request.pod, None, Severity::Warning, reasons::FAILED_MOUNT, message);
         work.await
@@ -375,7 +380,8 @@ impl Csi {
 
 /// Awaits a request to the API server, and fails if it takes longer than `API_TIMEOUT`.
 async fn with_api_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
-    let response = timeout(API_TIMEOUT, request).await.context("the API does not answer")?;
+    let response =
+        timeout(API_TIMEOUT, request).await.context("the API server did not respond in time")?;
     response.map_err(|error| anyhow!(chain(&error)))
 }
 

@@ -119,14 +119,18 @@ impl Csi {
     async fn add_driver(&self, plugin: &Plugin) -> Result<()> {
         let Plugin { name, versions, .. } = plugin;
         let is_v1 = |text: &String| text.trim_start_matches('v').split('.').next() == Some("1");
-        ensure!(versions.iter().any(is_v1), "it offers CSI {versions:?}, and Skiff needs 1.x");
+        ensure!(
+            versions.iter().any(is_v1),
+            "the driver supports the CSI versions {versions:?}, but Skiff needs 1.x"
+        );
         let info: NodeInfo = DriverClient::new(plugin, &self.layout).call(GET_INFO, ()).await?;
-        ensure!(!info.node_id.is_empty(), "NodeGetInfo gave no node id");
+        ensure!(!info.node_id.is_empty(), "the driver's NodeGetInfo returned no node ID");
         let node = self.read_node().await?;
         for (key, value) in topology_labels(&info) {
             if let Some(other) = node.labels().get(&key).filter(|other| **other != value) {
                 bail!(
-                    "its topology {key}={value} collides with the node's label {key}={other}; remove the label"
+                    "the driver's topology {key}={value} collides with the node's label \
+                     {key}={other}; remove the label"
                 );
             }
         }
@@ -192,7 +196,7 @@ impl Csi {
                 &Patch::Merge(patch),
             ))
             .await;
-            written.context("cannot write topology and id to the Node")?;
+            written.context("cannot write the driver's topology labels and node ID to the Node")?;
         }
         object.metadata.name = Some(self.node.clone());
         object.metadata.owner_references = node.owner_ref(&()).map(|owner| vec![owner]);
@@ -228,7 +232,10 @@ async fn run_passes_with_retries<F: Future<Output = Result<()>>>(
         // Warn only after the back-off has reached its maximum. Write conflicts are normal, and
         // they are resolved before that.
         if back_off == RETRY_MAX {
-            warn!(error = format!("{error:#}"), "CSI state not reported, will be tried again");
+            warn!(
+                error = format!("{error:#}"),
+                "cannot report the CSI drivers or volumes to the API server; Skiff will try again"
+            );
         }
         let _ = tokio::time::timeout(back_off, wake.notified()).await;
         back_off = back_off.saturating_mul(2).min(RETRY_MAX);

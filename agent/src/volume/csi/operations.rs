@@ -101,7 +101,10 @@ pub(super) async fn tear_down_volume(
         }
         ensure_unmounted(staging).await?;
         if !staging.remove_if_empty().await? {
-            warn!(path = %staging.path.display(), "the CSI driver left files behind; they are kept");
+            warn!(
+                path = %staging.path.display(),
+                "the CSI driver left files behind in its staging directory; Skiff keeps them"
+            );
         }
         staging.remove_record()?;
     }
@@ -179,8 +182,8 @@ async fn ensure_mount_point_removed(point: &DriverMountPoint) -> Result<()> {
     ensure_unmounted(point).await?;
     ensure!(
         point.remove_if_empty().await?,
-        "{} is not mounted but holds data, which may never have reached the volume; \
-         move it away on the node",
+        "{} is not mounted but contains data, which may never have reached the volume; move the \
+         data away on the node",
         point.path.display()
     );
     Ok(())
@@ -332,7 +335,7 @@ mod tests {
         let CsiVolume { staging, target, .. } = node.volume_for_pod("a");
         std::fs::create_dir_all(target.path.join("data")).unwrap();
         assert!(
-            node.tear_down_pod("a", true).await.unwrap_err().to_string().contains("holds data")
+            node.tear_down_pod("a", true).await.unwrap_err().to_string().contains("contains data")
         );
         assert_eq!(node.set_fault_and_take_calls(None), [STAGE, PUBLISH, UNPUBLISH]);
         std::fs::rename(target.path.join("data"), staging.path.join("data")).unwrap();

@@ -74,7 +74,7 @@ impl LoopFile {
                 self.check_file_system(&self.file)?;
                 // Reserve the space again, because `fstrim` may have released it.
                 if let Err(error) = self.reserve_disk_space(self.size()?.unwrap_or_default()) {
-                    tracing::warn!(%error, "space of a volume not reserved");
+                    tracing::warn!(%error, "cannot reserve the disk space of a volume");
                 }
             }
             ensure_dir(&self.mount_point, 0o000)?;
@@ -150,7 +150,9 @@ impl LoopFile {
     }
 
     fn grow_while_mounted(&self) -> io::Result<()> {
-        let device = self.find_loop_device()?.ok_or_else(|| io::Error::other("no loop device"))?;
+        let device = self
+            .find_loop_device()?
+            .ok_or_else(|| io::Error::other("the volume's file has no loop device"))?;
         self.run_tool("losetup --set-capacity", &[&device])?;
         self.run_tool("resize2fs", &[&device]).map(drop)
     }
@@ -220,7 +222,8 @@ impl LoopFile {
         // moment.
         if needed > free {
             let message = format!(
-                "{} needs {} MiB more, which its disk lacks; free space or request less",
+                "{} needs {} MiB more, but its disk does not have that much free space; free \
+                 some space or request a smaller size",
                 self.file.display(),
                 needed >> 20
             );

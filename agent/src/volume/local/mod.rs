@@ -87,7 +87,7 @@ impl StoredVolume {
     pub(crate) fn from_name(name: &str, volumes_dir: &Path) -> io::Result<Self> {
         let is_reserved = [".img", ".new", ".grow"].iter().any(|suffix| name.ends_with(suffix));
         if is_reserved || Path::new(name).file_name().is_none_or(|plain| plain != name) {
-            let message = format!("{name:?} is not the name of a volume");
+            let message = format!("{name:?} is not a valid name for a volume");
             return Err(io::Error::new(ErrorKind::InvalidInput, message));
         }
         Ok(Self { path: volumes_dir.join(name), expected: ExpectedContent::Nothing, claim: None })
@@ -125,7 +125,11 @@ impl StoredVolume {
                 // A failed expansion is only logged, because a volume with the old size is better
                 // for the pod than no volume.
                 if let Err(error) = self.loop_file().grow_file_system(self.is_set_up_for_pod()) {
-                    warn!(volume = %self.path.display(), %error, "volume not expanded");
+                    warn!(
+                        volume = %self.path.display(),
+                        %error,
+                        "cannot expand the volume, so it keeps its old size"
+                    );
                 }
                 self.loop_file().mount()?;
             }
@@ -230,10 +234,10 @@ impl StoredVolume {
         let forget_command = format!("`skiffctl annotate pv {name} {CREATED}-`");
         if let Some(node) = self.moved_to_node()? {
             return Err(io::Error::other(format!(
-                "the files of volume {name} were moved to node {node}; stop its pods and run \
-                 `skiffctl volume move pv/{name} --to {node} --adopt`, or give them up with \
-                 `skiffctl volume import pv/{name} EXPORT`, which also takes the tar of an empty \
-                 directory"
+                "the files of volume {name} were moved to node {node}; stop the volume's pods \
+                 and run `skiffctl volume move pv/{name} --to {node} \
+                 --adopt`, or discard the files with `skiffctl volume import pv/{name} EXPORT`, \
+                 which also accepts the tar archive of an empty directory"
             )));
         }
         if self.expected == ExpectedContent::Nothing || self.path.try_exists()? {
@@ -242,8 +246,9 @@ impl StoredVolume {
         let claim = self.claim.clone().unwrap_or_else(|| format!("pv/{name}"));
         Err(io::Error::other(format!(
             "the volume's files are missing: {missing} existed and is gone; mount its disk, or \
-             bring them back with `skiff restore BACKUP --volume {claim}` or `skiffctl volume \
-             import pv/{name} EXPORT`, or give them up, also in later backups, and start empty with {forget_command}"
+             restore the files with `skiff restore BACKUP --volume {claim}` or \
+             `skiffctl volume import pv/{name} EXPORT`; to give up the files, also for later \
+             backups, and start with an empty volume, run {forget_command}"
         )))
     }
 
@@ -259,7 +264,8 @@ impl StoredVolume {
         }
         if fs::read_dir(&self.path).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(io::Error::other(format!(
-                "{} holds files without a size limit; remove the volume's annotation {}",
+                "cannot apply a size limit, because {} already contains files that were written \
+                 without one; remove the volume's annotation {}",
                 self.path.display(),
                 skiff_api::volume::SIZE_ENFORCED
             )));
@@ -274,7 +280,10 @@ impl StoredVolume {
         if mount_points::mounts_below(&self.path)?.is_empty() {
             return Ok(());
         }
-        Err(resource_busy_error(format!("something is mounted in {}", self.path.display())))
+        Err(resource_busy_error(format!(
+            "cannot remove or replace {}, because something is mounted in it",
+            self.path.display()
+        )))
     }
 
     /// Returns the real directory of the volume's files. A user may have replaced the volume's
@@ -296,7 +305,8 @@ impl StoredVolume {
             return Ok(());
         }
         Err(resource_busy_error(format!(
-            "{} links to {}, where a disk is mounted; link it to a directory on that disk",
+            "cannot replace the volume's files, because {} links to {}, where a disk is \
+             mounted; link it to a directory on that disk instead",
             self.path.display(),
             target.display()
         )))
@@ -402,7 +412,11 @@ impl StagedContent {
 impl Drop for StagedContent {
     fn drop(&mut self) {
         if let Err(error) = in_host_namespace(|| self.volume.discard_staged()) {
-            warn!(path = %self.path.display(), %error, "unfinished volume not removed");
+            warn!(
+                path = %self.path.display(),
+                %error,
+                "cannot remove the unfinished or replaced content of a volume"
+            );
         }
     }
 }
@@ -434,7 +448,11 @@ pub(crate) fn recover_after_restart(volumes_dir: &Path) {
         if let Err(error) =
             volume.find_and_mount().and(volume.with_volume_lock(|| volume.discard_staged()))
         {
-            warn!(volume = %volume.path.display(), %error, "volume not recovered");
+            warn!(
+                volume = %volume.path.display(),
+                %error,
+                "cannot mount or clean up the volume after the restart"
+            );
         }
     }
 }
@@ -485,7 +503,7 @@ impl PathLock {
             return Ok(Self(path.to_owned()));
         }
         Err(resource_busy_error(format!(
-            "{} is being written; wait until that has ended",
+            "{} is being written by another operation; wait until that operation has finished",
             path.display()
         )))
     }

@@ -71,15 +71,18 @@ pub(super) fn bind_checked_directory(path: &Path, target: &Path) -> io::Result<(
     let handle = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     let source = PathBuf::from(format!("/proc/thread-self/fd/{}", handle.as_raw_fd()));
     if fs::read_link(&source)? != path {
-        return Err(io::Error::other("its path leads through a link; check that node"));
+        return Err(io::Error::other(
+            "the volume's path leads through a symbolic link; check that node",
+        ));
     }
     ensure_bind_mount(&source, target)
 }
 
 fn wrong_source_message(home: &str, name: &str, source: &str) -> String {
     format!(
-        "{source} is not the place of volume {name} on node {home}; check that node and its \
-         disk, and replace a link to the volume's files by a bind mount"
+        "{source} is not the location of volume {name} on node {home}; check that node and its \
+         disk, and if the volume's directory is a symbolic link, replace the link with a bind \
+         mount"
     )
 }
 
@@ -135,6 +138,6 @@ mod tests {
             assert_eq!(checked.is_ok(), is_accepted, "{home} {path}");
         }
         let refused = bind_checked_directory(&lab.join("v"), &lab.join("pod")).unwrap_err();
-        assert!(refused.to_string().contains("through a link"), "{refused}");
+        assert!(refused.to_string().contains("through a symbolic link"), "{refused}");
     }
 }

@@ -47,11 +47,13 @@ impl Driver for InlineNfsDriver {
     async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
         let forbidden =
             ForbiddenExports::read_for_pod(&self.0, request.pod, request.data_dir).await;
-        let forbidden = forbidden
-            .map_err(|error| StepError::during("cannot check the server".into(), error))?;
-        let (Some(forbidden), VolumeSource::Inline(Volume { nfs: Some(requested), .. })) =
-            (forbidden, request.source)
-        else {
+        let forbidden = forbidden.map_err(|error| {
+            StepError::during("cannot check whether the pod may use this server".into(), error)
+        })?;
+        let Some(forbidden) = forbidden else {
+            return NfsDriver.set_up(request).await;
+        };
+        let VolumeSource::Inline(Volume { nfs: Some(requested), .. }) = request.source else {
             return NfsDriver.set_up(request).await;
         };
         let refusal = format!(

@@ -85,7 +85,10 @@ impl SharedVolumeManager {
         loop {
             let restored = self.restore_firewall_and_exports().await;
             if let Err(error) = &restored {
-                warn!(error = format!("{error:#}"), "shared volumes are not served");
+                warn!(
+                    error = format!("{error:#}"),
+                    "cannot serve the shared volumes of this node; Skiff will try again"
+                );
             }
             tokio::select! {
                 job = jobs_rx.recv() => {
@@ -158,8 +161,8 @@ impl SharedVolumeManager {
         let access = |node: &String, client: Client| {
             if let Some(owner) = self.state.owners.get(name).filter(|owner| *owner != node) {
                 return Some(Access::Refused(format!(
-                    "volume {name} is ReadWriteOnce and in use on node {owner}; end its pods \
-                     there, or use a claim with ReadWriteMany"
+                    "volume {name} is ReadWriteOnce and in use on node {owner}; stop the \
+                     volume's pods on that node, or use a claim with ReadWriteMany"
                 )));
             }
             let is_direct = client == Client::SameDisk && (export.is_none() || node != home);
@@ -241,7 +244,9 @@ impl SharedVolumeManager {
             TableNotices::subscribe(guard::TABLE_NAME).context("cannot watch nftables")?;
         let commands =
             if table.is_empty() { guard::plan_table_removal(self.address) } else { table.clone() };
-        nft::apply(commands).await.context("cannot keep pods from the NFS servers")?;
+        nft::apply(commands)
+            .await
+            .context("cannot load the firewall rules that keep pods from the NFS servers")?;
         self.firewall = (!table.is_empty()).then_some((table, notices));
         Ok(())
     }
@@ -294,8 +299,10 @@ async fn remove_outdated_exports(observed: &State, desired: &State) -> io::Resul
 pub(super) fn load_state(data_dir: &Path) -> State {
     let file = data_dir.join(SHARED_STATE_DIR).join(STATE_FILE);
     let Ok(json) = std::fs::read(&file) else { return State::default() };
-    let state = serde_json::from_slice(&json);
-    state.inspect_err(|error| warn!(file = %file.display(), %error, "ignored")).unwrap_or_default()
+    serde_json::from_slice(&json).unwrap_or_else(|error| {
+        warn!(file = %file.display(), %error, "ignoring the damaged state file of shared volumes");
+        State::default()
+    })
 }
 
 /// Creates or mounts the volume. Returns an export for the volume that has no clients yet.

@@ -74,7 +74,10 @@ impl Shared {
     /// completely even if this future is dropped.
     pub(crate) async fn apply_assignment(&self, desired: Assignment) -> anyhow::Result<Report> {
         let (report_tx, report_rx) = oneshot::channel();
-        anyhow::ensure!(self.jobs_tx.send((desired, report_tx)).await.is_ok(), "the agent stops");
+        anyhow::ensure!(
+            self.jobs_tx.send((desired, report_tx)).await.is_ok(),
+            "the agent is stopping"
+        );
         report_rx.await?
     }
 
@@ -102,7 +105,7 @@ impl Driver for Shared {
 
     async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
         let VolumeSource::Persistent(volume) = request.source else {
-            return Err("no claim".into());
+            return Err("a shared volume can only be used through a claim".into());
         };
         let name = &request.place.name;
         let target = &request.place.dir;
@@ -124,16 +127,17 @@ impl Driver for Shared {
                     // mount point without its file system.
                     if is_limited && !is_mount_point(&source)? {
                         return Err(io::Error::other(
-                            "its file system is not mounted; see the node's log",
+                            "the volume's file system is not mounted; see the node's log",
                         ));
                     }
                     answer::bind_checked_directory(&source, target)
                 };
-                let bound = mounts::run_with_hang_timeout(target, mounts::RESPONSE_TIMEOUT, bind).await;
-bound.map_err(|error| {
-    let step = format!("cannot mount {path} of node {home}");
-    StepError::during(step, error)
-})?;
+                let bound =
+                    mounts::run_with_hang_timeout(target, mounts::RESPONSE_TIMEOUT, bind).await;
+                bound.map_err(|error| {
+                    let step = format!("cannot mount {path} of node {home}");
+                    StepError::during(step, error)
+                })?;
                 Ok(MountedVolume { relabel: true, ..mounted })
             }
             Some(Access::Nfs(server, path)) => {
@@ -145,9 +149,13 @@ bound.map_err(|error| {
                 Ok(mounted)
             }
             Some(Access::Refused(reason)) => Err(reason.into()),
-            None => Err(format!(
-                "node {home} has not shared volume {name} yet; if that lasts, run `skiff check` on a master"
-            ).into()),
+            None => {
+                let message = format!(
+                    "node {home} has not shared volume {name} yet; if this continues, run \
+         `skiff check` on a master"
+                );
+                Err(message.into())
+            }
         }
     }
 }

@@ -41,7 +41,9 @@ pub(crate) async fn ensure_nas_directory(
     let exists = desired.exists;
     let work = move |point: &Path| {
         if !is_mount_point(point)? {
-            return Err(io::Error::other("an earlier request has just ended"));
+            return Err(io::Error::other(
+                "an earlier request has just finished and unmounted the NAS",
+            ));
         }
         let done =
             if exists { create_world_writable_dir(&dir) } else { skiff_files::remove_tree(&dir) };
@@ -51,7 +53,7 @@ pub(crate) async fn ensure_nas_directory(
         let verb = if exists { "create" } else { "delete" };
         let advice = match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-                "; export it to the nodes with rw and no_root_squash"
+                "; on the NAS, export the directory to the nodes with rw and no_root_squash"
             }
             _ => "",
         };

@@ -38,11 +38,12 @@ const SHUTDOWN_ORDER_UNIT: &str = "nfs-server-for-skiff.service";
 pub(super) async fn reason_export_is_impossible() -> Option<&'static str> {
     match run_on_host("exportfs", &["-s"], COMMAND_TIMEOUT).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Some(
-            "it has no NFS server; install nfs-kernel-server (Debian, Ubuntu) or nfs-utils there",
+            "the node has no NFS server; install nfs-kernel-server (Debian, Ubuntu) or \
+             nfs-utils there",
         ),
         Ok(exports) if exports.split(['(', ',', ')']).any(|option| option == "fsid=0") => Some(
-            "an export with fsid=0 hides all paths outside it; remove that option, or use a \
-             class whose parameters server and path name that export",
+            "the node has an export with fsid=0, which hides all paths outside it; remove that \
+             option, or use a StorageClass whose parameters server and path refer to that export",
         ),
         _ => None,
     }
@@ -63,7 +64,7 @@ pub(super) async fn ensure_running() -> io::Result<()> {
     }
     let cause = failure.map(|error| format!(" ({error})")).unwrap_or_default();
     let advice = "see `systemctl status nfs-server` there";
-    Err(io::Error::other(format!("its NFS server does not start{cause}; {advice}")))
+    Err(io::Error::other(format!("the node's NFS server does not start{cause}; {advice}")))
 }
 
 async fn is_running() -> bool {
@@ -88,7 +89,10 @@ pub(super) async fn ensure_shutdown_order() {
         "true",
     ];
     if let Err(error) = run_on_host("systemd-run", &args, COMMAND_TIMEOUT).await {
-        debug!(%error, "the unit exists already, or there is no systemd");
+        debug!(
+            %error,
+            "cannot create the shutdown-order unit; it exists already, or there is no systemd"
+        );
     }
 }
 
@@ -97,7 +101,10 @@ pub(super) async fn remove_shutdown_order() {
     if let Err(error) =
         run_on_host("systemctl", &["stop", SHUTDOWN_ORDER_UNIT], COMMAND_TIMEOUT).await
     {
-        debug!(%error, "the unit is gone already, or there is no systemd");
+        debug!(
+            %error,
+            "cannot stop the shutdown-order unit; it is gone already, or there is no systemd"
+        );
     }
 }
 
@@ -169,7 +176,7 @@ async fn close_server_files(path: String) {
     if is_running().await
         && let Err(error) = run_blocking(move || in_host_namespace(close)).await
     {
-        debug!(%error, "the NFS server keeps its files open");
+        debug!(%error, "cannot make the NFS server close the volume's files");
     }
 }
 

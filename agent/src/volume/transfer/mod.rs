@@ -40,11 +40,12 @@ pub(crate) use space::DiskSpace;
 use space::{DiskBudget, not_enough_space_error};
 pub(crate) use stream::{ArchiveStream, ReceivedBytes};
 
-const VOLUME_IN_USE_ERROR: &str = "a pod still uses the volume; delete it, and wait for its end";
-const SOURCE_FILES_MISSING_ERROR: &str = "the volume's files are missing there; mount their disk, or run \
-                          `skiff restore BACKUP --volume NAMESPACE/CLAIM`";
-const EMPTY_ARCHIVE_ERROR: &str = "the archive is empty or no tar, so the volume keeps its files; to \
-                          delete them, import the tar of an empty directory";
+const VOLUME_IN_USE_ERROR: &str =
+    "a pod still uses the volume; delete the pod, and wait until it has terminated";
+const SOURCE_FILES_MISSING_ERROR: &str = "the volume's files are missing on that node; mount \
+    their disk, or run `skiff restore BACKUP --volume NAMESPACE/CLAIM`";
+const EMPTY_ARCHIVE_ERROR: &str = "the archive is empty or is not a tar archive, so the volume \
+    keeps its files; to delete them, import the tar archive of an empty directory";
 
 /// Sends the content of this node's volumes to others, and receives new content for them.
 pub(crate) struct VolumeTransfers {
@@ -145,7 +146,11 @@ impl VolumeTransfers {
         }
         if let Some(local) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) {
             let is_here = skiff_files::is_same_place(Path::new(&local.path), stored.path());
-            ensure!(is_here, "volume lies in {}, outside the node's data directory", local.path);
+            ensure!(
+                is_here,
+                "the volume's path is {}, which is outside the node's data directory",
+                local.path
+            );
         }
         let opened = stored.clone();
         let root = run_blocking(move || open_volume_dir(&opened)).await?;
@@ -161,7 +166,7 @@ impl VolumeTransfers {
             let is_same = is_released(&current) == is_released(&volume)
                 && (identity_before.is_none()
                     || device_and_inode(open_volume_dir(&stored)?.as_ref())? == identity_before);
-            ensure!(is_same, "the volume was replaced or released meanwhile");
+            ensure!(is_same, "the volume was replaced or released while its files were being read");
             Ok(())
         };
         Ok(stream::pack_into_stream(root, confirm))
@@ -177,7 +182,10 @@ impl VolumeTransfers {
     ) -> anyhow::Result<()> {
         let target = self.read_volume(target).await?;
         let source = copy_source_for(&target, &self.read_node(node).await?);
-        ensure!(source.as_deref() == Some(name), "volume {name} is not going to node {node}");
+        ensure!(
+            source.as_deref() == Some(name),
+            "volume {name} is not being moved or cloned to node {node}"
+        );
         if target.name_any() == name {
             let stored = self.stored_volume(name)?;
             run_blocking(move || check_not_used_by_pod(&stored)).await?;
@@ -211,7 +219,8 @@ impl VolumeTransfers {
     ) -> anyhow::Result<Report> {
         let permit = self.acquire_permit(name, transfer).await?;
         let source = copy_source_for(&permit.volume, &self.read_node(&self.node).await?);
-        let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
+        let source = source
+            .with_context(|| format!("volume {name} is not being moved or cloned to this node"))?;
         // Do not repeat a clone that was already made. A clone is either complete or absent. After
         // a restore of the cluster, pods may even have written to the clone, or it may have moved
         // to another node.
@@ -224,7 +233,8 @@ impl VolumeTransfers {
         let original = self.read_volume(&source).await?;
         let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await?;
         let home = nodes.iter().find(|node| is_home(&original, node));
-        let home = home.with_context(|| format!("the node of volume {source} is gone"))?;
+        let home =
+            home.with_context(|| format!("the node that stores volume {source} no longer exists"))?;
         let copy = async {
             let chunks = match home.name_any() == self.node {
                 true => self.export_archive(&source).await?,
@@ -258,9 +268,10 @@ impl VolumeTransfers {
             let stored = self.stored_volume(name)?;
             if let Some(node) = run_blocking(move || stored.moved_to_node()).await? {
                 bail!(
-                    "its files were moved to node {node} after the backup; keep them with \
-                     `skiffctl volume move pv/{name} --to {node} --adopt`, or take the backup's \
-                     with `skiffctl volume move pv/{name} --to {here}`"
+                    "the volume's files were moved to node {node} after the backup; keep these \
+                     files with `skiffctl volume move pv/{name} --to {node} \
+                     --adopt`, or use the backup's files with `skiffctl volume move pv/{name} \
+                     --to {here}`"
                 );
             }
         }
@@ -273,7 +284,10 @@ impl VolumeTransfers {
         let lock = self.lock_volume(name).await;
         let volume = self.read_volume(name).await?;
         let node = self.read_node(&self.node).await?;
-        ensure!(is_spare_copy(&volume, &node), "the data of volume {name} here is no spare copy");
+        ensure!(
+            is_spare_copy(&volume, &node),
+            "cannot delete the data of volume {name} on this node, because it is not a spare copy"
+        );
         let remove = move || {
             let _lock = lock;
             // Check only the set-up markers, not the mounts. Pods of this node may already have
@@ -359,7 +373,7 @@ impl VolumeTransfers {
             ensure!(has_members || !had_directory, SOURCE_FILES_MISSING_ERROR);
             ensure!(has_members || !has_files(&stored)?, EMPTY_ARCHIVE_ERROR);
             if !has_members && matches!(transfer, Transfer::Import { .. }) {
-                stored.content_dir().context("the archive is empty or no tar")?;
+                stored.content_dir().context("the archive is empty or is not a tar archive")?;
             }
             // Sync through `root`, which was opened before the unpacking. Linux is sure to report a
             // failed write only to a descriptor that was opened before the failure.
@@ -392,7 +406,10 @@ impl VolumeTransfers {
         if head.status.is_success() {
             return Ok(stream::stream_from_response(body));
         }
-        ensure!(head.status != http::StatusCode::NOT_FOUND, "its Skiff is too old; upgrade it");
+        ensure!(
+            head.status != http::StatusCode::NOT_FOUND,
+            "the Skiff version on that node is too old; upgrade it"
+        );
         let refusal =
             tokio::time::timeout(stream::IDLE_TIMEOUT, Limited::new(body, 4096).collect()).await?;
         let refusal = refusal.map(|refusal| refusal.to_bytes()).unwrap_or_default();
@@ -502,8 +519,12 @@ fn open_volume_dir(stored: &StoredVolume) -> io::Result<Option<File>> {
     let Some(path) = stored.content_dir()? else { return Ok(None) };
     in_host_namespace(|| {
         let path = path.canonicalize()?;
-        match mount_points::mounts_below(&path)?.into_iter().find(|row| row.0 != path) {
-            Some(row) => Err(io::Error::other(format!("unmount {} first", row.0.display()))),
+        let mounts = mount_points::mounts_below(&path)?;
+        match mounts.into_iter().find(|(point, _)| *point != path) {
+            Some((point, _)) => Err(io::Error::other(format!(
+                "something is mounted inside the volume; unmount {} first",
+                point.display()
+            ))),
             None => File::open(path).map(Some),
         }
     })

@@ -43,7 +43,9 @@ pub(super) fn pack_into_stream(
         let mut sent = 0;
         let mut send = |chunk: Bytes| {
             sent += chunk.len() as u64;
-            chunks_tx.blocking_send(chunk).map_err(|_| io::Error::other("the receiver has left"))
+            chunks_tx
+                .blocking_send(chunk)
+                .map_err(|_| io::Error::other("the receiver of the archive has disconnected"))
         };
         let mut packer = Packer::new(&mut send);
         let packed = root.iter().try_for_each(|root| packer.add_tree(root));
@@ -58,7 +60,7 @@ pub(super) fn pack_into_stream(
             Ok(()) => Report::Done(sent),
             Err(error) => {
                 let error = format!("{error:#}");
-                tracing::warn!(error, "volume not sent");
+                tracing::warn!(error, "cannot send the volume's files");
                 // Shorten the message so that the report fits into the trailer. JSON needs at most
                 // six bytes for one character.
                 Report::Failed(error.chars().take(TRAILER_BYTES / 7).collect())
@@ -98,12 +100,16 @@ pub(super) async fn read_in_blocking_thread<T: Send + 'static>(
 /// Converts the body of another node's response into a stream of chunks. The stream fails if no
 /// data arrives within [`IDLE_TIMEOUT`].
 pub(super) fn stream_from_response(body: hyper::body::Incoming) -> ArchiveStream {
-    let pieces = http_body_util::BodyExt::into_data_stream(body);
-    let pieces = tokio_stream::StreamExt::timeout(pieces, IDLE_TIMEOUT).map(|piece| match piece {
-        Ok(piece) => piece.map_err(|_| io::Error::other("the other node broke off")),
-        Err(_) => Err(io::Error::new(ErrorKind::TimedOut, "the other node is silent")),
+    let chunks = http_body_util::BodyExt::into_data_stream(body);
+    let chunks = tokio_stream::StreamExt::timeout(chunks, IDLE_TIMEOUT).map(|next| match next {
+        Ok(chunk) => {
+            chunk.map_err(|_| io::Error::other("the connection to the other node was interrupted"))
+        }
+        Err(_) => {
+            Err(io::Error::new(ErrorKind::TimedOut, "the other node has stopped sending data"))
+        }
     });
-    pieces.boxed()
+    chunks.boxed()
 }
 
 fn pad_trailer(mut trailer: Vec<u8>) -> Bytes {
