@@ -16,18 +16,18 @@ use tokio::time::Instant;
 
 use crate::packets::Mac;
 
-const HEARTBEAT: Duration = Duration::from_millis(300);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
 /// Silence after which a candidate takes over, plus up to 255 ms by its rank.
-const SILENCE: Duration = Duration::from_secs(1);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of announcements after a move. Any of them can be lost.
-const ANNOUNCEMENTS: u64 = 3;
+const INITIAL_ANNOUNCEMENTS: u64 = 3;
 /// Heartbeats between later announcements. During a partition, neighbours may have
 /// learnt another holder that this one never hears of.
-const REMINDER: u64 = 10;
+const REANNOUNCE_INTERVAL_BEATS: u64 = 10;
 
 #[derive(Debug)]
 pub(crate) struct Election {
-    own: Mac,
+    own_mac: Mac,
     roles: BTreeMap<IpAddr, Role>,
     next_heartbeat: Instant,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Election {
 #[derive(Debug, Clone, Copy)]
 enum Role {
     Candidate {
-        takeover: Instant,
+        takeover_at: Instant,
     },
     /// `beats` counts heartbeats since the last move or conflict.
     Holder {
@@ -45,7 +45,7 @@ enum Role {
 
 /// Packets to send.
 #[derive(Debug, Default)]
-pub(crate) struct Output {
+pub(crate) struct PacketsToSend {
     /// Addresses for a heartbeat to other nodes.
     pub(crate) held: Vec<IpAddr>,
     /// Addresses for which neighbours must update their caches.
@@ -53,19 +53,21 @@ pub(crate) struct Output {
 }
 
 impl Election {
-    pub(crate) fn new(own: Mac, now: Instant) -> Self {
-        Self { own, roles: BTreeMap::new(), next_heartbeat: now }
+    pub(crate) fn new(own_mac: Mac, now: Instant) -> Self {
+        Self { own_mac, roles: BTreeMap::new(), next_heartbeat: now }
     }
 
     /// Sets the addresses for which this node is a candidate.
-    pub(crate) fn stand_for(&mut self, addresses: &BTreeSet<IpAddr>, now: Instant) {
+    pub(crate) fn set_candidate_addresses(&mut self, addresses: &BTreeSet<IpAddr>, now: Instant) {
         self.roles.retain(|address, _| addresses.contains(address));
         for &address in addresses {
-            self.roles.entry(address).or_insert_with(|| candidate(self.own, address, now));
+            self.roles
+                .entry(address)
+                .or_insert_with(|| new_candidate_role(self.own_mac, address, now));
         }
     }
 
-    pub(crate) fn holds(&self, address: IpAddr) -> bool {
+    pub(crate) fn is_holder_of(&self, address: IpAddr) -> bool {
         matches!(self.roles.get(&address), Some(Role::Holder { .. }))
     }
 
@@ -75,57 +77,58 @@ impl Election {
         from: Mac,
         addresses: &[IpAddr],
         now: Instant,
-    ) -> Output {
-        let mut output = Output::default();
-        for &address in addresses.iter().filter(|_| from != self.own) {
+    ) -> PacketsToSend {
+        let mut output = PacketsToSend::default();
+        for &address in addresses.iter().filter(|_| from != self.own_mac) {
             let Some(role) = self.roles.get_mut(&address) else { continue };
             if let Role::Holder { beats } = role {
-                if rank(self.own, address) < rank(from, address) {
+                if election_rank(self.own_mac, address) < election_rank(from, address) {
                     *beats = 0;
                     continue;
                 }
                 // A last heartbeat makes the winner correct the neighbours' caches.
                 output.held.push(address);
             }
-            *role = candidate(self.own, address, now);
+            *role = new_candidate_role(self.own_mac, address, now);
         }
         output
     }
 
     /// The time of the next tick.
-    pub(crate) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_tick_time(&self) -> Option<Instant> {
         let deadline = |role: &Role| match role {
-            Role::Candidate { takeover } => *takeover,
+            Role::Candidate { takeover_at: takeover } => *takeover,
             Role::Holder { .. } => self.next_heartbeat,
         };
         self.roles.values().map(deadline).min()
     }
 
-    pub(crate) fn tick(&mut self, now: Instant) -> Output {
-        let mut output = Output::default();
+    pub(crate) fn tick(&mut self, now: Instant) -> PacketsToSend {
+        let mut output = PacketsToSend::default();
         for (&address, role) in &mut self.roles {
-            if matches!(role, Role::Candidate { takeover } if *takeover <= now) {
+            if matches!(role, Role::Candidate { takeover_at: takeover } if *takeover <= now) {
                 *role = Role::Holder { beats: 0 };
             }
             if let Role::Holder { beats } = role {
                 output.held.push(address);
-                let announces = *beats < ANNOUNCEMENTS || beats.is_multiple_of(REMINDER);
-                output.announced.extend(announces.then_some(address));
+                let should_announce = *beats < INITIAL_ANNOUNCEMENTS
+                    || beats.is_multiple_of(REANNOUNCE_INTERVAL_BEATS);
+                output.announced.extend(should_announce.then_some(address));
                 *beats = beats.saturating_add(1);
             }
         }
-        self.next_heartbeat = skiff_clock::after(now, HEARTBEAT);
+        self.next_heartbeat = skiff_clock::after(now, HEARTBEAT_INTERVAL);
         output
     }
 }
 
-fn candidate(own: Mac, address: IpAddr, now: Instant) -> Role {
-    let skew = Duration::from_millis(rank(own, address)[0].into());
-    Role::Candidate { takeover: skiff_clock::after(now, SILENCE.saturating_add(skew)) }
+fn new_candidate_role(own_mac: Mac, address: IpAddr, now: Instant) -> Role {
+    let skew = Duration::from_millis(election_rank(own_mac, address)[0].into());
+    Role::Candidate { takeover_at: skiff_clock::after(now, TAKEOVER_TIMEOUT.saturating_add(skew)) }
 }
 
 /// A hash, so that addresses spread over the nodes.
-fn rank(node: Mac, address: IpAddr) -> [u8; 32] {
+fn election_rank(node: Mac, address: IpAddr) -> [u8; 32] {
     Sha256::new().chain_update(node).chain_update(address.to_string()).finalize().into()
 }
 
@@ -137,20 +140,27 @@ mod tests {
 
     /// Runs connected nodes for 1.5 seconds. Returns the holders, and the node that
     /// announced last.
-    fn run(nodes: &mut [Election], now: &mut Instant) -> (Vec<Mac>, Option<Mac>) {
+    fn simulate_election(nodes: &mut [Election], now: &mut Instant) -> (Vec<Mac>, Option<Mac>) {
         let mut announcer = None;
         for _ in 0..150 {
             *now += Duration::from_millis(10);
-            let due = nodes.iter_mut().filter(|node| node.deadline().unwrap() <= *now);
-            let mut sent: Vec<_> = due.map(|node| (node.own, node.tick(*now))).collect();
+            let due = nodes.iter_mut().filter(|node| node.next_tick_time().unwrap() <= *now);
+            let mut sent: Vec<_> = due.map(|node| (node.own_mac, node.tick(*now))).collect();
             while let Some((from, output)) = sent.pop() {
                 announcer = output.announced.first().map(|_| from).or(announcer);
                 for node in nodes.iter_mut().filter(|_| !output.held.is_empty()) {
-                    sent.push((node.own, node.receive_heartbeat(from, &output.held, *now)));
+                    sent.push((node.own_mac, node.receive_heartbeat(from, &output.held, *now)));
                 }
             }
         }
-        (nodes.iter().filter(|node| node.holds(ADDRESS)).map(|node| node.own).collect(), announcer)
+        (
+            nodes
+                .iter()
+                .filter(|node| node.is_holder_of(ADDRESS))
+                .map(|node| node.own_mac)
+                .collect(),
+            announcer,
+        )
     }
 
     #[test]
@@ -158,21 +168,29 @@ mod tests {
         let mut now = Instant::now();
         let start = |mac, now| {
             let mut node = Election::new(mac, now);
-            node.stand_for(&[ADDRESS].into(), now);
+            node.set_candidate_addresses(&[ADDRESS].into(), now);
             node
         };
         let mut macs = [[2; 6], [4; 6], [6; 6]];
-        macs.sort_by_key(|mac| rank(*mac, ADDRESS));
+        macs.sort_by_key(|mac| election_rank(*mac, ADDRESS));
         let [best, second, _] = macs;
         let mut nodes = macs.map(|mac| start(mac, now));
-        assert_eq!(run(&mut nodes, &mut now), (vec![best], Some(best)));
-        run(&mut nodes, &mut now);
-        assert_eq!(run(&mut nodes[1..], &mut now), (vec![second], Some(second)), "partitioned");
-        assert_eq!(run(&mut nodes, &mut now), (vec![best], Some(best)), "healed");
-        run(&mut nodes[1..], &mut now);
+        assert_eq!(simulate_election(&mut nodes, &mut now), (vec![best], Some(best)));
+        simulate_election(&mut nodes, &mut now);
+        assert_eq!(
+            simulate_election(&mut nodes[1..], &mut now),
+            (vec![second], Some(second)),
+            "partitioned"
+        );
+        assert_eq!(simulate_election(&mut nodes, &mut now), (vec![best], Some(best)), "healed");
+        simulate_election(&mut nodes[1..], &mut now);
         nodes[0] = start(best, now);
-        assert_eq!(run(&mut nodes, &mut now).0, [second], "a restarted node does not preempt");
-        let reminders = [(); 2].map(|()| run(&mut nodes, &mut now).1);
+        assert_eq!(
+            simulate_election(&mut nodes, &mut now).0,
+            [second],
+            "a restarted node does not preempt"
+        );
+        let reminders = [(); 2].map(|()| simulate_election(&mut nodes, &mut now).1);
         assert!(reminders.contains(&Some(second)), "the holder announces itself again");
     }
 }

@@ -42,12 +42,12 @@ pub async fn run(
         cancel.cancelled().await;
         return Ok(());
     }
-    let (duties_tx, duties_rx) = watch::channel(view::Duties::default());
+    let (duties_tx, duties_rx) = watch::channel(view::LoadBalancerDuties::default());
     // The parts run side by side, so that a slow API server never delays a heartbeat.
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
-        () = view::follow(&node_name, client.clone(), duties_tx) => Ok(()),
-        () = ports::keep(&node_name, client, duties_rx.clone()) => Ok(()),
-        ended = speaker::run(duties_rx) => ended.context("cannot follow the node's interfaces"),
+        () = view::watch_and_publish_duties(&node_name, client.clone(), duties_tx) => Ok(()),
+        () = ports::reconcile_port_reservations(&node_name, client, duties_rx.clone()) => Ok(()),
+        result = speaker::announce_addresses(duties_rx) => result.context("cannot follow the node's interfaces"),
     }
 }

@@ -20,27 +20,31 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::view::Duties;
+use crate::view::LoadBalancerDuties;
 
 /// Most ports on one node. Each takes a file descriptor and room in the annotation.
-const MOST_PORTS: usize = 256;
+const MAX_RESERVED_PORTS: usize = 256;
 /// Delay before a busy port is tried again. The kernel does not report freed ports.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Keeps reservations and annotation equal to the duties.
-pub(crate) async fn keep(node_name: &str, client: Client, mut duties_rx: watch::Receiver<Duties>) {
+pub(crate) async fn reconcile_port_reservations(
+    node_name: &str,
+    client: Client,
+    mut duties_rx: watch::Receiver<LoadBalancerDuties>,
+) {
     let nodes = Api::<Node>::all(client);
     let mut reservations = Reservations::default();
-    let mut retry = None;
+    let mut retry_at = None;
     loop {
         tokio::select! {
             Ok(()) = duties_rx.changed() => {}
-            () = skiff_clock::sleep_until(retry) => {}
+            () = skiff_clock::sleep_until(retry_at) => {}
         }
         let duties = duties_rx.borrow_and_update().clone();
-        let report = reservations.ensure(&duties.frontends);
+        let report = reservations.ensure_reserved(&duties.frontends);
         let mut is_done = reservations.busy.is_empty();
-        if report != duties.reported {
+        if report != duties.reported_ports {
             let report = (!report.is_empty()).then_some(report);
             let patch = Patch::Merge(json!({"metadata": {"annotations": {RESERVED: report}}}));
             if let Err(err) = nodes.patch(node_name, &PatchParams::default(), &patch).await {
@@ -48,30 +52,35 @@ pub(crate) async fn keep(node_name: &str, client: Client, mut duties_rx: watch::
                 is_done = false;
             }
         }
-        retry = (!is_done).then(|| skiff_clock::after(Instant::now(), RETRY_DELAY));
+        retry_at = (!is_done).then(|| skiff_clock::after(Instant::now(), RETRY_DELAY));
     }
 }
 
 #[derive(Default)]
 struct Reservations {
-    held: BTreeMap<Frontend, Option<Socket>>,
+    reserved_sockets: BTreeMap<Frontend, Option<Socket>>,
     /// Desired ports that another program has.
     busy: Vec<Frontend>,
 }
 
 impl Reservations {
     /// Reserves the desired ports, releases others, and returns the annotation.
-    fn ensure(&mut self, desired: &BTreeSet<Frontend>) -> String {
-        self.held.retain(|frontend, _| desired.contains(frontend));
-        let missing: Vec<_> = desired.iter().filter(|one| !self.held.contains_key(one)).collect();
-        let room = MOST_PORTS - self.held.len();
+    fn ensure_reserved(&mut self, desired: &BTreeSet<Frontend>) -> String {
+        self.reserved_sockets.retain(|frontend, _| desired.contains(frontend));
+        let missing: Vec<_> = desired
+            .iter()
+            .filter(|frontend| !self.reserved_sockets.contains_key(frontend))
+            .collect();
+        let room = MAX_RESERVED_PORTS - self.reserved_sockets.len();
         if missing.len() > room {
-            warn!("load balancers want more than {MOST_PORTS} ports; configure an address pool");
+            warn!(
+                "load balancers want more than {MAX_RESERVED_PORTS} ports; configure an address pool"
+            );
         }
         self.busy.clear();
         for frontend in missing.into_iter().take(room) {
-            match bind(frontend) {
-                Ok(socket) => drop(self.held.insert(frontend.clone(), socket)),
+            match bind_reservation_socket(frontend) {
+                Ok(socket) => drop(self.reserved_sockets.insert(frontend.clone(), socket)),
                 Err(error) => {
                     debug!(%frontend, %error, "cannot reserve a port");
                     self.busy.push(frontend.clone());
@@ -79,13 +88,18 @@ impl Reservations {
             }
         }
         let busy = self.busy.iter().map(|frontend| format!("{frontend}{UNAVAILABLE}"));
-        self.held.keys().map(Frontend::to_string).chain(busy).collect::<Vec<_>>().join(",")
+        self.reserved_sockets
+            .keys()
+            .map(Frontend::to_string)
+            .chain(busy)
+            .collect::<Vec<_>>()
+            .join(",")
     }
 }
 
 /// A socket on the port; `None` if the kernel lacks the protocol, so that no server can
 /// use it either.
-fn bind(frontend: &Frontend) -> io::Result<Option<Socket>> {
+fn bind_reservation_socket(frontend: &Frontend) -> io::Result<Option<Socket>> {
     let (type_, protocol) = match frontend.protocol.as_str() {
         "UDP" => (Type::DGRAM, libc::IPPROTO_UDP),
         "SCTP" => (Type::STREAM, libc::IPPROTO_SCTP),
@@ -116,11 +130,11 @@ mod tests {
         let socket = server.local_addr().unwrap();
         let desired = BTreeSet::from([Frontend { socket, protocol: "TCP".into() }]);
         let mut reservations = Reservations::default();
-        assert_eq!(reservations.ensure(&desired), format!("{socket}/TCP unavailable"));
+        assert_eq!(reservations.ensure_reserved(&desired), format!("{socket}/TCP unavailable"));
         drop(server);
-        assert_eq!(reservations.ensure(&desired), format!("{socket}/TCP"));
+        assert_eq!(reservations.ensure_reserved(&desired), format!("{socket}/TCP"));
         assert_eq!(TcpListener::bind(socket).unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        assert_eq!(reservations.ensure(&BTreeSet::new()), "");
+        assert_eq!(reservations.ensure_reserved(&BTreeSet::new()), "");
         TcpListener::bind(socket).unwrap();
     }
 }

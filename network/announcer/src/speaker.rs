@@ -16,16 +16,23 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::link::Link;
-use crate::view::Duties;
+use crate::view::LoadBalancerDuties;
 
 /// Announces the addresses in the duties. Without any it has no socket and no timer.
-pub(crate) async fn run(mut duties_rx: watch::Receiver<Duties>) -> io::Result<()> {
+pub(crate) async fn announce_addresses(
+    mut duties_rx: watch::Receiver<LoadBalancerDuties>,
+) -> io::Result<()> {
     let mut links: HashMap<LinkAddr, Link> = HashMap::new();
     let mut notices: Option<RouteNotices> = None;
     loop {
         let notice = async { Some(notices.as_mut()?.changed().await) };
         let serve = async {
-            links.values_mut().map(Link::step).collect::<FuturesUnordered<_>>().next().await
+            links
+                .values_mut()
+                .map(Link::handle_next_event)
+                .collect::<FuturesUnordered<_>>()
+                .next()
+                .await
         };
         tokio::select! {
             Ok(()) = duties_rx.changed() => {}
@@ -35,7 +42,8 @@ pub(crate) async fn run(mut duties_rx: watch::Receiver<Duties>) -> io::Result<()
         }
         let addresses = duties_rx.borrow_and_update().addresses.clone();
         if addresses.is_empty() {
-            (links, notices) = Default::default();
+            links = HashMap::new();
+            notices = None;
             continue;
         }
         if notices.is_none() {
@@ -43,10 +51,14 @@ pub(crate) async fn run(mut duties_rx: watch::Receiver<Duties>) -> io::Result<()
             let interest = Interest { protocol: 0, networks: Vec::new(), comes_and_goes };
             notices = Some(RouteNotices::subscribe(interest)?);
         }
-        let mut earlier = std::mem::take(&mut links);
-        for (interface, addresses) in by_interface(&addresses)? {
-            let link = earlier.remove(&interface).map_or_else(|| Link::open(&interface), Ok);
-            match link.and_then(|mut link| link.stand_for(&addresses).map(|()| link)) {
+        let mut previous_links = std::mem::take(&mut links);
+        for (interface, addresses) in group_by_interface(&addresses)? {
+            let link = match previous_links.remove(&interface) {
+                Some(link) => Ok(link),
+                None => Link::open(&interface),
+            };
+            match link.and_then(|mut link| link.set_candidate_addresses(&addresses).map(|()| link))
+            {
                 Ok(link) => drop(links.insert(interface, link)),
                 Err(error) => warn!(%error, ?addresses, "cannot announce load balancers"),
             }
@@ -55,17 +67,21 @@ pub(crate) async fn run(mut duties_rx: watch::Receiver<Duties>) -> io::Result<()
 }
 
 /// Groups addresses by the Ethernet interface in whose network they are.
-fn by_interface(addresses: &BTreeSet<IpAddr>) -> io::Result<HashMap<LinkAddr, BTreeSet<IpAddr>>> {
+fn group_by_interface(
+    addresses: &BTreeSet<IpAddr>,
+) -> io::Result<HashMap<LinkAddr, BTreeSet<IpAddr>>> {
     let entries: Vec<_> =
-        getifaddrs()?.filter(|one| one.flags.contains(InterfaceFlags::IFF_UP)).collect();
-    let ethernet = |name: &str| {
+        getifaddrs()?.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP)).collect();
+    let ethernet_link_of = |name: &str| {
         let mut named = entries.iter().filter(|entry| entry.interface_name == name);
         let link = named.find_map(|entry| entry.address.as_ref()?.as_link_addr().copied());
         link.filter(|link| link.hatype() == libc::ARPHRD_ETHER)
     };
     let networks: Vec<_> = entries
         .iter()
-        .filter_map(|one| Some((network(one)?, ethernet(&one.interface_name)?)))
+        .filter_map(|entry| {
+            Some((subnet_of_address(entry)?, ethernet_link_of(&entry.interface_name)?))
+        })
         .collect();
     let mut grouped = HashMap::<_, BTreeSet<_>>::new();
     for address in addresses {
@@ -77,7 +93,7 @@ fn by_interface(addresses: &BTreeSet<IpAddr>) -> io::Result<HashMap<LinkAddr, BT
     Ok(grouped)
 }
 
-fn network(entry: &InterfaceAddress) -> Option<IpNet> {
+fn subnet_of_address(entry: &InterfaceAddress) -> Option<IpNet> {
     let ip = |address: SockaddrStorage| match address.as_sockaddr_in() {
         Some(address) => Some(IpAddr::V4(address.ip())),
         None => Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())),

@@ -16,45 +16,60 @@ use skiff_client::{Api, Cache, Key, Reflector};
 use tokio::sync::watch;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Duties {
+pub(crate) struct LoadBalancerDuties {
     /// Ports to reserve on the node's own addresses.
     pub(crate) frontends: BTreeSet<Frontend>,
     /// The reservations that the Node's annotation shows.
-    pub(crate) reported: String,
+    pub(crate) reported_ports: String,
     /// Addresses of the pool for which this node is a candidate.
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
 /// Publishes the duties whenever they change. Never returns.
-pub(crate) async fn follow(node_name: &str, client: Client, duties_tx: watch::Sender<Duties>) {
-    let mut service_watch = follow_all::<Service>(&client, "spec.type=LoadBalancer");
-    let mut node_watch = follow_all::<Node>(&client, &format!("metadata.name={node_name}"));
+pub(crate) async fn watch_and_publish_duties(
+    node_name: &str,
+    client: Client,
+    duties_tx: watch::Sender<LoadBalancerDuties>,
+) {
+    let mut service_watch = watch_by_field_selector::<Service>(&client, "spec.type=LoadBalancer");
+    let mut node_watch =
+        watch_by_field_selector::<Node>(&client, &format!("metadata.name={node_name}"));
     let mut services = Cache::default();
     let mut nodes = Cache::default();
     let mut slices: Option<(Reflector<EndpointSlice>, Cache<Key>)> = None;
     loop {
-        let endpoints = async {
-            let (watch, cache) = slices.as_mut()?;
-            Some(cache.apply(watch.next().await, |slice| served_here(&slice, node_name)))
-        };
+        let endpoints =
+            async {
+                let (watch, cache) = slices.as_mut()?;
+                Some(cache.apply(watch.next().await, |slice| {
+                    service_with_local_endpoint(&slice, node_name)
+                }))
+            };
         let has_changed = tokio::select! {
             change = service_watch.next() => services.apply(change, Some),
             change = node_watch.next() => nodes.apply(change, Some),
             Some(has_changed) = endpoints => has_changed,
         };
-        let (true, Some(services), Some(nodes)) =
-            (has_changed, services.objects(), nodes.objects())
-        else {
+        if !has_changed {
+            continue;
+        }
+        // Wait until the first lists of both the Services and the Node have arrived.
+        let (Some(services), Some(nodes)) = (services.objects(), nodes.objects()) else {
             continue;
         };
-        if services.values().any(|service| is_local(service) && uses(service, FROM_POOL)) {
-            slices.get_or_insert_with(|| (follow_all(&client, ""), Cache::default()));
+        if services
+            .values()
+            .any(|service| is_local(service) && uses_address_source(service, FROM_POOL))
+        {
+            slices.get_or_insert_with(|| (watch_by_field_selector(&client, ""), Cache::default()));
         } else {
             slices = None;
         }
-        let local = slices.iter().flat_map(|(_, cache)| cache.values());
-        let duties =
-            nodes.values().next().map(|node| plan_duties(node, services, &local.collect()));
+        let local_services = slices.iter().flat_map(|(_, cache)| cache.values());
+        let duties = nodes
+            .values()
+            .next()
+            .map(|node| plan_duties(node, services, &local_services.collect()));
         let duties = duties.unwrap_or_default();
         if *duties_tx.borrow() != duties {
             duties_tx.send_replace(duties);
@@ -62,29 +77,38 @@ pub(crate) async fn follow(node_name: &str, client: Client, duties_tx: watch::Se
     }
 }
 
-fn plan_duties(node: &Node, services: &BTreeMap<Key, Service>, local: &BTreeSet<&Key>) -> Duties {
-    let mut duties = Duties { reported: reserved(node).to_owned(), ..Duties::default() };
+fn plan_duties(
+    node: &Node,
+    services: &BTreeMap<Key, Service>,
+    local_services: &BTreeSet<&Key>,
+) -> LoadBalancerDuties {
+    let mut duties = LoadBalancerDuties {
+        reported_ports: reserved(node).to_owned(),
+        ..LoadBalancerDuties::default()
+    };
     if is_excluded(node) {
         return duties;
     }
-    let own = node_addresses(node);
+    let node_ips = node_addresses(node);
     for (key, service) in services {
-        if uses(service, FROM_NODES) {
-            let own = own.iter().filter(|address| accepts(service, **address));
-            duties.frontends.extend(own.flat_map(|address| frontends(service, *address)));
-        } else if uses(service, FROM_POOL) && (!is_local(service) || local.contains(key)) {
+        if uses_address_source(service, FROM_NODES) {
+            let accepted_ips = node_ips.iter().filter(|address| accepts(service, **address));
+            duties.frontends.extend(accepted_ips.flat_map(|address| frontends(service, *address)));
+        } else if uses_address_source(service, FROM_POOL)
+            && (!is_local(service) || local_services.contains(key))
+        {
             duties.addresses.extend(assigned(service));
         }
     }
     duties
 }
 
-fn uses(service: &Service, source: &str) -> bool {
+fn uses_address_source(service: &Service, source: &str) -> bool {
     condition(service).is_some_and(|condition| condition.reason == source)
 }
 
 /// The slice's Service, if it has a ready endpoint on this node.
-fn served_here(slice: &EndpointSlice, node: &str) -> Option<Key> {
+fn service_with_local_endpoint(slice: &EndpointSlice, node: &str) -> Option<Key> {
     let is_here = slice.endpoints.iter().any(|endpoint| {
         endpoint.node_name.as_deref() == Some(node)
             && endpoint.conditions.as_ref().and_then(|state| state.ready) != Some(false)
@@ -93,9 +117,9 @@ fn served_here(slice: &EndpointSlice, node: &str) -> Option<Key> {
     Some(Key::new(&slice.namespace().unwrap_or_default(), service))
 }
 
-fn follow_all<K>(client: &Client, fields: &str) -> Reflector<K>
+fn watch_by_field_selector<K>(client: &Client, field_selector: &str) -> Reflector<K>
 where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
-    Reflector::new(Api::all(client.clone()), Config::default().fields(fields))
+    Reflector::new(Api::all(client.clone()), Config::default().fields(field_selector))
 }

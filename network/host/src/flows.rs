@@ -19,7 +19,9 @@ use nix::libc;
 use rtnetlink::sys::{self, Socket};
 use skiff_ip::Family;
 
-use crate::messages::{address, attribute, encode, encode_attribute, messages};
+use crate::messages::{
+    encode_attribute, encode_message, find_address_attribute, find_attribute, parse_messages,
+};
 
 const GET_FLOW: u16 = (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | 1;
 const DELETE_FLOW: u16 = (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | 2;
@@ -51,7 +53,7 @@ pub struct Judged {
 
 /// One direction of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Tuple {
+struct FlowTuple {
     protocol: u8,
     source: SocketAddr,
     destination: SocketAddr,
@@ -63,7 +65,7 @@ pub async fn forget(family: Family, judged: Judged) -> io::Result<usize> {
     if judged == Judged::default() {
         return Ok(0);
     }
-    tokio::task::spawn_blocking(move || forget_now(family, &judged))
+    tokio::task::spawn_blocking(move || delete_stale_udp_flows(family, &judged))
         .await
         .map_err(io::Error::other)?
 }
@@ -74,47 +76,55 @@ pub fn forget_tcp(
     family: Family,
     has_ended: &dyn Fn(SocketAddr, SocketAddr) -> bool,
 ) -> io::Result<usize> {
-    delete(family, &|asked, answered| {
-        i32::from(asked.protocol) == libc::IPPROTO_TCP
-            && asked.destination == answered.source
-            && has_ended(asked.source, asked.destination)
+    delete_matching_flows(family, &|original, reply| {
+        i32::from(original.protocol) == libc::IPPROTO_TCP
+            && original.destination == reply.source
+            && has_ended(original.source, original.destination)
     })
 }
 
-fn forget_now(family: Family, judged: &Judged) -> io::Result<usize> {
-    let local = crate::local::addresses()?.into_iter().map(|(_, ip)| ip).collect();
-    delete(family, &|asked, answered| {
-        i32::from(asked.protocol) == libc::IPPROTO_UDP
-            && is_stale(asked.destination, answered.source, judged, &local)
+fn delete_stale_udp_flows(family: Family, judged: &Judged) -> io::Result<usize> {
+    let local_addresses = crate::local::addresses()?.into_iter().map(|(_, ip)| ip).collect();
+    delete_matching_flows(family, &|original, reply| {
+        i32::from(original.protocol) == libc::IPPROTO_UDP
+            && has_invalid_endpoint(original.destination, reply.source, judged, &local_addresses)
     })
 }
 
 /// Deletes flows, judged by their original and reply tuples.
-fn delete(family: Family, is_stale: &dyn Fn(Tuple, Tuple) -> bool) -> io::Result<usize> {
+fn delete_matching_flows(
+    family: Family,
+    is_stale: &dyn Fn(FlowTuple, FlowTuple) -> bool,
+) -> io::Result<usize> {
     let mut socket = Socket::new(libc::NETLINK_NETFILTER as isize)?;
     socket.bind_auto()?;
     socket.connect(&sys::SocketAddr::new(0, 0))?;
     let flags = libc::NLM_F_REQUEST | libc::NLM_F_DUMP;
-    socket.send(&request(family, GET_FLOW, flags, &[]), 0)?;
+    socket.send(&encode_conntrack_request(family, GET_FLOW, flags, &[]), 0)?;
     let mut stale = Vec::new();
     'dump: loop {
         let (datagram, _) = socket.recv_from_full()?;
-        for message in messages(&datagram) {
+        for message in parse_messages(&datagram) {
             match i32::from(message.kind) {
                 libc::NLMSG_DONE => break 'dump,
-                libc::NLMSG_ERROR => return Err(error_of(message.payload)),
-                _ => stale.extend(stale_flow(message.payload, is_stale)),
+                libc::NLMSG_ERROR => return Err(parse_ack_error(message.payload)),
+                _ => stale.extend(delete_key_if_stale(message.payload, is_stale)),
             }
         }
     }
     for original in &stale {
         socket.send(
-            &request(family, DELETE_FLOW, libc::NLM_F_REQUEST | libc::NLM_F_ACK, original),
+            &encode_conntrack_request(
+                family,
+                DELETE_FLOW,
+                libc::NLM_F_REQUEST | libc::NLM_F_ACK,
+                original,
+            ),
             0,
         )?;
         let (datagram, _) = socket.recv_from_full()?;
-        for message in messages(&datagram) {
-            let err = error_of(message.payload);
+        for message in parse_messages(&datagram) {
+            let err = parse_ack_error(message.payload);
             // The flow may have expired meanwhile.
             if !matches!(err.raw_os_error(), Some(0 | libc::ENOENT)) {
                 return Err(err);
@@ -125,43 +135,48 @@ fn delete(family: Family, is_stale: &dyn Fn(Tuple, Tuple) -> bool) -> io::Result
 }
 
 /// The attribute with the original tuple, if the flow in `payload` must be deleted.
-fn stale_flow(payload: &[u8], is_stale: &dyn Fn(Tuple, Tuple) -> bool) -> Option<Vec<u8>> {
+fn delete_key_if_stale(
+    payload: &[u8],
+    is_stale: &dyn Fn(FlowTuple, FlowTuple) -> bool,
+) -> Option<Vec<u8>> {
     // The attributes follow a four-byte header of all netfilter messages.
     let attributes = payload.get(4..)?;
-    let original = attribute(attributes, FLOW_ORIGINAL)?;
-    let asked = tuple(&original)?;
-    let answered = tuple(&attribute(attributes, FLOW_REPLY)?)?;
+    let original = find_attribute(attributes, FLOW_ORIGINAL)?;
+    let original_tuple = parse_flow_tuple(&original)?;
+    let reply_tuple = parse_flow_tuple(&find_attribute(attributes, FLOW_REPLY)?)?;
     let nested = FLOW_ORIGINAL | libc::NLA_F_NESTED as u16;
-    is_stale(asked, answered).then(|| encode_attribute(nested, &original))
+    is_stale(original_tuple, reply_tuple).then(|| encode_attribute(nested, &original))
 }
 
-/// Whether a flow to `asked`, translated to `answered`, has a wrong destination.
-fn is_stale(
-    asked: SocketAddr,
-    answered: SocketAddr,
+/// Whether a flow to `frontend`, translated to `endpoint`, has a wrong destination.
+fn has_invalid_endpoint(
+    frontend: SocketAddr,
+    endpoint: SocketAddr,
     judged: &Judged,
-    local: &BTreeSet<IpAddr>,
+    local_addresses: &BTreeSet<IpAddr>,
 ) -> bool {
-    let is_local = || asked.ip().is_loopback() || local.contains(&asked.ip());
-    let node_port = || judged.node_ports.get(&asked.port()).filter(|_| is_local());
-    match judged.addresses.get(&asked).or_else(node_port) {
-        Some(endpoints) => !endpoints.contains(&answered),
+    let is_local = || frontend.ip().is_loopback() || local_addresses.contains(&frontend.ip());
+    let node_port = || judged.node_ports.get(&frontend.port()).filter(|_| is_local());
+    match judged.addresses.get(&frontend).or_else(node_port) {
+        Some(endpoints) => !endpoints.contains(&endpoint),
         // The host or another machine may have an address in the network.
-        None if asked == answered || is_local() => false,
-        None => judged.network.is_some_and(|network| network.contains(&asked.ip())),
+        None if frontend == endpoint || is_local() => false,
+        None => judged.network.is_some_and(|network| network.contains(&frontend.ip())),
     }
 }
 
-fn tuple(bytes: &[u8]) -> Option<Tuple> {
-    let addresses = attribute(bytes, TUPLE_ADDRESSES)?;
-    let ports = attribute(bytes, TUPLE_PORTS)?;
-    let ip = |v4, v6| address(&addresses, v4).or_else(|| address(&addresses, v6));
+fn parse_flow_tuple(bytes: &[u8]) -> Option<FlowTuple> {
+    let addresses = find_attribute(bytes, TUPLE_ADDRESSES)?;
+    let ports = find_attribute(bytes, TUPLE_PORTS)?;
+    let ip = |v4, v6| {
+        find_address_attribute(&addresses, v4).or_else(|| find_address_attribute(&addresses, v6))
+    };
     let port = |kind| {
-        let number: [u8; 2] = attribute(&ports, kind)?.try_into().ok()?;
+        let number: [u8; 2] = find_attribute(&ports, kind)?.try_into().ok()?;
         Some(u16::from_be_bytes(number))
     };
-    Some(Tuple {
-        protocol: *attribute(&ports, PORT_PROTOCOL)?.first()?,
+    Some(FlowTuple {
+        protocol: *find_attribute(&ports, PORT_PROTOCOL)?.first()?,
         source: SocketAddr::new(ip(ADDRESS_SOURCE, ADDRESS_SOURCE_V6)?, port(PORT_SOURCE)?),
         destination: SocketAddr::new(
             ip(ADDRESS_DESTINATION, ADDRESS_DESTINATION_V6)?,
@@ -171,13 +186,13 @@ fn tuple(bytes: &[u8]) -> Option<Tuple> {
 }
 
 /// A request with the netfilter header.
-fn request(family: Family, kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
+fn encode_conntrack_request(family: Family, kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
     let header = [family.pick(libc::AF_INET, libc::AF_INET6) as u8, 0, 0, 0];
-    encode(kind, flags as u16, 0, &[&header, attributes].concat())
+    encode_message(kind, flags as u16, 0, &[&header, attributes].concat())
 }
 
 /// The error in an acknowledgement; code 0 is success.
-fn error_of(payload: &[u8]) -> io::Error {
+fn parse_ack_error(payload: &[u8]) -> io::Error {
     let code =
         payload.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes);
     io::Error::from_raw_os_error(code.saturating_neg())
@@ -187,15 +202,15 @@ fn error_of(payload: &[u8]) -> io::Error {
 mod tests {
     use super::*;
 
-    fn at(text: &str) -> SocketAddr {
+    fn socket_addr(text: &str) -> SocketAddr {
         text.parse().unwrap()
     }
 
     #[test]
     fn flows_to_invalid_endpoints_are_stale() {
-        let vip = at("10.96.0.9:53");
-        let pod = at("10.244.1.9:5353");
-        let other = at("10.244.1.8:5353");
+        let vip = socket_addr("10.96.0.9:53");
+        let pod = socket_addr("10.244.1.9:5353");
+        let other = socket_addr("10.244.1.8:5353");
         let local = BTreeSet::from([IpAddr::from([192, 0, 2, 10])]);
         let judged = |endpoints: &[SocketAddr]| {
             let endpoints: BTreeSet<_> = endpoints.iter().copied().collect();
@@ -205,8 +220,8 @@ mod tests {
                 network: None,
             }
         };
-        let node_port = at("192.0.2.10:30053");
-        let elsewhere = at("198.51.100.1:30053");
+        let node_port = socket_addr("192.0.2.10:30053");
+        let elsewhere = socket_addr("198.51.100.1:30053");
         let cases = [
             ("its endpoint", vip, pod, &[pod][..], false),
             ("one that left", vip, pod, &[other], true),
@@ -214,22 +229,29 @@ mod tests {
             ("a node port's endpoint", node_port, pod, &[pod], false),
             ("a node port before its first endpoint", node_port, node_port, &[pod], true),
             ("another machine's port of that number", elsewhere, elsewhere, &[pod], false),
-            ("a frontend that is not judged", at("10.96.0.8:53"), pod, &[], false),
+            ("a frontend that is not judged", socket_addr("10.96.0.8:53"), pod, &[], false),
         ];
-        for (name, asked, answered, endpoints, stale) in cases {
-            assert_eq!(is_stale(asked, answered, &judged(endpoints), &local), stale, "{name}");
+        for (name, frontend, endpoint, endpoints, stale) in cases {
+            assert_eq!(
+                has_invalid_endpoint(frontend, endpoint, &judged(endpoints), &local),
+                stale,
+                "{name}"
+            );
         }
         let whole = Judged { network: Some("10.96.0.0/16".parse().unwrap()), ..judged(&[pod]) };
-        assert!(is_stale(at("10.96.0.8:53"), pod, &whole, &local), "a service that is gone");
-        assert!(!is_stale(vip, pod, &whole, &local));
-        let machine = at("10.96.5.1:51820");
-        assert!(!is_stale(machine, machine, &whole, &local), "a peer of the host");
-        assert!(!is_stale(machine, pod, &whole, &[machine.ip()].into()), "a host port");
+        assert!(
+            has_invalid_endpoint(socket_addr("10.96.0.8:53"), pod, &whole, &local),
+            "a service that is gone"
+        );
+        assert!(!has_invalid_endpoint(vip, pod, &whole, &local));
+        let machine = socket_addr("10.96.5.1:51820");
+        assert!(!has_invalid_endpoint(machine, machine, &whole, &local), "a peer of the host");
+        assert!(!has_invalid_endpoint(machine, pod, &whole, &[machine.ip()].into()), "a host port");
     }
 
     #[test]
     fn flows_are_parsed_from_messages() {
-        let octets = |at: SocketAddr| match at.ip() {
+        let octets = |address: SocketAddr| match address.ip() {
             IpAddr::V4(ip) => ip.octets().to_vec(),
             IpAddr::V6(ip) => ip.octets().to_vec(),
         };
@@ -249,9 +271,9 @@ mod tests {
             ]
             .concat()
         };
-        let client = at("10.244.1.2:4000");
-        let vip = at("10.96.0.9:53");
-        let pod = at("10.244.1.9:53");
+        let client = socket_addr("10.244.1.2:4000");
+        let vip = socket_addr("10.96.0.9:53");
+        let pod = socket_addr("10.244.1.9:53");
         let original = tuple_of(client, vip);
         let flow = [
             vec![0; 4],
@@ -260,12 +282,12 @@ mod tests {
         ]
         .concat();
         let leads_to = |endpoint: SocketAddr| {
-            move |asked: Tuple, answered: Tuple| {
-                (asked.destination, answered.source) == (vip, endpoint)
+            move |original: FlowTuple, reply: FlowTuple| {
+                (original.destination, reply.source) == (vip, endpoint)
             }
         };
-        assert_eq!(stale_flow(&flow, &leads_to(client)), None);
-        let deleted = stale_flow(&flow, &leads_to(pod)).unwrap();
+        assert_eq!(delete_key_if_stale(&flow, &leads_to(client)), None);
+        let deleted = delete_key_if_stale(&flow, &leads_to(pod)).unwrap();
         assert_eq!(deleted[4..], original, "the kernel finds it by its original tuple");
     }
 }

@@ -14,13 +14,13 @@ pub fn loopback(family: Family) -> IpNet {
 
 /// All addresses, each with the name of its interface.
 pub fn addresses() -> io::Result<Vec<(String, IpAddr)>> {
-    let all = nix::ifaddrs::getifaddrs()?.filter_map(|one| {
-        let address = one.address?;
+    let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|entry| {
+        let address = entry.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        Some((one.interface_name, ip))
+        Some((entry.interface_name, ip))
     });
-    Ok(all.collect())
+    Ok(addresses.collect())
 }
 
 /// The name of the interface that has this address.

@@ -21,17 +21,21 @@ use crate::nft::expr::{ip, matches, meta, prefix};
 use crate::nft::{self, Table};
 use crate::route;
 
-const LOCAL: &str = "local";
-const ON_LINK: &str = "local-by-link";
+const LOCAL_SET: &str = "local";
+const LOCAL_BY_LINK_SET: &str = "local-by-link";
 
 /// `ip FIELD OP @local`
 pub fn is_local(family: Family, field: &str, op: &str) -> Json {
-    matches(ip(family, field), op, format!("@{LOCAL}"))
+    matches(ip(family, field), op, format!("@{LOCAL_SET}"))
 }
 
 /// `oifname . ip saddr != @local-by-link`
 pub fn source_is_off_link(family: Family) -> Json {
-    matches(json!({"concat": [meta("oifname"), ip(family, "saddr")]}), "!=", format!("@{ON_LINK}"))
+    matches(
+        json!({"concat": [meta("oifname"), ip(family, "saddr")]}),
+        "!=",
+        format!("@{LOCAL_BY_LINK_SET}"),
+    )
 }
 
 /// The elements of both sets, for one IP family.
@@ -64,8 +68,8 @@ impl LocalSets {
     pub fn plan_add(table: Table<'_>, family: Family) -> [Json; 2] {
         let address = family.nft_address();
         [
-            json!({"name": LOCAL, "type": address, "flags": ["interval"]}),
-            json!({"name": ON_LINK, "type": ["ifname", address]}),
+            json!({"name": LOCAL_SET, "type": address, "flags": ["interval"]}),
+            json!({"name": LOCAL_BY_LINK_SET, "type": ["ifname", address]}),
         ]
         .map(|fields| table.command("add", "set", fields))
     }
@@ -74,8 +78,8 @@ impl LocalSets {
     pub fn plan_fill(&self, table: Table<'_>) -> Vec<Json> {
         let on_link = |(link, ip): &(String, IpAddr)| json!({"concat": [link, ip.to_string()]});
         let sets = [
-            (LOCAL, Vec::from_iter(self.networks.iter().copied().map(prefix))),
-            (ON_LINK, Vec::from_iter(self.on_link.iter().map(on_link))),
+            (LOCAL_SET, Vec::from_iter(self.networks.iter().copied().map(prefix))),
+            (LOCAL_BY_LINK_SET, Vec::from_iter(self.on_link.iter().map(on_link))),
         ];
         let filled = sets.into_iter().filter(|(_, elements)| !elements.is_empty());
         filled.map(|(name, elements)| table.elements("add", name, elements)).collect()
@@ -84,7 +88,8 @@ impl LocalSets {
     /// Commands that replace the elements. The table of an earlier release gets the sets.
     pub fn plan_refill(&self, table: Table<'_>, family: Family) -> Vec<Json> {
         let mut commands = Vec::from(Self::plan_add(table, family));
-        commands.extend([LOCAL, ON_LINK].map(|name| table.named("flush", "set", name)));
+        commands
+            .extend([LOCAL_SET, LOCAL_BY_LINK_SET].map(|name| table.named("flush", "set", name)));
         commands.extend(self.plan_fill(table));
         commands
     }

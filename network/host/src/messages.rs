@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use rtnetlink::packet_core::NlasIterator;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Message<'a> {
+pub(crate) struct NetlinkMessage<'a> {
     pub(crate) kind: u16,
     /// The port of the socket whose request caused the message.
     pub(crate) sender: u32,
@@ -13,22 +13,27 @@ pub(crate) struct Message<'a> {
 }
 
 /// The messages in a datagram, without truncated ones.
-pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>> {
+pub(crate) fn parse_messages(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkMessage<'_>> {
     std::iter::from_fn(move || {
         let header = datagram.first_chunk::<16>()?;
-        let half = |at: usize| u16::from_ne_bytes([header[at], header[at + 1]]);
-        let word = |at: usize| {
-            u32::from_ne_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+        let u16_at = |offset: usize| u16::from_ne_bytes([header[offset], header[offset + 1]]);
+        let u32_at = |offset: usize| {
+            u32::from_ne_bytes([
+                header[offset],
+                header[offset + 1],
+                header[offset + 2],
+                header[offset + 3],
+            ])
         };
-        let length = word(0) as usize;
+        let length = u32_at(0) as usize;
         let payload = datagram.get(16..length)?;
         datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Message { kind: half(4), sender: word(12), payload })
+        Some(NetlinkMessage { kind: u16_at(4), sender: u32_at(12), payload })
     })
 }
 
 /// The value of the first attribute of this type.
-pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<Vec<u8>> {
+pub(crate) fn find_attribute(bytes: &[u8], kind: u16) -> Option<Vec<u8>> {
     NlasIterator::new(bytes)
         .filter_map(Result::ok)
         .find(|attribute| attribute.kind() == kind)
@@ -36,13 +41,13 @@ pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<Vec<u8>> {
 }
 
 /// The IPv4 or IPv6 address in the first attribute of this type.
-pub(crate) fn address(bytes: &[u8], kind: u16) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(attribute(bytes, kind)?).map(IpAddr::from);
+pub(crate) fn find_address_attribute(bytes: &[u8], kind: u16) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(find_attribute(bytes, kind)?).map(IpAddr::from);
     v4.or_else(|value| <[u8; 16]>::try_from(value).map(IpAddr::from)).ok()
 }
 
 /// Encodes a message with header, payload and padding.
-pub(crate) fn encode(kind: u16, flags: u16, sender: u32, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_message(kind: u16, flags: u16, sender: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(16 + payload.len()).unwrap_or(u32::MAX);
     let mut bytes = Vec::with_capacity(16 + payload.len());
     bytes.extend(length.to_ne_bytes());
@@ -69,11 +74,11 @@ mod tests {
 
     #[test]
     fn datagrams_are_split_into_messages() {
-        let datagram = [encode(7, 1, 9, &[1, 2, 3]), encode(8, 0, 0, &[])].concat();
-        let cut: Vec<_> = messages(&datagram).collect();
-        assert_eq!(cut.len(), 2);
-        assert_eq!(cut[0], Message { kind: 7, sender: 9, payload: &[1, 2, 3] });
-        assert_eq!(cut[1].kind, 8);
-        assert_eq!(messages(&datagram[..10]).count(), 0, "cut short");
+        let datagram = [encode_message(7, 1, 9, &[1, 2, 3]), encode_message(8, 0, 0, &[])].concat();
+        let parsed: Vec<_> = parse_messages(&datagram).collect();
+        assert_eq!(parsed.len(), 2);
+        assert_eq!(parsed[0], NetlinkMessage { kind: 7, sender: 9, payload: &[1, 2, 3] });
+        assert_eq!(parsed[1].kind, 8);
+        assert_eq!(parse_messages(&datagram[..10]).count(), 0, "cut short");
     }
 }

@@ -11,12 +11,12 @@ use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 
-use crate::messages::{Message, address, attribute, messages};
+use crate::messages::{NetlinkMessage, find_address_attribute, find_attribute, parse_messages};
 use crate::nft;
 use crate::survey::overlap;
 
 /// The attribute with the table's name.
-const TABLE_NAME: u16 = 1;
+const TABLE_NAME_ATTRIBUTE: u16 = 1;
 
 /// Limit of queued notifications about tables; only queued ones take memory. Loading
 /// 10,000 services must fit, or the overflow would cause the next load.
@@ -28,7 +28,7 @@ const ALL_INTERFACES: i32 = -1;
 /// Receives notifications about nftables changes other than those by [`nft::apply`].
 pub struct TableNotices {
     socket: TokioSocket,
-    own: &'static str,
+    own_table: &'static str,
     has_overflowed: bool,
 }
 
@@ -43,12 +43,13 @@ pub struct Touched {
 }
 
 impl TableNotices {
-    /// Subscribes to changes of the tables named `own`, in any IP family, and of other tables.
-    pub fn subscribe(own: &'static str) -> io::Result<Self> {
-        let socket = listen(libc::NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])?;
+    /// Subscribes to changes of the tables named `own_table`, in any IP family, and of other tables.
+    pub fn subscribe(own_table: &'static str) -> io::Result<Self> {
+        let socket =
+            open_multicast_socket(libc::NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])?;
         // Without the privilege the default stays, and an overflow costs a reload.
         let _ = setsockopt(socket.socket_ref(), RcvBufForce, &TABLE_BUFFER_BYTES);
-        Ok(Self { socket, own, has_overflowed: false })
+        Ok(Self { socket, own_table, has_overflowed: false })
     }
 
     /// Whether notifications were ever lost, which is reported as a change of all tables.
@@ -59,11 +60,11 @@ impl TableNotices {
     /// Waits for the next change. Cancel-safe: a notification is one datagram.
     pub async fn changed(&mut self) -> io::Result<Touched> {
         loop {
-            let Some(datagram) = receive(&mut self.socket).await? else {
+            let Some(datagram) = receive_datagram(&mut self.socket).await? else {
                 self.has_overflowed = true;
                 return Ok(Touched { own: true, others: true });
             };
-            let touched = touched(&datagram, self.own, nft::is_own);
+            let touched = find_changed_tables(&datagram, self.own_table, nft::is_own_process);
             if touched != Touched::default() {
                 return Ok(touched);
             }
@@ -71,19 +72,23 @@ impl TableNotices {
     }
 }
 
-fn touched(datagram: &[u8], own: &str, is_own: impl Fn(u32) -> bool) -> Touched {
+fn find_changed_tables(
+    datagram: &[u8],
+    own_table: &str,
+    is_own_sender: impl Fn(u32) -> bool,
+) -> Touched {
     let mut touched = Touched::default();
-    for message in messages(datagram) {
-        let Some((family, attributes)) = message.payload.split_at_checked(4) else { continue };
-        let family = i32::from(family[0]);
-        if !matches!(family, libc::NFPROTO_IPV4 | libc::NFPROTO_IPV6 | libc::NFPROTO_INET)
-            || is_own(message.sender)
-        {
+    for message in parse_messages(datagram) {
+        let Some((header, attributes)) = message.payload.split_at_checked(4) else { continue };
+        let family = i32::from(header[0]);
+        let is_ip_table =
+            matches!(family, libc::NFPROTO_IPV4 | libc::NFPROTO_IPV6 | libc::NFPROTO_INET);
+        if !is_ip_table || is_own_sender(message.sender) {
             continue;
         }
-        let Some(name) = attribute(attributes, TABLE_NAME) else { continue };
+        let Some(name) = find_attribute(attributes, TABLE_NAME_ATTRIBUTE) else { continue };
         let name = name.strip_suffix(&[0]).unwrap_or(&name);
-        if name == own.as_bytes() {
+        if name == own_table.as_bytes() {
             touched.own |= matches!(
                 i32::from(message.kind & 0xff),
                 libc::NFT_MSG_DELTABLE
@@ -139,13 +144,14 @@ impl RouteNotices {
                 libc::RTNLGRP_IPV6_NETCONF,
             ]);
         }
-        Ok(Self { socket: listen(libc::NETLINK_ROUTE, &groups)?, interest })
+        Ok(Self { socket: open_multicast_socket(libc::NETLINK_ROUTE, &groups)?, interest })
     }
 
     /// Waits for the next change. Cancel-safe: a notification is one datagram.
     pub async fn changed(&mut self) -> io::Result<()> {
-        while let Some(datagram) = receive(&mut self.socket).await? {
-            if messages(&datagram).any(|message| concerns(&message, &self.interest)) {
+        while let Some(datagram) = receive_datagram(&mut self.socket).await? {
+            if parse_messages(&datagram).any(|message| may_affect_routes(&message, &self.interest))
+            {
                 break;
             }
         }
@@ -157,29 +163,31 @@ impl RouteNotices {
 ///
 /// The kernel does not report IPv4 routes that disappear with a link or address, so
 /// changes of these count as well.
-fn concerns(message: &Message<'_>, interest: &Interest) -> bool {
+fn may_affect_routes(message: &NetlinkMessage<'_>, interest: &Interest) -> bool {
     let payload = message.payload;
-    let word = |at: usize| {
+    let u32_at = |offset: usize| {
         payload
-            .get(at..at + 4)
+            .get(offset..offset + 4)
             .and_then(|bytes| bytes.try_into().ok())
             .map_or(0, u32::from_ne_bytes)
     };
     match message.kind {
         libc::RTM_NEWADDR | libc::RTM_DELADDR | libc::RTM_DELRULE => true,
         libc::RTM_NEWLINK | libc::RTM_DELLINK => {
-            let name = payload.get(16..).and_then(|rest| attribute(rest, libc::IFLA_IFNAME));
+            let name = payload
+                .get(16..)
+                .and_then(|attributes| find_attribute(attributes, libc::IFLA_IFNAME));
             let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
             let name = name.as_deref().unwrap_or_default().trim_end_matches('\0');
-            let flags = word(8);
-            let changed = word(12);
-            let up = libc::IFF_UP as u32;
-            let switched = changed & up != 0;
+            let flags = u32_at(8);
+            let changed_flags = u32_at(12);
+            let up_flag = libc::IFF_UP as u32;
+            let up_flag_changed = changed_flags & up_flag != 0;
             // For a new interface all bits of `changed` are set.
-            let set_down = switched && changed != u32::MAX && flags & up == 0;
+            let was_set_down = up_flag_changed && changed_flags != u32::MAX && flags & up_flag == 0;
             match (interest.comes_and_goes)(name) {
-                true => message.kind == libc::RTM_NEWLINK && set_down,
-                false => switched || message.kind == libc::RTM_DELLINK,
+                true => message.kind == libc::RTM_NEWLINK && was_set_down,
+                false => up_flag_changed || message.kind == libc::RTM_DELLINK,
             }
         }
         libc::RTM_NEWROUTE | libc::RTM_DELROUTE => {
@@ -194,20 +202,22 @@ fn concerns(message: &Message<'_>, interest: &Interest) -> bool {
                 return message.kind == libc::RTM_DELROUTE;
             }
             // Another program's route into the same networks. A default route names none.
-            let to = payload.get(12..).and_then(|rest| address(rest, libc::RTA_DST));
+            let to = payload
+                .get(12..)
+                .and_then(|attributes| find_address_attribute(attributes, libc::RTA_DST));
             let to = to.and_then(|ip| IpNet::new(ip, prefix_length).ok());
             interest.networks.iter().any(|net| to.is_none_or(|to| overlap(to, *net)))
         }
         // Forwarding was changed for all interfaces.
         libc::RTM_NEWNETCONF => {
-            let scope = payload.get(4..).and_then(|rest| attribute(rest, 1));
+            let scope = payload.get(4..).and_then(|attributes| find_attribute(attributes, 1));
             scope.is_some_and(|scope| scope == ALL_INTERFACES.to_ne_bytes())
         }
         _ => false,
     }
 }
 
-fn listen(protocol: i32, groups: &[u32]) -> io::Result<TokioSocket> {
+fn open_multicast_socket(protocol: i32, groups: &[u32]) -> io::Result<TokioSocket> {
     let mut socket = TokioSocket::new(protocol as isize)?;
     socket.socket_mut().bind_auto()?;
     for group in groups {
@@ -217,7 +227,7 @@ fn listen(protocol: i32, groups: &[u32]) -> io::Result<TokioSocket> {
 }
 
 /// The next datagram; `None` after an overflow.
-async fn receive(socket: &mut TokioSocket) -> io::Result<Option<Vec<u8>>> {
+async fn receive_datagram(socket: &mut TokioSocket) -> io::Result<Option<Vec<u8>>> {
     match socket.recv_from_full().await {
         Ok((datagram, _)) => Ok(Some(datagram)),
         Err(err) if err.raw_os_error() == Some(libc::ENOBUFS) => Ok(None),
@@ -228,13 +238,13 @@ async fn receive(socket: &mut TokioSocket) -> io::Result<Option<Vec<u8>>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::{encode, encode_attribute};
+    use crate::messages::{encode_attribute, encode_message};
 
-    fn on_table(kind: i32, family: i32, table: &str, sender: u32) -> Vec<u8> {
+    fn table_notification(kind: i32, family: i32, table: &str, sender: u32) -> Vec<u8> {
         let name = [table.as_bytes(), &[0]].concat();
         let mut payload = vec![u8::try_from(family).unwrap(), 0, 0, 0];
-        payload.extend(encode_attribute(TABLE_NAME, &name));
-        encode(u16::try_from(kind).unwrap() | 10 << 8, 0, sender, &payload)
+        payload.extend(encode_attribute(TABLE_NAME_ATTRIBUTE, &name));
+        encode_message(u16::try_from(kind).unwrap() | 10 << 8, 0, sender, &payload)
     }
 
     #[test]
@@ -245,38 +255,56 @@ mod tests {
         let rule = libc::NFT_MSG_NEWRULE;
         let table = libc::NFT_MSG_DELTABLE;
         let element = libc::NFT_MSG_NEWSETELEM;
-        let ours = on_table(libc::NFT_MSG_DELSETELEM, ip, "ours", 1);
+        let ours = table_notification(libc::NFT_MSG_DELSETELEM, ip, "ours", 1);
         let cases = [
             ("nothing", vec![], (false, false)),
-            ("our table by ourselves", on_table(table, ip, "ours", 7), (false, false)),
-            ("our table by another", on_table(table, ip, "ours", 1), (true, false)),
+            ("our table by ourselves", table_notification(table, ip, "ours", 7), (false, false)),
+            ("our table by another", table_notification(table, ip, "ours", 1), (true, false)),
             ("an element removed from ours", ours.clone(), (true, false)),
-            ("a rule added to ours", on_table(rule, ip, "ours", 1), (false, false)),
-            ("the filter table", on_table(rule, ip, "filter", 1), (false, true)),
-            ("of our name in another family", on_table(table, inet, "ours", 1), (true, false)),
-            ("an element of another's set", on_table(element, inet, "f2b", 1), (false, false)),
-            ("IPv6", on_table(rule, ip6, "filter", 1), (false, true)),
-            ("both", [ours, on_table(rule, ip, "filter", 1)].concat(), (true, true)),
-            ("cut short", on_table(rule, ip, "filter", 1)[..18].to_vec(), (false, false)),
+            ("a rule added to ours", table_notification(rule, ip, "ours", 1), (false, false)),
+            ("the filter table", table_notification(rule, ip, "filter", 1), (false, true)),
+            (
+                "of our name in another family",
+                table_notification(table, inet, "ours", 1),
+                (true, false),
+            ),
+            (
+                "an element of another's set",
+                table_notification(element, inet, "f2b", 1),
+                (false, false),
+            ),
+            ("IPv6", table_notification(rule, ip6, "filter", 1), (false, true)),
+            ("both", [ours, table_notification(rule, ip, "filter", 1)].concat(), (true, true)),
+            ("cut short", table_notification(rule, ip, "filter", 1)[..18].to_vec(), (false, false)),
         ];
-        for (name, datagram, (own, others)) in cases {
-            let told = touched(&datagram, "ours", |sender| sender == 7);
-            assert_eq!(told, Touched { own, others }, "{name}");
+        for (name, datagram, (own_table_changed, others_changed)) in cases {
+            let reported = find_changed_tables(&datagram, "ours", |sender| sender == 7);
+            assert_eq!(
+                reported,
+                Touched { own: own_table_changed, others: others_changed },
+                "{name}"
+            );
         }
     }
 
-    fn on_link(kind: u16, name: &str, flags: i32, changed: u32) -> Vec<u8> {
+    fn link_notification(kind: u16, name: &str, flags: i32, changed: u32) -> Vec<u8> {
         let mut payload = vec![0; 8];
         payload.extend(u32::try_from(flags).unwrap().to_ne_bytes());
         payload.extend(changed.to_ne_bytes());
         payload.extend(encode_attribute(libc::IFLA_IFNAME, &[name.as_bytes(), &[0]].concat()));
-        encode(kind, 0, 0, &payload)
+        encode_message(kind, 0, 0, &payload)
     }
 
-    fn on_route(kind: u16, flags: i32, protocol: u8, to: [u8; 4], prefix_length: u8) -> Vec<u8> {
+    fn route_notification(
+        kind: u16,
+        flags: i32,
+        protocol: u8,
+        to: [u8; 4],
+        prefix_length: u8,
+    ) -> Vec<u8> {
         let mut payload = vec![2, prefix_length, 0, 0, 254, protocol, 0, 1, 0, 0, 0, 0];
         payload.extend(encode_attribute(libc::RTA_DST, &to));
-        encode(kind, u16::try_from(flags).unwrap(), 0, &payload)
+        encode_message(kind, u16::try_from(flags).unwrap(), 0, &payload)
     }
 
     #[test]
@@ -290,29 +318,42 @@ mod tests {
         let gone = libc::RTM_DELLINK;
         let up = libc::IFF_UP;
         let all = u32::MAX;
-        let laid = libc::RTM_NEWROUTE;
+        let added = libc::RTM_NEWROUTE;
         let deleted = libc::RTM_DELROUTE;
-        let ours = [10, 244, 1, 0];
-        let theirs = [192, 0, 2, 0];
+        let our_network = [10, 244, 1, 0];
+        let other_network = [192, 0, 2, 0];
         let cases = [
-            ("an address", encode(libc::RTM_DELADDR, 0, 0, &[]), true),
-            ("eth0 up", on_link(new, "eth0", up, up as u32), true),
-            ("eth0's queue", on_link(new, "eth0", up, 0), false),
-            ("eth0 gone", on_link(gone, "eth0", 0, all), true),
-            ("a new pod", on_link(new, "pod1", 0, all), false),
-            ("a pod's link up", on_link(new, "pod1", up, up as u32), false),
-            ("a pod's link set down", on_link(new, "pod1", 0, up as u32), true),
-            ("a pod gone", on_link(gone, "pod1", 0, all), false),
-            ("our route deleted", on_route(deleted, 0, 115, ours, 24), true),
-            ("another's deleted", on_route(deleted, 0, 4, theirs, 24), false),
-            ("a wider one added", on_route(laid, 0, 4, [10, 0, 0, 0], 8), true),
-            ("our own change", on_route(laid, libc::NLM_F_REPLACE, 115, ours, 24), false),
-            ("ours replaced", on_route(laid, libc::NLM_F_REPLACE, 4, ours, 24), true),
-            ("another's replaced", on_route(laid, libc::NLM_F_REPLACE, 4, theirs, 24), false),
+            ("an address", encode_message(libc::RTM_DELADDR, 0, 0, &[]), true),
+            ("eth0 up", link_notification(new, "eth0", up, up as u32), true),
+            ("eth0's queue", link_notification(new, "eth0", up, 0), false),
+            ("eth0 gone", link_notification(gone, "eth0", 0, all), true),
+            ("a new pod", link_notification(new, "pod1", 0, all), false),
+            ("a pod's link up", link_notification(new, "pod1", up, up as u32), false),
+            ("a pod's link set down", link_notification(new, "pod1", 0, up as u32), true),
+            ("a pod gone", link_notification(gone, "pod1", 0, all), false),
+            ("our route deleted", route_notification(deleted, 0, 115, our_network, 24), true),
+            ("another's deleted", route_notification(deleted, 0, 4, other_network, 24), false),
+            ("a wider one added", route_notification(added, 0, 4, [10, 0, 0, 0], 8), true),
+            (
+                "our own change",
+                route_notification(added, libc::NLM_F_REPLACE, 115, our_network, 24),
+                false,
+            ),
+            (
+                "ours replaced",
+                route_notification(added, libc::NLM_F_REPLACE, 4, our_network, 24),
+                true,
+            ),
+            (
+                "another's replaced",
+                route_notification(added, libc::NLM_F_REPLACE, 4, other_network, 24),
+                false,
+            ),
         ];
         for (name, datagram, expected) in cases {
-            let told = messages(&datagram).any(|message| concerns(&message, &interest));
-            assert_eq!(told, expected, "{name}");
+            let is_reported =
+                parse_messages(&datagram).any(|message| may_affect_routes(&message, &interest));
+            assert_eq!(is_reported, expected, "{name}");
         }
     }
 }

@@ -10,55 +10,58 @@ use tokio::time::Instant;
 use tracing::warn;
 
 /// Number of consecutive repairs without delay, because removals come in bursts.
-const AT_ONCE: u32 = 4;
+const IMMEDIATE_REPAIRS: u32 = 4;
 
 /// First delay; doubled for each further repair.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const FIRST_DELAY: Duration = Duration::from_millis(250);
 
 /// Maximum delay, after which an isolated cluster works again.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// A repair that lasts longer than this ends the back-off.
-const CALM: Duration = Duration::from_secs(10);
+const BACK_OFF_RESET_TIME: Duration = Duration::from_secs(10);
 
 /// Back-off state of one repaired object.
 #[derive(Debug)]
 pub struct Pace {
-    what: &'static str,
+    description: &'static str,
     /// Number of recent repairs that did not last, and the time of the newest.
-    in_a_row: u32,
-    last: Option<Instant>,
+    consecutive_repairs: u32,
+    last_repair: Option<Instant>,
 }
 
 impl Pace {
-    /// Back-off for repairs of `what`, which the log message names.
-    pub fn new(what: &'static str) -> Self {
-        Self { what, in_a_row: 0, last: None }
+    /// Back-off for repairs of `description`, which the log message names.
+    pub fn new(description: &'static str) -> Self {
+        Self { description, consecutive_repairs: 0, last_repair: None }
     }
 
     /// Time at which an object that is missing at `now` may be restored.
     pub fn next(&self, now: Instant) -> Instant {
-        self.last.map_or(now, |last| now.max(last + self.pause()))
+        self.last_repair.map_or(now, |last| now.max(last + self.current_delay()))
     }
 
     /// Records a repair at `now`.
     pub fn repaired(&mut self, now: Instant) {
-        let lasted = self.last.is_none_or(|last| now - last > CALM + 2 * self.pause());
-        self.in_a_row = if lasted { 1 } else { self.in_a_row.saturating_add(1) };
-        self.last = Some(now);
-        if self.in_a_row == AT_ONCE + 3 {
+        let last_repair_lasted = self
+            .last_repair
+            .is_none_or(|last| now - last > BACK_OFF_RESET_TIME + 2 * self.current_delay());
+        self.consecutive_repairs =
+            if last_repair_lasted { 1 } else { self.consecutive_repairs.saturating_add(1) };
+        self.last_repair = Some(now);
+        if self.consecutive_repairs == IMMEDIATE_REPAIRS + 3 {
             warn!(
                 "another program keeps removing {}; it is put back less and less often, at last every {} s",
-                self.what,
-                LONGEST_PAUSE.as_secs()
+                self.description,
+                MAX_DELAY.as_secs()
             );
         }
     }
 
-    fn pause(&self) -> Duration {
-        match self.in_a_row.checked_sub(AT_ONCE) {
+    fn current_delay(&self) -> Duration {
+        match self.consecutive_repairs.checked_sub(IMMEDIATE_REPAIRS) {
             None => Duration::ZERO,
-            Some(more) => (FIRST_PAUSE * 2_u32.pow(more.min(10))).min(LONGEST_PAUSE),
+            Some(doublings) => (FIRST_DELAY * 2_u32.pow(doublings.min(10))).min(MAX_DELAY),
         }
     }
 }

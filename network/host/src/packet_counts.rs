@@ -20,61 +20,63 @@ use serde_json::{Value as Json, json};
 use skiff_ip::Family;
 use tokio::sync::{Mutex, Notify};
 
-use crate::nft::expr::{ct, ct_ip, has_ports, matches, meta, translated};
+use crate::nft::expr::{conntrack_field, ct_ip, has_ports, matches, meta, translated};
 use crate::nft::{self, Hook, NftError, Rule, Table};
 
 const TABLE: Table<'_> = Table { family: "inet", name: "skiff-trace" };
 /// Time for which counting goes on after the last read.
-const LINGER: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which readers share one listing.
-const FRESH: Duration = Duration::from_millis(500);
+const CACHE_LIFETIME: Duration = Duration::from_millis(500);
 /// Pairs of frontend and endpoint per address family. Further ones are not counted.
 const MAX_FLOWS: u32 = 4096;
 /// Time after which a silent pair is forgotten.
-const FLOW_SECONDS: u32 = 600;
+const FLOW_TIMEOUT_SECONDS: u32 = 600;
 
 /// The last listing. The lock also orders creation and removal of the table.
-static LAST: Mutex<Option<(Instant, Vec<Json>)>> = Mutex::const_new(None);
-static READ: Notify = Notify::const_new();
+static CACHED_COUNTS: Mutex<Option<(Instant, Vec<Json>)>> = Mutex::const_new(None);
+static COUNTS_WERE_READ: Notify = Notify::const_new();
 
 /// Reads `address`, `port`, `endpoint` and `packets` of each pair. Starts counting if
 /// necessary.
 pub async fn read() -> Result<Vec<Json>, NftError> {
-    READ.notify_one();
-    let mut last = LAST.lock().await;
-    if let Some((_, flows)) = last.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+    COUNTS_WERE_READ.notify_one();
+    let mut cached = CACHED_COUNTS.lock().await;
+    if let Some((_, flows)) =
+        cached.as_ref().filter(|(read_at, _)| read_at.elapsed() < CACHE_LIFETIME)
+    {
         return Ok(flows.clone());
     }
     let flows = match nft::observe(&["list", "table", TABLE.family, TABLE.name]).await? {
-        Some(listing) => flows(&listing),
-        None => nft::apply(plan_table()).await.map(|()| Vec::new())?,
+        Some(listing) => parse_flow_counts(&listing),
+        None => nft::apply(plan_counting_table()).await.map(|()| Vec::new())?,
     };
-    *last = Some((Instant::now(), flows.clone()));
+    *cached = Some((Instant::now(), flows.clone()));
     Ok(flows)
 }
 
 /// Removes the table whenever reads stop, also one from an earlier run. Never returns.
 pub async fn expire() {
     loop {
-        while tokio::time::timeout(LINGER, READ.notified()).await.is_ok() {}
+        while tokio::time::timeout(IDLE_TIMEOUT, COUNTS_WERE_READ.notified()).await.is_ok() {}
         if let Err(error) = remove().await {
             tracing::warn!(%error, "cannot stop counting packets");
         }
-        READ.notified().await;
+        COUNTS_WERE_READ.notified().await;
     }
 }
 
 /// Removes the table if it exists.
 pub async fn remove() -> Result<(), NftError> {
-    let mut last = LAST.lock().await;
-    *last = None;
+    let mut cached = CACHED_COUNTS.lock().await;
+    *cached = None;
     if nft::observe(&["-t", "list", "table", TABLE.family, TABLE.name]).await?.is_none() {
         return Ok(());
     }
     nft::apply(vec![TABLE.itself("delete")]).await
 }
 
-fn plan_table() -> Vec<Json> {
+fn plan_counting_table() -> Vec<Json> {
     let hooks = ["postrouting", "input"];
     // With `create`, two racing transactions cannot add the rules twice.
     let mut commands = vec![TABLE.itself("create")];
@@ -86,12 +88,12 @@ fn plan_table() -> Vec<Json> {
         let address = family.nft_address();
         let fields = json!({
             "name": set, "type": [address, "inet_service", address],
-            "flags": ["timeout"], "timeout": FLOW_SECONDS, "size": MAX_FLOWS,
+            "flags": ["timeout"], "timeout": FLOW_TIMEOUT_SECONDS, "size": MAX_FLOWS,
         });
         commands.push(TABLE.command("add", "set", fields));
         let key = [
             ct_ip("original", family, "daddr"),
-            ct("original", "proto-dst"),
+            conntrack_field("original", "proto-dst"),
             ct_ip("reply", family, "saddr"),
         ];
         let rule = Rule::from(vec![
@@ -107,7 +109,7 @@ fn plan_table() -> Vec<Json> {
     commands
 }
 
-fn flows(listing: &Json) -> Vec<Json> {
+fn parse_flow_counts(listing: &Json) -> Vec<Json> {
     let elements = nft::objects(listing).filter_map(|object| object["set"]["elem"].as_array());
     let flow = |element: &Json| {
         let key = &element["elem"]["val"]["concat"];

@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 use tokio::sync::watch;
 
 /// Number of passes that are kept.
-const KEPT: usize = 128;
+const MAX_RECORDED_PASSES: usize = 128;
 
 static JOURNAL: LazyLock<watch::Sender<Journal>> = LazyLock::new(watch::Sender::default);
 
@@ -36,7 +36,7 @@ pub fn applied(revisions: Revisions) {
     JOURNAL.send_modify(|journal| {
         journal.has_failed = false;
         if journal.passes.back().is_none_or(|(last, _)| *last != revisions) {
-            if journal.passes.len() == KEPT {
+            if journal.passes.len() == MAX_RECORDED_PASSES {
                 journal.passes.pop_front();
             }
             journal.passes.push_back((revisions, Instant::now()));
@@ -61,8 +61,8 @@ pub async fn reached(wanted: Revisions) {
 /// The passes, the oldest first, and whether the last attempt failed.
 pub fn report() -> (Vec<Json>, bool) {
     let journal = JOURNAL.borrow();
-    let passes = journal.passes.iter().map(|(revisions, at)| {
-        let age = i64::try_from(at.elapsed().as_micros()).unwrap_or(i64::MAX);
+    let passes = journal.passes.iter().map(|(revisions, applied_at)| {
+        let age = i64::try_from(applied_at.elapsed().as_micros()).unwrap_or(i64::MAX);
         json!({"services": revisions.services, "slices": revisions.slices, "ageMicros": age})
     });
     (passes.collect(), journal.has_failed)

@@ -43,12 +43,12 @@ pub async fn list_all() -> std::io::Result<Vec<RouteMessage>> {
 
 /// The request for all routes of a family.
 pub fn every(family: Family) -> RouteMessage {
-    builder(family).build()
+    new_route_builder(family).build()
 }
 
 /// `NETWORK via GATEWAY proto PROTOCOL`
 pub fn to(network: IpNet, gateway: Option<IpAddr>, protocol: u8) -> RouteMessageBuilder<IpAddr> {
-    let mut route = builder(Family::of(network)).protocol(RouteProtocol::Other(protocol));
+    let mut route = new_route_builder(Family::of(network)).protocol(RouteProtocol::Other(protocol));
     let message = route.get_mut();
     message.header.destination_prefix_length = network.prefix_len();
     message.attributes.push(RouteAttribute::Destination(network.network().into()));
@@ -59,7 +59,7 @@ pub fn to(network: IpNet, gateway: Option<IpAddr>, protocol: u8) -> RouteMessage
 /// The destination of a route; `None` for a default route.
 pub fn destination(route: &RouteMessage) -> Option<IpNet> {
     let address = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => ip(address),
+        RouteAttribute::Destination(address) => to_ip_address(address),
         _ => None,
     })?;
     IpNet::new(address, route.header.destination_prefix_length).ok()
@@ -80,7 +80,7 @@ pub fn is_link_local(net: IpNet) -> bool {
 /// The next hop of a route.
 pub fn gateway(route: &RouteMessage) -> Option<IpAddr> {
     route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Gateway(address) => ip(address),
+        RouteAttribute::Gateway(address) => to_ip_address(address),
         _ => None,
     })
 }
@@ -118,13 +118,13 @@ pub fn covers(route: &RouteMessage, range: IpNet) -> bool {
     destination(route).is_none_or(|net| net.contains(&range))
 }
 
-fn builder(family: Family) -> RouteMessageBuilder<IpAddr> {
+fn new_route_builder(family: Family) -> RouteMessageBuilder<IpAddr> {
     let mut route = RouteMessageBuilder::<IpAddr>::new();
     route.get_mut().header.address_family = family.pick(AddressFamily::Inet, AddressFamily::Inet6);
     route
 }
 
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
+fn to_ip_address(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(ip) => Some((*ip).into()),
         RouteAddress::Inet6(ip) => Some((*ip).into()),

@@ -36,15 +36,15 @@ impl Setting {
     /// may come from nftables rules, which other programs can write.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, value) = text.split_once('=')?;
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-        let is_word = |word: &str| !word.is_empty() && word.chars().all(plain);
-        let safe = name.starts_with("net.") && name.split(['.', '/']).all(is_word);
-        safe.then(|| Self::new(name, value))
+        let is_allowed_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+        let is_word = |word: &str| !word.is_empty() && word.chars().all(is_allowed_char);
+        let is_safe = name.starts_with("net.") && name.split(['.', '/']).all(is_word);
+        is_safe.then(|| Self::new(name, value))
     }
 
     /// Reads the current value.
     pub fn observe(name: &str) -> Result<Self, SettingError> {
-        let path = path_of(name);
+        let path = proc_path_of_setting(name);
         match fs::read_to_string(&path) {
             Ok(value) => Ok(Self::new(name, value.trim())),
             Err(source) => Err(SettingError { path, source }),
@@ -62,7 +62,7 @@ impl Setting {
     /// Writes the setting, whatever its value is. One of `all` then reaches every
     /// interface.
     pub fn write(&self) -> Result<(), SettingError> {
-        let path = path_of(&self.name);
+        let path = proc_path_of_setting(&self.name);
         fs::write(&path, &self.value).map_err(|source| SettingError { path, source })
     }
 }
@@ -74,7 +74,7 @@ impl std::fmt::Display for Setting {
 }
 
 /// As in `sysctl`, a slash stands for a dot in the name of an interface.
-fn path_of(name: &str) -> String {
+fn proc_path_of_setting(name: &str) -> String {
     let parts: Vec<_> = name.split('.').map(|part| part.replace('/', ".")).collect();
     format!("/proc/sys/{}", parts.join("/"))
 }
@@ -82,13 +82,13 @@ fn path_of(name: &str) -> String {
 /// Stores earlier settings in `file`, with the current boot and network namespace. A full
 /// disk is no error: the nftables table has them too, and only a running node makes room.
 pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
-    let mut text = format!("{}\n", here()?);
+    let mut text = format!("{}\n", boot_and_namespace_id()?);
     text.extend(former.iter().map(|setting| format!("{setting}\n")));
     if let Some(dir) = file.parent() {
         fs::create_dir_all(dir)?;
     }
-    let aside = file.with_extension("new");
-    match fs::write(&aside, text).and_then(|()| fs::rename(&aside, file)) {
+    let temporary_file = file.with_extension("new");
+    match fs::write(&temporary_file, text).and_then(|()| fs::rename(&temporary_file, file)) {
         Err(error)
             if matches!(
                 error.kind(),
@@ -107,10 +107,13 @@ pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
 pub fn noted_former(file: &Path) -> Option<Vec<Setting>> {
     let text = fs::read_to_string(file).ok()?;
     let mut lines = text.lines();
-    (lines.next()? == here().ok()?).then(|| lines.filter_map(Setting::parse).collect())
+    if lines.next()? != boot_and_namespace_id().ok()? {
+        return None;
+    }
+    Some(lines.filter_map(Setting::parse).collect())
 }
 
-fn here() -> io::Result<String> {
+fn boot_and_namespace_id() -> io::Result<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let namespace = fs::read_link("/proc/thread-self/ns/net")?;
     Ok(format!("{} {}", boot.trim(), namespace.display()))

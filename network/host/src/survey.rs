@@ -16,10 +16,10 @@ use skiff_ip::Family;
 use crate::route;
 
 /// Routes with a shorter prefix are parts of a default route, such as a VPN's 0.0.0.0/1.
-const WIDEST_NETWORK: u8 = 8;
+const MIN_PREFIX_LENGTH: u8 = 8;
 
 /// Files that list name servers. The second has those behind systemd-resolved.
-const RESOLVERS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+const RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// A range that the host uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,21 +51,24 @@ impl fmt::Display for Used {
 }
 
 /// Whether two ranges share an address.
-pub fn overlap(one: IpNet, other: IpNet) -> bool {
-    one.contains(&other) || other.contains(&one)
+pub fn overlap(first: IpNet, second: IpNet) -> bool {
+    first.contains(&second) || second.contains(&first)
 }
 
 /// The host's networks, then its peers outside of Skiff's routes, in both families.
 pub async fn used() -> io::Result<Vec<Used>> {
     let routes = route::list_all().await?;
-    let ours: Vec<_> =
-        routes.iter().filter(|one| route::is_ours(one)).filter_map(route::destination).collect();
+    let skiff_networks: Vec<_> = routes
+        .iter()
+        .filter(|entry| route::is_ours(entry))
+        .filter_map(route::destination)
+        .collect();
     // The files of IPv6 are missing if the kernel lacks it.
     let sockets = ["tcp", "tcp6", "udp", "udp6"].map(|file| {
         std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default()
     });
-    let peers = sockets.iter().flat_map(|listing| listing.lines()).filter_map(parse_peer);
-    let resolvers = RESOLVERS.map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    let peers = sockets.iter().flat_map(|listing| listing.lines()).filter_map(parse_remote_address);
+    let resolvers = RESOLV_CONF_FILES.map(|file| std::fs::read_to_string(file).unwrap_or_default());
     let servers = resolvers.iter().flat_map(|text| text.lines()).filter_map(parse_name_server);
     // A network namespace, such as a lab's, shares the files but may not reach the servers.
     // Connecting a UDP socket only looks up the route.
@@ -74,13 +77,14 @@ pub async fn used() -> io::Result<Vec<Used>> {
             .and_then(|socket| socket.connect((*ip, 53)))
             .is_ok()
     });
-    let peers = peers.chain(servers).filter(|ip| !ours.iter().any(|net| net.contains(ip)));
+    let peers =
+        peers.chain(servers).filter(|ip| !skiff_networks.iter().any(|net| net.contains(ip)));
     Ok(routes.iter().filter_map(network).chain(peers.map(Used::Peer)).collect())
 }
 
 /// The network of the host that a route leads to; `None` for Skiff's and for default routes.
 pub fn network(route: &RouteMessage) -> Option<Used> {
-    let net = route::destination(route).filter(|net| net.prefix_len() >= WIDEST_NETWORK)?;
+    let net = route::destination(route).filter(|net| net.prefix_len() >= MIN_PREFIX_LENGTH)?;
     if route::is_ours(route) || !matches!(route.header.kind, RouteType::Unicast | RouteType::Local)
     {
         return None;
@@ -97,13 +101,13 @@ fn parse_name_server(line: &str) -> Option<IpAddr> {
 
 /// The remote address in a line of `/proc/net/tcp`, if the socket is connected. The kernel
 /// prints it as 32-bit words in the machine's byte order.
-fn parse_peer(line: &str) -> Option<IpAddr> {
+fn parse_remote_address(line: &str) -> Option<IpAddr> {
     let words: Vec<_> = line.split_whitespace().collect();
     let [_, _, remote, "01", ..] = words[..] else { return None };
     let (hex, _port) = remote.split_once(':')?;
     let mut bytes = Vec::new();
-    for at in (0..hex.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(hex.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    for offset in (0..hex.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(hex.get(offset..offset + 8)?, 16).ok()?.to_ne_bytes());
     }
     let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
     let ip = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
@@ -131,7 +135,7 @@ mod tests {
             ("rem_address st", None),
         ];
         for (remote, expected) in cases {
-            let peer = parse_peer(&format!("0: 0100007F:0016 {remote} 0"));
+            let peer = parse_remote_address(&format!("0: 0100007F:0016 {remote} 0"));
             assert_eq!(peer, expected.map(|ip| ip.parse().unwrap()), "{remote}");
         }
     }

@@ -23,7 +23,8 @@ use skiff_ip::Family;
 
 use super::NetworkError;
 use super::netlink::{
-    ROUTE_PROTOCOL, all_routes, delete_route, ensure_route, failed, is_errno, route_to,
+    ROUTE_PROTOCOL, delete_route, ensure_route, has_errno, list_all_routes, route_to,
+    to_network_error,
 };
 
 /// Lower than the priorities that VPNs give their rules.
@@ -33,55 +34,83 @@ const RULE_PRIORITY: u32 = 115;
 /// other machines in `cluster`. Returns whether the route was missing.
 pub(super) async fn ensure_cluster_route(
     handle: &Handle,
-    cluster: IpNet,
-    has_peers: bool,
+    cluster_cidr: IpNet,
+    has_conflicting_peers: bool,
 ) -> Result<bool, NetworkError> {
-    let routes = all_routes(handle, Family::of(cluster)).await?;
-    // A narrower route of the main table wins by itself.
-    let is_hidden = |one: &RouteMessage| {
-        survey::network(one).is_some_and(|used| {
-            used.net().contains(&cluster) || !route::is_main(one) && overlap(used.net(), cluster)
-        })
-    };
-    let desired = !has_peers && !routes.iter().any(is_hidden);
-    let observed = routes.iter().find(|one| {
-        one.header.protocol == ROUTE_PROTOCOL
-            && one.header.kind == RouteType::Unreachable
-            && destination(one) == Some(cluster.trunc())
-    });
-    match observed {
-        Some(catch_all) if !desired => delete_route(handle, catch_all.clone()).await?,
-        None if desired => {
-            let catch_all = route_to(cluster, None).kind(RouteType::Unreachable);
-            ensure_route(handle, catch_all.priority(route::LAST_RESORT).build()).await?;
-        }
-        _ => {}
+    let routes = list_all_routes(handle, Family::of(cluster_cidr)).await?;
+
+    // The catch-all route should exist, unless it would cut the host off from other machines.
+    let is_desired = !has_conflicting_peers
+        && !routes.iter().any(|route| catch_all_would_hide(route, cluster_cidr));
+    let observed = routes.iter().find(|route| is_catch_all_route(route, cluster_cidr));
+    let is_missing = is_desired && observed.is_none();
+
+    if is_missing {
+        let catch_all = route_to(cluster_cidr, None)
+            .kind(RouteType::Unreachable)
+            .priority(route::LAST_RESORT)
+            .build();
+        ensure_route(handle, catch_all).await?;
+    } else if !is_desired && let Some(catch_all) = observed {
+        delete_route(handle, catch_all.clone()).await?;
     }
-    let diverts = |one: &RouteMessage| {
-        one.header.kind == RouteType::Unicast && !route::is_main(one) && route::covers(one, cluster)
-    };
-    if routes.iter().any(diverts) {
-        ensure_rule(handle, cluster).await?;
+
+    // The routing rule is needed only if another routing table could take the pods' packets.
+    if routes.iter().any(|route| diverts_pod_traffic(route, cluster_cidr)) {
+        ensure_routing_rule(handle, cluster_cidr).await?;
     }
-    Ok(desired && observed.is_none())
+    Ok(is_missing)
 }
 
-async fn ensure_rule(handle: &Handle, cluster: IpNet) -> Result<(), NetworkError> {
+/// Returns whether `route` is the pod network's `unreachable` route for the whole cluster CIDR.
+fn is_catch_all_route(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
+    route.header.protocol == ROUTE_PROTOCOL
+        && route.header.kind == RouteType::Unreachable
+        && destination(route) == Some(cluster_cidr.trunc())
+}
+
+/// Returns whether `route` leads to a network of the host that the catch-all route would hide.
+fn catch_all_would_hide(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
+    let Some(host_network) = survey::network(route) else { return false };
+    if host_network.net().contains(&cluster_cidr) {
+        return true;
+    }
+
+    // A route to a smaller network is safe if it is in the main table, because the kernel prefers
+    // the most specific route of a table.
+    !route::is_main(route) && overlap(host_network.net(), cluster_cidr)
+}
+
+/// Returns whether `route` is outside the main table, and matches the whole cluster CIDR.
+fn diverts_pod_traffic(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
+    route.header.kind == RouteType::Unicast
+        && !route::is_main(route)
+        && route::covers(route, cluster_cidr)
+}
+
+/// Adds the routing rule that makes the kernel search the main table first for addresses of pods.
+async fn ensure_routing_rule(handle: &Handle, cluster_cidr: IpNet) -> Result<(), NetworkError> {
     let mut request = handle.rule().add();
     let RuleMessage { header, attributes, .. } = request.message_mut();
-    header.family = Family::of(cluster).pick(AddressFamily::Inet, AddressFamily::Inet6);
-    header.dst_len = cluster.prefix_len();
+    header.family = Family::of(cluster_cidr).pick(AddressFamily::Inet, AddressFamily::Inet6);
+    header.dst_len = cluster_cidr.prefix_len();
     header.action = RuleAction::ToTable;
     header.table = RouteHeader::RT_TABLE_MAIN;
+
+    // The rule ignores routes that are wider than the cluster CIDR, such as the default route.
+    let longest_ignored_prefix = cluster_cidr.prefix_len().saturating_sub(1);
     attributes.extend([
-        RuleAttribute::Destination(cluster.network()),
+        RuleAttribute::Destination(cluster_cidr.network()),
         RuleAttribute::Priority(RULE_PRIORITY),
-        RuleAttribute::SuppressPrefixLen(cluster.prefix_len().saturating_sub(1).into()),
+        RuleAttribute::SuppressPrefixLen(longest_ignored_prefix.into()),
         RuleAttribute::Protocol(ROUTE_PROTOCOL),
     ]);
+
     match request.execute().await {
-        Err(err) if is_errno(&err, nix::libc::EEXIST) => Ok(()),
-        other => other.map_err(failed(&format!("add the routing rule for {cluster}"))),
+        Err(err) if has_errno(&err, nix::libc::EEXIST) => Ok(()),
+        result => {
+            result.map_err(to_network_error(&format!("add the routing rule for {cluster_cidr}")))
+        }
     }
 }
 
@@ -90,12 +119,17 @@ pub(super) async fn remove_routing_rules(
     handle: &Handle,
     family: Family,
 ) -> Result<(), NetworkError> {
-    let listing = handle.rule().get(family.pick(IpVersion::V4, IpVersion::V6)).execute();
-    // A kernel without policy routing refuses the request, and has no rules.
+    let ip_version = family.pick(IpVersion::V4, IpVersion::V6);
+    let listing = handle.rule().get(ip_version).execute();
+    // A kernel without policy routing rejects the request. Such a kernel has no rules to remove.
     let rules: Vec<RuleMessage> = listing.try_collect().await.unwrap_or_default();
+
     for rule in rules {
-        if rule.attributes.contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL)) {
-            handle.rule().del(rule).execute().await.map_err(failed("delete a routing rule"))?;
+        let is_pod_network_rule =
+            rule.attributes.contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL));
+        if is_pod_network_rule {
+            let request = handle.rule().del(rule);
+            request.execute().await.map_err(to_network_error("delete a routing rule"))?;
         }
     }
     Ok(())

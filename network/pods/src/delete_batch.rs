@@ -8,51 +8,64 @@ use parking_lot::Mutex;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec};
 
 use super::NetworkError;
-use super::netlink::{Link, delete_group, delete_link, failed, is_gone, link_named};
+use super::netlink::{
+    Link, delete_link, delete_link_group, find_link, is_no_such_interface, to_network_error,
+};
 
 /// Interface group for deletion: "skif". Administrators use small numbers, if any.
-const GROUP: u32 = 0x736b_6966;
+const DELETION_GROUP: u32 = 0x736b_6966;
 
 /// Queue of veth pairs to delete in one network namespace.
 #[derive(Debug, Default)]
 pub(super) struct DeleteBatch {
     waiting: Mutex<Vec<Link>>,
-    turn: tokio::sync::Mutex<()>,
+    deletion_lock: tokio::sync::Mutex<()>,
 }
 
 impl DeleteBatch {
     /// Deletes the veth pair `link`; a missing one is fine.
-    pub(super) async fn delete(&self, node: &Handle, link: Link) -> Result<(), NetworkError> {
+    pub(super) async fn delete_veth_pair(
+        &self,
+        handle: &Handle,
+        link: Link,
+    ) -> Result<(), NetworkError> {
+        // Join the queue, and wait until the running batch has finished.
         let name = link.name.clone();
         self.waiting.lock().push(link);
-        let _turn = self.turn.lock().await;
+        let _deletion_guard = self.deletion_lock.lock().await;
+
+        // Delete all veth pairs that are in the queue now, including those of other tasks.
         let batch = std::mem::take(&mut *self.waiting.lock());
-        match &batch[..] {
+        match batch.as_slice() {
             [] => {}
-            [link] => delete_link(node, link).await?,
-            _ => delete_together(node, &batch).await?,
+            [only_link] => delete_link(handle, only_link).await?,
+            _ => delete_links_as_group(handle, &batch).await?,
         }
         if batch.iter().any(|link| link.name == name) {
             return Ok(());
         }
-        // Another task's batch included it. If that failed, this attempt returns the
-        // error.
-        match link_named(node, &name).await? {
-            Some(left) => delete_link(node, &left).await,
+
+        // Another task took this veth pair from the queue, but that task's batch may have failed.
+        // If the pair still exists, delete it here, so that this caller sees any error.
+        match find_link(handle, &name).await? {
+            Some(remaining_link) => delete_link(handle, &remaining_link).await,
             None => Ok(()),
         }
     }
 }
 
-async fn delete_together(node: &Handle, links: &[Link]) -> Result<(), NetworkError> {
+/// Moves the interfaces into one interface group, and deletes that group with a single request.
+async fn delete_links_as_group(handle: &Handle, links: &[Link]) -> Result<(), NetworkError> {
     for link in links {
-        let marked =
-            LinkMessageBuilder::<LinkUnspec>::new().index(link.index).link_group(GROUP).build();
-        match node.link().set(marked).execute().await {
-            // The kernel deleted it together with its sandbox.
-            Err(error) if is_gone(&error) => {}
-            other => other.map_err(failed(&format!("mark interface {}", link.name)))?,
+        let join_group = LinkMessageBuilder::<LinkUnspec>::new()
+            .index(link.index)
+            .link_group(DELETION_GROUP)
+            .build();
+        match handle.link().set(join_group).execute().await {
+            // The kernel has already deleted the veth pair together with the pod's sandbox.
+            Err(error) if is_no_such_interface(&error) => {}
+            result => result.map_err(to_network_error(&format!("mark interface {}", link.name)))?,
         }
     }
-    delete_group(node, GROUP).await
+    delete_link_group(handle, DELETION_GROUP).await
 }

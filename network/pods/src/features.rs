@@ -10,19 +10,49 @@ use rtnetlink::{LinkVeth, LinkVxlan};
 use skiff_hostnet::nft::{self, NftError};
 use skiff_ip::{Cidrs, Family};
 
-use super::netlink::connect;
+use super::netlink::connect_netlink;
 use super::tunnel::TUNNEL_ID;
 
-/// Modules of nftables, each with a chain's type and hook and a rule that needs it.
-const RULES: [(&str, &str, &str); 8] = [
-    ("nf_tables", "filter hook input", "counter"),
-    ("nft_ct", "filter hook input", "ct status dnat ct mark set 1"),
-    ("nft_nat", "nat hook output", "meta l4proto tcp dnat to :1"),
-    ("nft_masq", "nat hook postrouting", "masquerade fully-random"),
-    ("nft_reject", "filter hook input", "reject"),
-    ("nft_hash", "filter hook input", "jhash meta random mod 2 0"),
-    ("nft_reject_inet", "filter hook input", "reject"),
-    ("nft_socket", "filter hook input", "socket transparent 1"),
+/// An nftables rule that the kernel accepts only if it has a certain module.
+struct ModuleTest {
+    /// The name of the kernel module that the rule needs.
+    module: &'static str,
+    /// The type and hook of the chain in which the rule is tested, in `nft` syntax.
+    chain_type: &'static str,
+    /// The rule that needs the module, in `nft` syntax.
+    rule: &'static str,
+}
+
+/// One test for each kernel module of nftables that Skiff uses.
+const MODULE_TESTS: [ModuleTest; 8] = [
+    ModuleTest { module: "nf_tables", chain_type: "filter hook input", rule: "counter" },
+    ModuleTest {
+        module: "nft_ct",
+        chain_type: "filter hook input",
+        rule: "ct status dnat ct mark set 1",
+    },
+    ModuleTest {
+        module: "nft_nat",
+        chain_type: "nat hook output",
+        rule: "meta l4proto tcp dnat to :1",
+    },
+    ModuleTest {
+        module: "nft_masq",
+        chain_type: "nat hook postrouting",
+        rule: "masquerade fully-random",
+    },
+    ModuleTest { module: "nft_reject", chain_type: "filter hook input", rule: "reject" },
+    ModuleTest {
+        module: "nft_hash",
+        chain_type: "filter hook input",
+        rule: "jhash meta random mod 2 0",
+    },
+    ModuleTest { module: "nft_reject_inet", chain_type: "filter hook input", rule: "reject" },
+    ModuleTest {
+        module: "nft_socket",
+        chain_type: "filter hook input",
+        rule: "socket transparent 1",
+    },
 ];
 
 /// Modules without which pods run, each with the feature that needs it.
@@ -34,39 +64,46 @@ pub const OPTIONAL_MODULES: [(&str, &str); 3] = [
 
 /// Whether the kernel accepts the rules that every node needs. Runs `nft` once, and changes nothing.
 pub async fn accepts_basic_rules() -> bool {
-    let is_optional = |module| OPTIONAL_MODULES.iter().any(|optional| optional.0 == module);
-    let rules = RULES.iter().filter(|(module, ..)| !is_optional(*module));
-    let rules: String = rules.map(|(.., rule)| format!("{rule}\n")).collect();
-    nft::check_script(&format!("table ip skiff-trial {{ chain c {{\n{rules}}}; }}\n")).await.is_ok()
+    let mut rules = String::new();
+    for test in &MODULE_TESTS {
+        let is_optional = OPTIONAL_MODULES.iter().any(|(module, _)| *module == test.module);
+        if !is_optional {
+            rules.push_str(test.rule);
+            rules.push('\n');
+        }
+    }
+
+    let script = format!("table ip skiff-trial {{ chain c {{\n{rules}}}; }}\n");
+    nft::check_script(&script).await.is_ok()
 }
 
 /// The modules that the kernel lacks for a cluster with this pod range. Blocks, and needs root.
 pub fn missing_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
-    let trial = std::thread::Builder::new().spawn(move || {
+    // Run the tests on a new thread, because `unshare` moves the calling thread into the new
+    // network namespace.
+    let test_thread = std::thread::Builder::new().spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?
-            .block_on(try_all(cluster))
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(test_all_modules(cluster))
     });
-    trial?.join().map_err(|_| io::Error::other("the trial panicked"))?
+    test_thread?.join().map_err(|_| io::Error::other("the trial panicked"))?
 }
 
-async fn try_all(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
+async fn test_all_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
     let mut missing = Vec::new();
-    for (module, hook, rule) in RULES {
-        let table = |family: Family| {
-            let family = if module.ends_with("_inet") { "inet" } else { family.nft() };
-            format!(
-                "table {family} {module} {{ chain c {{ type {hook} priority 0; {rule}; }}; }}\n"
-            )
-        };
-        match nft::apply_script(&cluster.families().map(table).collect::<String>()).await {
-            Err(NftError::Refused { .. }) => missing.push(module),
-            other => other.map_err(io::Error::other)?,
+
+    // Test each nftables module by loading a rule that needs the module.
+    for test in &MODULE_TESTS {
+        let script: String =
+            cluster.families().map(|family| test_table_script(test, family)).collect();
+        match nft::apply_script(&script).await {
+            Err(NftError::Refused { .. }) => missing.push(test.module),
+            result => result.map_err(io::Error::other)?,
         }
     }
-    let netlink = connect().map_err(io::Error::other)?;
+
+    // Test the modules for veth pairs and VXLAN by creating an interface of each type.
+    let netlink = connect_netlink().map_err(io::Error::other)?;
     let links = [
         ("veth", LinkVeth::new("skiff0", "skiff1").build()),
         ("vxlan", LinkVxlan::new("skiff2", TUNNEL_ID).build()),
@@ -77,4 +114,11 @@ async fn try_all(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
         }
     }
     Ok(missing)
+}
+
+/// Returns an `nft` script that creates a table with the rule of `test`.
+fn test_table_script(test: &ModuleTest, family: Family) -> String {
+    let ModuleTest { module, chain_type, rule } = test;
+    let family = if module.ends_with("_inet") { "inet" } else { family.nft() };
+    format!("table {family} {module} {{ chain c {{ type {chain_type} priority 0; {rule}; }}; }}\n")
 }

@@ -29,7 +29,7 @@
 //!
 //! Nothing here asks whether a pod may have host ports. A Pod Security level refuses them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -45,7 +45,7 @@ use skiff_ip::Family;
 use super::TABLE;
 
 /// The chain with the translations.
-const CHAIN: &str = "host-ports";
+const HOST_PORTS_CHAIN: &str = "host-ports";
 
 /// A host port that a pod requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,145 +63,191 @@ pub struct HostPort {
 impl HostPort {
     /// The host ports of a pod's containers, sidecars among them.
     pub fn all_of(spec: &PodSpec) -> Vec<Self> {
-        let sidecars = spec.init_containers.iter().flatten();
-        let sidecars = sidecars.filter(|init| init.restart_policy.as_deref() == Some("Always"));
-        let ports = sidecars.chain(&spec.containers).flat_map(|one| one.ports.iter().flatten());
-        ports.filter_map(Self::of).collect()
+        // A sidecar is an init container that keeps running.
+        let init_containers = spec.init_containers.iter().flatten();
+        let sidecars = init_containers
+            .filter(|container| container.restart_policy.as_deref() == Some("Always"));
+
+        let mut host_ports = Vec::new();
+        for container in sidecars.chain(&spec.containers) {
+            let container_ports = container.ports.iter().flatten();
+            host_ports.extend(container_ports.filter_map(Self::from_container_port));
+        }
+        host_ports
     }
 
     /// `None` for a port without a host port, and for an invalid address.
-    fn of(port: &ContainerPort) -> Option<Self> {
-        let address = match port.host_ip.as_deref().unwrap_or_default() {
+    fn from_container_port(container_port: &ContainerPort) -> Option<Self> {
+        let address = match container_port.host_ip.as_deref().unwrap_or_default() {
             "" | "0.0.0.0" | "::" => None,
             text => Some(text.parse().ok()?),
         };
-        Some(Self {
-            address,
-            port: port.host_port.and_then(|port| u16::try_from(port).ok()).filter(|at| *at > 0)?,
-            protocol: protocol(port.protocol.as_deref().unwrap_or("TCP"))?,
-            pod_port: u16::try_from(port.container_port).ok()?,
-        })
+
+        let port = u16::try_from(container_port.host_port?).ok()?;
+        if port == 0 {
+            return None;
+        }
+
+        let protocol = nft_protocol_name(container_port.protocol.as_deref().unwrap_or("TCP"))?;
+        let pod_port = u16::try_from(container_port.container_port).ok()?;
+        Some(Self { address, port, protocol, pod_port })
     }
 }
 
-fn protocol(name: &str) -> Option<&'static str> {
+fn nft_protocol_name(name: &str) -> Option<&'static str> {
     ["tcp", "udp", "sctp"].into_iter().find(|known| known.eq_ignore_ascii_case(name))
 }
 
 /// A host port with its pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Forward {
+pub(super) struct HostPortForward {
     /// The key of the pod's veth pair.
     pub(super) key: String,
     pub(super) port: HostPort,
-    pub(super) pod: IpAddr,
+    pub(super) pod_ip: IpAddr,
 }
 
-impl fmt::Display for Forward {
+impl fmt::Display for HostPortForward {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let HostPort { address, port, protocol, pod_port } = &self.port;
-        let address = address.unwrap_or(Family::of(self.pod).unspecified());
-        write!(f, "{} {address} {port} {protocol} {} {pod_port}", self.key, self.pod)
+        let address = address.unwrap_or(Family::of(self.pod_ip).unspecified());
+        write!(f, "{} {address} {port} {protocol} {} {pod_port}", self.key, self.pod_ip)
     }
 }
 
-impl FromStr for Forward {
+impl FromStr for HostPortForward {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let words: Vec<&str> = text.split(' ').collect();
-        let [key, address, port, name, pod, pod_port] = words.as_slice() else { return Err(()) };
+        let [key, address, port, protocol, pod_ip, pod_port] = words.as_slice() else {
+            return Err(());
+        };
+
+        // In the comment, `0.0.0.0` and `::` stand for all addresses of the node.
         let address: IpAddr = address.parse().map_err(drop)?;
+        let address = if address.is_unspecified() { None } else { Some(address) };
+
         Ok(Self {
             key: (*key).to_owned(),
             port: HostPort {
-                address: (!address.is_unspecified()).then_some(address),
+                address,
                 port: port.parse().map_err(drop)?,
-                protocol: protocol(name).ok_or(())?,
+                protocol: nft_protocol_name(protocol).ok_or(())?,
                 pod_port: pod_port.parse().map_err(drop)?,
             },
-            pod: pod.parse().map_err(drop)?,
+            pod_ip: pod_ip.parse().map_err(drop)?,
         })
     }
 }
 
 /// All host ports of a node's pods, by the keys of their veth pairs.
-pub(super) type Forwards = BTreeMap<String, Vec<Forward>>;
+pub(super) type HostPortsByPod = BTreeMap<String, Vec<HostPortForward>>;
 
 /// The forwards in a listing of our table.
-pub(super) fn observed_forwards(table: &Value) -> Forwards {
-    let mut found = Forwards::new();
-    let rules = objects(table).filter_map(|object| object.get("rule"));
-    let ours = rules.filter(|rule| rule["chain"] == CHAIN);
-    for forward in ours.filter_map(|rule| rule["comment"].as_str()?.parse::<Forward>().ok()) {
-        found.entry(forward.key.clone()).or_default().push(forward);
+pub(super) fn host_ports_in_listing(listing: &Value) -> HostPortsByPod {
+    let mut forwards = HostPortsByPod::new();
+    for object in objects(listing) {
+        if let Some(rule) = object.get("rule")
+            && rule["chain"] == HOST_PORTS_CHAIN
+            && let Some(comment) = rule["comment"].as_str()
+            && let Ok(forward) = comment.parse::<HostPortForward>()
+        {
+            forwards.entry(forward.key.clone()).or_default().push(forward);
+        }
     }
-    found
+    forwards
 }
 
 /// Valid destinations of UDP flows to the ports of `changed`.
-pub(super) fn judge_flows<'a>(
-    forwards: &Forwards,
-    changed: impl Iterator<Item = &'a Forward>,
+pub(super) fn valid_udp_destinations<'a>(
+    forwards: &HostPortsByPod,
+    changed: impl Iterator<Item = &'a HostPortForward>,
 ) -> Judged {
-    let mut judged = Judged::default();
-    let mut judge = |port: &HostPort, endpoint: Option<SocketAddr>| {
-        let endpoints = match port.address {
-            Some(ip) => judged.addresses.entry(SocketAddr::new(ip, port.port)).or_default(),
-            None => judged.node_ports.entry(port.port).or_default(),
-        };
-        endpoints.extend(endpoint);
-    };
-    for changed in changed.map(|forward| &forward.port).filter(|port| port.protocol == "udp") {
-        judge(changed, None);
-        // All forwards with this port number, since one for a specific address takes
-        // precedence.
-        let same = |port: &HostPort| port.protocol == "udp" && port.port == changed.port;
-        for forward in forwards.values().flatten().filter(|forward| same(&forward.port)) {
-            judge(&forward.port, Some(SocketAddr::new(forward.pod, forward.port.pod_port)));
+    let mut destinations = Judged::default();
+    for changed_forward in changed {
+        let changed_port = &changed_forward.port;
+        if changed_port.protocol != "udp" {
+            continue;
+        }
+
+        // List the port even if no pod has it any more, so that all its flows are deleted.
+        destinations_of_port(&mut destinations, changed_port);
+
+        // Add all pods with this port number, whichever address of the node they use, because a
+        // rule for one specific address takes precedence over a rule for all addresses.
+        for forward in forwards.values().flatten() {
+            if forward.port.protocol == "udp" && forward.port.port == changed_port.port {
+                let pod_address = SocketAddr::new(forward.pod_ip, forward.port.pod_port);
+                destinations_of_port(&mut destinations, &forward.port).insert(pod_address);
+            }
         }
     }
-    judged
+    destinations
+}
+
+/// Returns the set of valid destinations for `host_port`. Adds an empty set if there is none yet.
+fn destinations_of_port<'a>(
+    destinations: &'a mut Judged,
+    host_port: &HostPort,
+) -> &'a mut BTreeSet<SocketAddr> {
+    match host_port.address {
+        Some(ip) => destinations.addresses.entry(SocketAddr::new(ip, host_port.port)).or_default(),
+        None => destinations.node_ports.entry(host_port.port).or_default(),
+    }
 }
 
 /// Commands that add these chains to a table without them.
-pub(super) fn plan_chains(family: Family, forwards: &Forwards) -> Vec<Value> {
+pub(super) fn plan_host_port_chains(family: Family, forwards: &HostPortsByPod) -> Vec<Value> {
     let table = Table::of(family, TABLE);
-    let mut commands = vec![table.add_chain(CHAIN, None)];
+    let mut commands = vec![table.add_chain(HOST_PORTS_CHAIN, None)];
+
+    // Connections from other machines and from pods pass the `prerouting` hook. Connections from
+    // the node itself pass the `output` hook.
     for hook in ["prerouting", "output"] {
         commands.push(table.add_chain(hook, Some(Hook { kind: "nat", hook, priority: -100 })));
-        let mut to_node = vec![is_local(family, "daddr", "==")];
-        to_node.extend(family.pick(None, Some(matches(ip(family, "daddr"), "!=", "::1"))));
-        to_node.push(jump(CHAIN));
-        commands.push(table.rule("add", hook, &to_node.into()));
+
+        // The rule in `nft` syntax: `ip daddr @local jump host-ports`
+        let mut statements = vec![is_local(family, "daddr", "==")];
+        if family == Family::V6 {
+            statements.push(matches(ip(family, "daddr"), "!=", "::1"));
+        }
+        statements.push(jump(HOST_PORTS_CHAIN));
+        commands.push(table.rule("add", hook, &statements.into()));
     }
-    commands.extend(plan_rules(forwards));
+
+    commands.extend(plan_dnat_rules(forwards));
     commands
 }
 
 /// Commands that replace the content of the chain by `forwards`.
-pub(super) fn plan_forwards(family: Family, forwards: &Forwards) -> Vec<Value> {
-    let mut commands = vec![Table::of(family, TABLE).named("flush", "chain", CHAIN)];
-    commands.extend(plan_rules(forwards));
+pub(super) fn plan_host_port_update(family: Family, forwards: &HostPortsByPod) -> Vec<Value> {
+    let mut commands = vec![Table::of(family, TABLE).named("flush", "chain", HOST_PORTS_CHAIN)];
+    commands.extend(plan_dnat_rules(forwards));
     commands
 }
 
-fn plan_rules(forwards: &Forwards) -> impl Iterator<Item = Value> {
-    let mut all: Vec<&Forward> = forwards.values().flatten().collect();
-    all.sort_by_key(|forward| (forward.port.address.is_none(), *forward));
-    all.into_iter().map(rule)
+fn plan_dnat_rules(forwards: &HostPortsByPod) -> impl Iterator<Item = Value> {
+    let mut sorted: Vec<&HostPortForward> = forwards.values().flatten().collect();
+    // The first matching rule wins, so rules for one address come before rules for all addresses.
+    sorted.sort_by_key(|forward| (forward.port.address.is_none(), *forward));
+    sorted.into_iter().map(plan_dnat_rule)
 }
 
 /// `ip daddr ADDRESS tcp dport PORT dnat to POD:PORT comment "…"`
-fn rule(forward: &Forward) -> Value {
-    let family = Family::of(forward.pod);
+fn plan_dnat_rule(forward: &HostPortForward) -> Value {
+    let family = Family::of(forward.pod_ip);
     let HostPort { address, port, protocol, pod_port } = &forward.port;
-    let of_address = address.map(|address| matches(ip(family, "daddr"), "==", address.to_string()));
-    let mut statements = Vec::from_iter(of_address);
+
+    let mut statements = Vec::new();
+    if let Some(address) = address {
+        statements.push(matches(ip(family, "daddr"), "==", address.to_string()));
+    }
     statements.push(matches(header(protocol, "dport"), "==", *port));
-    statements.push(dnat(SocketAddr::new(forward.pod, *pod_port)));
+    statements.push(dnat(SocketAddr::new(forward.pod_ip, *pod_port)));
+
     let rule = Rule { statements, comment: Some(forward.to_string()) };
-    Table::of(family, TABLE).rule("add", CHAIN, &rule)
+    Table::of(family, TABLE).rule("add", HOST_PORTS_CHAIN, &rule)
 }
 
 #[cfg(test)]
@@ -210,10 +256,10 @@ mod tests {
 
     use super::*;
 
-    fn forward(address: Option<[u8; 4]>, port: u16) -> Forward {
+    fn udp_forward(address: Option<[u8; 4]>, port: u16) -> HostPortForward {
         let port =
             HostPort { address: address.map(Into::into), port, protocol: "udp", pod_port: 53 };
-        Forward { key: "0a1b2c3d4e".into(), port, pod: [10, 244, 1, 7].into() }
+        HostPortForward { key: "0a1b2c3d4e".into(), port, pod_ip: [10, 244, 1, 7].into() }
     }
 
     #[test]
@@ -248,41 +294,42 @@ mod tests {
 
     #[test]
     fn rules_are_read_back_from_their_comments() {
-        for forward in [forward(None, 53), forward(Some([192, 0, 2, 1]), 65535)] {
+        for forward in [udp_forward(None, 53), udp_forward(Some([192, 0, 2, 1]), 65535)] {
             assert_eq!(forward.to_string().parse(), Ok(forward));
         }
         for text in ["", "skiff", "k 0.0.0.0 0 icmp 10.0.0.1 1", "k 0.0.0.0 70000 tcp 10.0.0.1 1"] {
-            assert_eq!(text.parse::<Forward>(), Err(()), "{text}");
+            assert_eq!(text.parse::<HostPortForward>(), Err(()), "{text}");
         }
     }
 
     #[test]
     fn udp_flows_are_checked_against_all_pods_of_a_port() {
-        let all = forward(None, 53);
-        let one = forward(Some([192, 0, 2, 1]), 53);
+        let on_all_addresses = udp_forward(None, 53);
+        let on_one_address = udp_forward(Some([192, 0, 2, 1]), 53);
         let pod: SocketAddr = "10.244.1.7:53".parse().unwrap();
-        let forwards = Forwards::from([("0a1b2c3d4e".into(), vec![one.clone()])]);
-        let judged = judge_flows(&forwards, [&all].into_iter());
-        assert!(judged.node_ports[&53].is_empty(), "its pod has gone");
-        assert!(judged.addresses[&"192.0.2.1:53".parse().unwrap()].contains(&pod));
-        let port = HostPort { protocol: "tcp", ..all.port.clone() };
-        let tcp = Forward { port, ..all };
-        assert_eq!(judge_flows(&forwards, [&tcp].into_iter()), Judged::default());
+        let forwards = HostPortsByPod::from([("0a1b2c3d4e".into(), vec![on_one_address.clone()])]);
+        let destinations = valid_udp_destinations(&forwards, [&on_all_addresses].into_iter());
+        assert!(destinations.node_ports[&53].is_empty(), "its pod has gone");
+        assert!(destinations.addresses[&"192.0.2.1:53".parse().unwrap()].contains(&pod));
+        let port = HostPort { protocol: "tcp", ..on_all_addresses.port.clone() };
+        let tcp = HostPortForward { port, ..on_all_addresses };
+        assert_eq!(valid_udp_destinations(&forwards, [&tcp].into_iter()), Judged::default());
     }
 
     #[test]
     fn ports_of_one_address_come_first() {
-        let forwards = Forwards::from([(
+        let forwards = HostPortsByPod::from([(
             "0a1b2c3d4e".into(),
-            vec![forward(None, 53), forward(Some([192, 0, 2, 1]), 53)],
+            vec![udp_forward(None, 53), udp_forward(Some([192, 0, 2, 1]), 53)],
         )]);
-        let planned = plan_forwards(Family::V4, &forwards);
-        let rules: Vec<&Value> = planned[1..].iter().map(|one| &one["add"]["rule"]).collect();
+        let planned = plan_host_port_update(Family::V4, &forwards);
+        let rules: Vec<&Value> =
+            planned[1..].iter().map(|command| &command["add"]["rule"]).collect();
         assert_eq!(rules[0]["expr"].as_array().unwrap().len(), 3);
         assert_eq!(rules[1]["expr"].as_array().unwrap().len(), 2);
         let listing: Vec<Value> = rules.iter().map(|rule| json!({"rule": rule})).collect();
-        let mut read = observed_forwards(&json!({"nftables": listing}));
-        read.values_mut().for_each(|list| list.sort());
-        assert_eq!(read, forwards);
+        let mut read_back = host_ports_in_listing(&json!({"nftables": listing}));
+        read_back.values_mut().for_each(|list| list.sort());
+        assert_eq!(read_back, forwards);
     }
 }

@@ -56,9 +56,12 @@ use tracing::info;
 
 use cluster_route::remove_routing_rules;
 use delete_batch::DeleteBatch;
-use firewall::{ensure_accepts, remove_accepts};
-use netlink::{addresses, connect, delete_link, delete_route, link_named, links, our_routes};
-use stack::{Stack, remove_rules};
+use firewall::{ensure_accept_rules, remove_accept_rules};
+use netlink::{
+    connect_netlink, delete_link, delete_route, find_link, list_addresses, list_links,
+    list_pod_network_routes,
+};
+use stack::{IpFamilyStack, remove_table_and_restore_settings};
 use veth::{PodNamespace, VethPair, ensure_veth_pair};
 
 pub use host_ports::HostPort;
@@ -68,6 +71,12 @@ pub use tunnel::{HOST_INTERFACE, TUNNEL_PORT};
 
 /// The name of our nftables tables.
 const TABLE: &str = "skiff-network";
+
+/// The MTU (largest packet size, in bytes) if the node's address is on no real network interface.
+const DEFAULT_MTU: u32 = 1500;
+
+/// The highest MTU (largest packet size, in bytes) that the pod network uses.
+const MAX_MTU: u32 = 9000;
 
 /// Configuration of one node's pod network.
 #[derive(Debug, Clone)]
@@ -145,40 +154,47 @@ pub enum NetworkError {
 #[derive(Debug)]
 pub struct PodNetwork {
     config: Config,
-    node: Handle,
+    netlink: Handle,
     /// The MTU of the interface that carries the first InternalIP.
     mtu: u32,
     /// The primary family first.
-    stacks: Vec<Stack>,
+    stacks: Vec<IpFamilyStack>,
     /// The namespaces of attached pods by UID, to connect them again. Never held across
     /// an await.
-    attached: Mutex<BTreeMap<String, PodNamespace>>,
+    attached_pods: Mutex<BTreeMap<String, PodNamespace>>,
     /// Read-locked while a pod is attached or detached, write-locked to look for veth
     /// pairs without a route.
-    plugging: tokio::sync::RwLock<()>,
+    veth_repair_lock: tokio::sync::RwLock<()>,
     delete_batch: DeleteBatch,
 }
 
 impl PodNetwork {
     /// Sets up interfaces, routes and rules, and adopts the attached pods.
     pub async fn open(config: Config) -> Result<Self, NetworkError> {
-        let node = connect()?;
-        let mtu = uplink_mtu(&node, config.node_ips.primary()).await?;
+        let netlink = connect_netlink()?;
+        let mtu = uplink_mtu(&netlink, config.node_ips.primary()).await?;
+
+        // Set up each IP family in which this node has a podCIDR.
         let mut stacks = Vec::new();
         for cluster_cidr in config.cluster_cidr.iter() {
             if let Some(pod_cidr) = config.pod_cidr.get(Family::of(cluster_cidr)) {
-                stacks.push(Stack::open(&node, &config, pod_cidr, cluster_cidr).await?);
+                let stack = IpFamilyStack::open(&netlink, &config, pod_cidr, cluster_cidr).await?;
+                stacks.push(stack);
             }
         }
-        ensure_accepts(config.cluster_cidr, false).await?;
+
+        // Let the pods' packets through the host's firewall. The rules for traffic that only
+        // passes through this node are added later, when other nodes are known.
+        let accepts_transit = false;
+        ensure_accept_rules(config.cluster_cidr, accepts_transit).await?;
         info!(pod_cidr = %config.pod_cidr, mtu, "pod network open");
         Ok(Self {
             config,
-            node,
+            netlink,
             mtu,
             stacks,
-            attached: Mutex::default(),
-            plugging: tokio::sync::RwLock::default(),
+            attached_pods: Mutex::default(),
+            veth_repair_lock: tokio::sync::RwLock::default(),
             delete_batch: DeleteBatch::default(),
         })
     }
@@ -192,133 +208,166 @@ impl PodNetwork {
         sandbox_pid: u32,
         ports: &[HostPort],
     ) -> Result<Ips, NetworkError> {
-        let pair = VethPair::of(pod_uid);
-        let _plugging = self.plugging.read().await;
+        let pair = VethPair::for_pod(pod_uid);
+        let _no_repair_guard = self.veth_repair_lock.read().await;
 
-        // Address: take one of each family from the node's range. After a failure the pod
-        // keeps them for the next attempt; `detach` releases them.
+        // Address: take one address of each IP family from the node's podCIDR. If a later step
+        // fails, the pod keeps the addresses for the next attempt. Only `detach` releases them.
+        let pod_ips = self.assign_addresses(&pair.key)?;
+
+        // Connect: create a veth pair between the sandbox and the node, with a route on each side.
+        let (namespace, namespace_file) = PodNamespace::open(sandbox_pid)?;
+        ensure_veth_pair(&self.netlink, &pair, pod_uid, namespace_file, pod_ips, self.mtu).await?;
+        self.attached_pods.lock().insert(pod_uid.to_owned(), namespace);
+
+        // Forward: redirect connections to the pod's host ports from the node to the pod.
         for stack in &self.stacks {
-            stack
-                .pool
-                .lock()
-                .assign(&pair.key)
-                .ok_or(NetworkError::NoAddress { pod_cidr: stack.pod_cidr })?;
+            stack.set_host_ports(&pair.key, ports).await?;
         }
-        let pod_cidr = self.config.pod_cidr.primary();
-        let ips = self.held(&pair.key).ok_or(NetworkError::NoAddress { pod_cidr })?;
-
-        // Connect: a veth pair from the sandbox to the node, with a route on each side.
-        let (namespace, file) = PodNamespace::open(sandbox_pid)?;
-        ensure_veth_pair(&self.node, &pair, pod_uid, file, ips, self.mtu).await?;
-        self.attached.lock().insert(pod_uid.to_owned(), namespace);
-
-        // Forward: lead the node's host ports to the pod.
-        for stack in &self.stacks {
-            stack.forward(&pair.key, ports).await?;
-        }
-        Ok(ips)
+        Ok(pod_ips)
     }
 
     /// Disconnects the pod and releases its address. Safe to repeat.
     pub async fn detach(&self, pod_uid: &str) -> Result<(), NetworkError> {
-        let pair = VethPair::of(pod_uid);
-        let _plugging = self.plugging.read().await;
-        self.attached.lock().remove(pod_uid);
+        let pair = VethPair::for_pod(pod_uid);
+        let _no_repair_guard = self.veth_repair_lock.read().await;
+        self.attached_pods.lock().remove(pod_uid);
+
+        // Stop forwarding host ports to the pod.
         for stack in &self.stacks {
-            stack.forward(&pair.key, &[]).await?;
+            stack.set_host_ports(&pair.key, &[]).await?;
         }
-        if let Some(link) = link_named(&self.node, &pair.name).await? {
-            self.delete_batch.delete(&self.node, link).await?;
+
+        // Delete the veth pair. The kernel deletes the pair's routes with it.
+        if let Some(link) = find_link(&self.netlink, &pair.name).await? {
+            self.delete_batch.delete_veth_pair(&self.netlink, link).await?;
         }
-        // Released last: an address must not be reassigned while a veth pair has it.
-        self.stacks.iter().for_each(|stack| stack.pool.lock().release(&pair.key));
+
+        // Release the addresses last, so that no other pod gets an address that is still in use.
+        for stack in &self.stacks {
+            stack.pool.lock().release(&pair.key);
+        }
         Ok(())
     }
 
     /// Whether the pod has an address outside the node's podCIDR.
     pub fn is_stray(&self, pod_uid: &str) -> bool {
-        let key = VethPair::of(pod_uid).key;
-        let is_outside = |stack: &Stack| {
-            stack.pool.lock().held(&key).is_some_and(|ip| !stack.pod_cidr.contains(&ip))
-        };
-        self.stacks.iter().any(is_outside)
+        let key = VethPair::for_pod(pod_uid).key;
+        self.stacks.iter().any(|stack| {
+            let pod_ip = stack.pool.lock().address_of(&key);
+            pod_ip.is_some_and(|ip| !stack.pod_cidr.contains(&ip))
+        })
     }
 
     /// The addresses that the pod holds now.
     pub fn addresses(&self, pod_uid: &str) -> Option<Ips> {
-        self.held(&VethPair::of(pod_uid).key)
+        self.assigned_addresses(&VethPair::for_pod(pod_uid).key)
+    }
+
+    /// Assigns one address of each IP family to the pod whose veth pair has this key. A pod that
+    /// already has an address keeps that address.
+    fn assign_addresses(&self, key: &str) -> Result<Ips, NetworkError> {
+        for stack in &self.stacks {
+            let pod_ip = stack.pool.lock().assign(key);
+            if pod_ip.is_none() {
+                return Err(NetworkError::NoAddress { pod_cidr: stack.pod_cidr });
+            }
+        }
+
+        let pod_cidr = self.config.pod_cidr.primary();
+        self.assigned_addresses(key).ok_or(NetworkError::NoAddress { pod_cidr })
     }
 
     /// The addresses of the pod with this key.
-    fn held(&self, key: &str) -> Option<Ips> {
-        Ips::first_of(self.stacks.iter().filter_map(|stack| stack.pool.lock().held(key)))
+    fn assigned_addresses(&self, key: &str) -> Option<Ips> {
+        let pod_ips = self.stacks.iter().filter_map(|stack| stack.pool.lock().address_of(key));
+        Ips::first_of(pod_ips)
     }
 }
 
 /// Gives the machine [`Family::offline`], until [`teardown`]: containers may have learnt it as
 /// their host's address.
 pub async fn add_offline_address(family: Family) -> Result<(), NetworkError> {
-    tunnel::ensure_host_address(&connect()?, family.offline(), &[]).await
+    tunnel::ensure_host_address(&connect_netlink()?, family.offline(), &[]).await
 }
 
 /// Removes all interfaces, routes and rules of the pod network in the current network
 /// namespace, and restores kernel settings. Running pods lose their network. Carries on
 /// past failures and returns them all.
 pub async fn teardown(data_dir: &Path) -> Result<(), NetworkError> {
-    let node = connect()?;
+    let netlink = connect_netlink()?;
     let mut failures = Vec::new();
-    let mut note = |result: Result<(), NetworkError>| {
+    let mut record_failure = |result: Result<(), NetworkError>| {
         if let Err(err) = result {
             failures.push(chain(&err));
         }
     };
-    match links(&node).await {
+
+    // Delete the pod network's interfaces, including the veth pairs and the tunnel.
+    match list_links(&netlink).await {
         Ok(links) => {
-            for link in links.iter().filter(|link| is_ours(&link.name)) {
-                note(delete_link(&node, link).await);
+            for link in links.iter().filter(|link| is_pod_network_interface(&link.name)) {
+                record_failure(delete_link(&netlink, link).await);
             }
         }
-        Err(err) => note(Err(err)),
+        Err(err) => record_failure(Err(err)),
     }
-    note(remove_accepts().await);
+
+    // Remove Skiff's accept rules from the host's firewall.
+    record_failure(remove_accept_rules().await);
+
+    // Remove the routes, routing rules and nftables table of both IP families.
     for family in Family::ALL {
-        match our_routes(&node, family).await {
+        match list_pod_network_routes(&netlink, family).await {
             Ok(routes) => {
                 for route in routes {
-                    note(delete_route(&node, route).await);
+                    record_failure(delete_route(&netlink, route).await);
                 }
             }
-            Err(err) => note(Err(err)),
+            Err(err) => record_failure(Err(err)),
         }
-        note(remove_routing_rules(&node, family).await);
-        note(remove_rules(family, data_dir).await);
+        record_failure(remove_routing_rules(&netlink, family).await);
+        record_failure(remove_table_and_restore_settings(family, data_dir).await);
     }
-    if failures.is_empty() { Ok(()) } else { Err(NetworkError::Teardown { failures }) }
+
+    if !failures.is_empty() {
+        return Err(NetworkError::Teardown { failures });
+    }
+    Ok(())
 }
 
 /// Whether the pod with this UID is attached in the current network namespace.
 pub async fn is_plugged_in(pod_uid: &str) -> Result<bool, NetworkError> {
-    Ok(link_named(&connect()?, &VethPair::of(pod_uid).name).await?.is_some())
+    let netlink = connect_netlink()?;
+    let link = find_link(&netlink, &VethPair::for_pod(pod_uid).name).await?;
+    Ok(link.is_some())
 }
 
 /// The name of the node's side of the veth pair of the pod with this UID.
 pub fn interface_name(pod_uid: &str) -> String {
-    VethPair::of(pod_uid).name
+    VethPair::for_pod(pod_uid).name
 }
 
-fn is_ours(name: &str) -> bool {
-    [tunnel::TUNNEL, HOST_INTERFACE].contains(&name) || VethPair::key_in_name(name).is_some()
+fn is_pod_network_interface(name: &str) -> bool {
+    let is_veth_pair = VethPair::key_in_interface_name(name).is_some();
+    is_veth_pair || name == tunnel::TUNNEL_INTERFACE || name == HOST_INTERFACE
 }
 
 /// The MTU of the interface with the node's address. More than 9,000 counts as 9,000.
-async fn uplink_mtu(node: &Handle, node_ip: IpAddr) -> Result<u32, NetworkError> {
-    let carriers = addresses(node).await?;
-    let carrier = carriers.iter().find(|address| address.net.addr() == node_ip);
-    let links = links(node).await?;
-    Ok(links
-        .iter()
-        .find(|link| Some(link.index) == carrier.map(|carrier| carrier.link))
-        // The loopback's MTU of 65536 does not apply to other paths.
-        .filter(|_| !node_ip.is_loopback())
-        .map_or(1500, |link| link.mtu.min(9000)))
+async fn uplink_mtu(netlink: &Handle, node_ip: IpAddr) -> Result<u32, NetworkError> {
+    let addresses = list_addresses(netlink).await?;
+    let links = list_links(netlink).await?;
+
+    // The loopback interface has an MTU of 65536, which is too large for all other interfaces.
+    if node_ip.is_loopback() {
+        return Ok(DEFAULT_MTU);
+    }
+
+    let Some(address) = addresses.iter().find(|address| address.net.addr() == node_ip) else {
+        return Ok(DEFAULT_MTU);
+    };
+    match links.iter().find(|link| link.index == address.link) {
+        Some(uplink) => Ok(uplink.mtu.min(MAX_MTU)),
+        None => Ok(DEFAULT_MTU),
+    }
 }

@@ -8,7 +8,9 @@ use std::thread;
 
 use futures::TryStreamExt;
 use ipnet::IpNet;
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheInfo};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
+};
 use netlink_packet_route::link::{
     InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
@@ -49,7 +51,7 @@ pub(super) struct InterfaceAddress {
 
 /// Opens a netlink connection in the calling thread's network namespace. Its task ends
 /// when the last handle is dropped.
-pub(super) fn connect() -> Result<Handle, NetworkError> {
+pub(super) fn connect_netlink() -> Result<Handle, NetworkError> {
     let (connection, handle, _) =
         rtnetlink::new_connection().map_err(|source| NetworkError::Socket { source })?;
     tokio::spawn(connection);
@@ -61,67 +63,80 @@ pub(super) fn connect() -> Result<Handle, NetworkError> {
 /// A socket stays in the namespace in which it was created, so only its creation needs
 /// a thread there. That thread then ends: in a shared pool it would keep the pod's
 /// namespace. It also applies `setting` there.
-pub(super) async fn connect_in(
+pub(super) async fn connect_netlink_in_namespace(
     namespace: File,
     setting: Option<Setting>,
 ) -> Result<Handle, NetworkError> {
+    let socket_error = |source| NetworkError::Socket { source };
     let runtime = tokio::runtime::Handle::current();
-    let (made_tx, made_rx) = tokio::sync::oneshot::channel();
+    let (opened_tx, opened_rx) = tokio::sync::oneshot::channel();
+
+    // Create the socket on a thread that enters the namespace.
+    let open_socket = move || {
+        let _runtime_guard = runtime.enter();
+        let entered = enter_namespace(&namespace, setting.as_ref());
+        let opened = entered.and_then(|()| rtnetlink::new_connection());
+        // Sending fails only if the caller was cancelled. The socket is then closed here.
+        drop(opened_tx.send(opened));
+    };
     thread::Builder::new()
         .name("skiff-netns".to_owned())
-        .spawn(move || {
-            let _entered = runtime.enter();
-            let made = setns(&namespace, CloneFlags::CLONE_NEWNET)
-                .map_err(io::Error::from)
-                .and_then(|()| {
-                    setting.iter().try_for_each(Setting::write).map_err(io::Error::other)
-                })
-                .and_then(|()| rtnetlink::new_connection());
-            // The receiver was cancelled; the socket closes here.
-            drop(made_tx.send(made));
-        })
-        .map_err(|source| NetworkError::Socket { source })?;
-    let made = made_rx.await.map_err(|_| NetworkError::Socket {
+        .spawn(open_socket)
+        .map_err(socket_error)?;
+
+    // Wait for the socket, and serve the connection on the caller's runtime.
+    let opened = opened_rx.await.map_err(|_| NetworkError::Socket {
         source: io::Error::other("the thread in the pod's namespace ended early"),
     })?;
-    let (connection, handle, _) = made.map_err(|source| NetworkError::Socket { source })?;
+    let (connection, handle, _) = opened.map_err(socket_error)?;
     tokio::spawn(connection);
     Ok(handle)
 }
 
+/// Moves the calling thread into a network namespace, and writes the kernel setting there.
+fn enter_namespace(namespace: &File, setting: Option<&Setting>) -> io::Result<()> {
+    setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)?;
+    if let Some(setting) = setting {
+        setting.write().map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
 /// The interface with this name, if it exists.
-pub(super) async fn link_named(handle: &Handle, name: &str) -> Result<Option<Link>, NetworkError> {
-    let mut found = Box::pin(handle.link().get().match_name(name).execute());
-    match found.try_next().await {
-        Ok(message) => Ok(message.map(describe_link)),
-        Err(err) if is_gone(&err) => Ok(None),
-        Err(source) => Err(failed(&format!("look for interface {name}"))(source)),
+pub(super) async fn find_link(handle: &Handle, name: &str) -> Result<Option<Link>, NetworkError> {
+    let mut responses = Box::pin(handle.link().get().match_name(name).execute());
+    match responses.try_next().await {
+        Ok(message) => Ok(message.map(link_from_message)),
+        Err(err) if is_no_such_interface(&err) => Ok(None),
+        Err(source) => Err(to_network_error(&format!("look for interface {name}"))(source)),
     }
 }
 
-pub(super) async fn links(handle: &Handle) -> Result<Vec<Link>, NetworkError> {
-    let links = handle.link().get().execute().map_ok(describe_link).try_collect().await;
-    links.map_err(failed("list interfaces"))
+pub(super) async fn list_links(handle: &Handle) -> Result<Vec<Link>, NetworkError> {
+    let links = handle.link().get().execute().map_ok(link_from_message).try_collect().await;
+    links.map_err(to_network_error("list interfaces"))
 }
 
 /// Deletes an interface; a missing one is fine.
 pub(super) async fn delete_link(handle: &Handle, link: &Link) -> Result<(), NetworkError> {
     match handle.link().del(link.index).execute().await {
-        Err(err) if is_gone(&err) => Ok(()),
-        other => other.map_err(failed(&format!("delete interface {}", link.name))),
+        Err(err) if is_no_such_interface(&err) => Ok(()),
+        result => result.map_err(to_network_error(&format!("delete interface {}", link.name))),
     }
 }
 
 /// Deletes all interfaces of a group; an empty group is fine.
-pub(super) async fn delete_group(handle: &Handle, group: u32) -> Result<(), NetworkError> {
+pub(super) async fn delete_link_group(handle: &Handle, group: u32) -> Result<(), NetworkError> {
     let members = LinkMessageBuilder::<LinkUnspec>::new().link_group(group).build();
     match LinkDelRequest::new_with_message(handle.clone(), members).execute().await {
-        Err(err) if is_gone(&err) => Ok(()),
-        other => other.map_err(failed(&format!("delete the interfaces of group {group}"))),
+        Err(err) if is_no_such_interface(&err) => Ok(()),
+        result => {
+            result.map_err(to_network_error(&format!("delete the interfaces of group {group}")))
+        }
     }
 }
 
-fn describe_link(message: LinkMessage) -> Link {
+fn link_from_message(message: LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
         name: String::new(),
@@ -139,58 +154,62 @@ fn describe_link(message: LinkMessage) -> Link {
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
             LinkAttribute::IfAlias(alias) => link.alias = alias,
             LinkAttribute::Link(peer) => link.peer = Some(peer),
-            LinkAttribute::LinkInfo(infos) => link.tunnel_local = tunnel_local(infos),
+            LinkAttribute::LinkInfo(infos) => link.tunnel_local = vxlan_local_address(infos),
             _ => {}
         }
     }
     link
 }
 
-fn tunnel_local(infos: Vec<LinkInfo>) -> Option<IpAddr> {
-    infos.into_iter().find_map(|info| match info {
-        LinkInfo::Data(InfoData::Vxlan(data)) => data.into_iter().find_map(|one| match one {
-            InfoVxlan::Local(address) => Some(address.into()),
-            InfoVxlan::Local6(address) => Some(address.into()),
-            _ => None,
-        }),
-        _ => None,
-    })
+fn vxlan_local_address(infos: Vec<LinkInfo>) -> Option<IpAddr> {
+    for info in infos {
+        let LinkInfo::Data(InfoData::Vxlan(attributes)) = info else { continue };
+        for attribute in attributes {
+            match attribute {
+                InfoVxlan::Local(address) => return Some(address.into()),
+                InfoVxlan::Local6(address) => return Some(address.into()),
+                _ => {}
+            }
+        }
+    }
+    None
 }
 
 /// All addresses of this namespace.
-pub(super) async fn addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, NetworkError> {
-    let messages: Vec<_> =
-        handle.address().get().execute().try_collect().await.map_err(failed("list addresses"))?;
-    Ok(messages
-        .iter()
-        .filter_map(|message| {
-            let local = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Local(ip) | AddressAttribute::Address(ip @ IpAddr::V6(_)) => {
-                    Some(*ip)
-                }
-                _ => None,
-            })?;
-            let net = IpNet::new(local, message.header.prefix_len).ok()?;
-            Some(InterfaceAddress { link: message.header.index, net })
-        })
-        .collect())
+pub(super) async fn list_addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, NetworkError> {
+    let listing = handle.address().get().execute();
+    let messages: Vec<AddressMessage> =
+        listing.try_collect().await.map_err(to_network_error("list addresses"))?;
+    Ok(messages.iter().filter_map(address_from_message).collect())
+}
+
+/// Extracts an interface's address from a netlink message. Returns `None` if the message contains
+/// no valid address.
+fn address_from_message(message: &AddressMessage) -> Option<InterfaceAddress> {
+    // The kernel reports an IPv4 address as `Local`, but an IPv6 address usually as `Address`.
+    let ip = message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Local(ip) | AddressAttribute::Address(ip @ IpAddr::V6(_)) => Some(*ip),
+        _ => None,
+    })?;
+    let net = IpNet::new(ip, message.header.prefix_len).ok()?;
+    Some(InterfaceAddress { link: message.header.index, net })
 }
 
 /// All routes of a family with our protocol number.
-pub(super) async fn our_routes(
+pub(super) async fn list_pod_network_routes(
     handle: &Handle,
     family: Family,
 ) -> Result<Vec<RouteMessage>, NetworkError> {
-    let mut routes = all_routes(handle, family).await?;
+    let mut routes = list_all_routes(handle, family).await?;
     routes.retain(|route| route.header.protocol == ROUTE_PROTOCOL && route::is_main(route));
     Ok(routes)
 }
 
-pub(super) async fn all_routes(
+pub(super) async fn list_all_routes(
     handle: &Handle,
     family: Family,
 ) -> Result<Vec<RouteMessage>, NetworkError> {
-    route::list(handle, family).await.map_err(failed("list routes"))
+    route::list(handle, family).await.map_err(to_network_error("list routes"))
 }
 
 /// Adds a single address to an interface. Duplicate address detection would only delay
@@ -200,15 +219,23 @@ pub(super) async fn ensure_address(
     link: u32,
     ip: IpAddr,
 ) -> Result<(), NetworkError> {
-    let mut request = handle.address().add(link, ip, IpNet::from(ip).prefix_len()).replace();
+    let prefix_len = IpNet::from(ip).prefix_len();
+    let mut request = handle.address().add(link, ip, prefix_len).replace();
+
+    // Turn off IPv6's duplicate address detection (DAD). The agent assigns each address only
+    // once, so the detection would only cause a delay.
     request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, ip.is_ipv6());
+
+    // The address for machines without a network gets a preferred lifetime of zero, which makes
+    // it "deprecated". Otherwise the kernel would choose it instead of the node's address as the
+    // source of packets to pods.
     if ip == Family::V6.offline() {
-        // Deprecated, or the kernel would prefer it to the node's address as the source for pods.
         let mut lifetimes = CacheInfo::default();
         lifetimes.ifa_valid = u32::MAX;
         request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetimes));
     }
-    request.execute().await.map_err(failed(&format!("add the address {ip}")))
+
+    request.execute().await.map_err(to_network_error(&format!("add the address {ip}")))
 }
 
 /// `ip neighbour replace IP lladdr MAC dev LINK nud permanent`
@@ -219,7 +246,7 @@ pub(super) async fn ensure_neighbour(
     mac: &[u8],
 ) -> Result<(), NetworkError> {
     let request = handle.neighbours().add(link, ip).link_layer_address(mac).replace();
-    request.execute().await.map_err(failed(&format!("set the neighbour {ip}")))
+    request.execute().await.map_err(to_network_error(&format!("set the neighbour {ip}")))
 }
 
 /// `NETWORK via GATEWAY proto 115`
@@ -229,34 +256,37 @@ pub(super) fn route_to(network: IpNet, gateway: Option<IpAddr>) -> RouteMessageB
 
 /// Adds or replaces a route.
 pub(super) async fn ensure_route(handle: &Handle, route: RouteMessage) -> Result<(), NetworkError> {
-    let what = format!("set the route to {}", describe_destination(&route));
-    handle.route().add(route).replace().execute().await.map_err(failed(&what))
+    let action = format!("set the route to {}", describe_destination(&route));
+    handle.route().add(route).replace().execute().await.map_err(to_network_error(&action))
 }
 
 /// Deletes a route; a missing one is fine.
 pub(super) async fn delete_route(handle: &Handle, route: RouteMessage) -> Result<(), NetworkError> {
-    let what = format!("delete the route to {}", describe_destination(&route));
+    let action = format!("delete the route to {}", describe_destination(&route));
     match handle.route().del(route).execute().await {
-        Err(err) if is_errno(&err, nix::libc::ESRCH) => Ok(()),
-        other => other.map_err(failed(&what)),
+        Err(err) if has_errno(&err, nix::libc::ESRCH) => Ok(()),
+        result => result.map_err(to_network_error(&action)),
     }
 }
 
 fn describe_destination(route: &RouteMessage) -> String {
-    destination(route).map_or_else(|| "everywhere".to_owned(), |net| net.to_string())
+    match destination(route) {
+        Some(net) => net.to_string(),
+        None => "everywhere".to_owned(),
+    }
 }
 
 /// Converts a netlink error; `action` is the attempted change.
-pub(super) fn failed(action: &str) -> impl FnOnce(rtnetlink::Error) -> NetworkError {
+pub(super) fn to_network_error(action: &str) -> impl FnOnce(rtnetlink::Error) -> NetworkError {
     let action = action.to_owned();
     move |source| NetworkError::Netlink { action, source }
 }
 
 /// Whether the interface does not exist.
-pub(super) fn is_gone(err: &rtnetlink::Error) -> bool {
-    is_errno(err, nix::libc::ENODEV)
+pub(super) fn is_no_such_interface(err: &rtnetlink::Error) -> bool {
+    has_errno(err, nix::libc::ENODEV)
 }
 
-pub(super) fn is_errno(err: &rtnetlink::Error, errno: i32) -> bool {
+pub(super) fn has_errno(err: &rtnetlink::Error, errno: i32) -> bool {
     matches!(err, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -errno)
 }

@@ -37,181 +37,286 @@ use tracing::info;
 /// The UDP port at which agents answer.
 pub const PROBE_PORT: u16 = 8473;
 
-/// The first byte of a datagram. A verdict has two more: whether bare packets are dropped, and
-/// whether the sender lacks the receiver's verdict.
-const QUESTION: u8 = b'?';
-const VERDICT: u8 = b'=';
-const ANSWER: u8 = b'.';
+/// The first byte of a test datagram, which only requests an acknowledgement.
+const TEST: u8 = b'?';
 
-/// Number of bare datagrams that must be lost in a row.
-const LOSSES: usize = 5;
-/// Time-out for a plain answer, and further time for a bare one.
-const PATIENCE: Duration = Duration::from_secs(1);
-const LAG: Duration = Duration::from_millis(200);
-/// Limit of the doubling delay between attempts with a silent peer.
+/// The first byte of a datagram that tells a peer the result of a probe. The second byte says
+/// whether the network drops the packets of pods. The third byte says whether the sender requests
+/// the peer's result in return.
+const VERDICT: u8 = b'=';
+
+/// The only byte of the response to a `TEST` or `VERDICT` datagram.
+const ACKNOWLEDGEMENT: u8 = b'.';
+
+/// A probe concludes that the tunnel is needed after this many tests were lost in a row.
+const REQUIRED_LOSSES: usize = 5;
+
+/// How long to wait for the response to a datagram that was sent to the peer's node address.
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How much longer to wait for the response from the probe address in the peer's podCIDR, after
+/// the peer's node address has responded.
+const POD_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The delay before a peer that did not respond is probed again. It doubles after each attempt.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The longest delay between two attempts to probe a peer that does not respond.
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(300);
-/// Limit of simultaneous attempts, which take two sockets each. Others wait.
-const ATTEMPTS: usize = 32;
+
+/// The number of probe attempts that may run at the same time. Each attempt needs two sockets.
+const MAX_CONCURRENT_ATTEMPTS: usize = 32;
 
 /// The destination of bare datagrams. No pod gets this address.
 pub(super) fn probe_address(pod_cidr: IpNet) -> IpAddr {
     pod_cidr.broadcast()
 }
 
-/// The path to one node.
-struct Path {
-    /// The probe address; `None` if this node uses the tunnel in any case.
-    target: Option<IpAddr>,
-    /// Our verdict and the peer's: whether bare packets are dropped.
-    found: bool,
-    reported: bool,
-    /// Ends the probe when it is replaced.
-    probing: Option<DropGuard>,
+/// Describes how the network path to another node should be probed.
+pub(super) struct PeerToProbe {
+    /// The probe address in the peer's podCIDR. It is `None` if this node uses the tunnel to the
+    /// peer in any case, so that no test is needed.
+    pub(super) probe_address: Option<IpAddr>,
+    /// Whether an earlier probe found that the network drops the packets of pods.
+    pub(super) has_failed_before: bool,
 }
 
-/// Probes the nodes of the subnet, and answers their probes.
+/// The state of the network path to one other node.
+struct PeerPath {
+    /// The probe address in the peer's podCIDR. It is `None` if this node uses the tunnel to the
+    /// peer in any case.
+    probe_address: Option<IpAddr>,
+    /// Whether this node has concluded that the path needs the tunnel.
+    we_need_tunnel: bool,
+    /// Whether the peer has reported that the path needs the tunnel.
+    peer_needs_tunnel: bool,
+    /// Cancels the latest probe of the peer when it is dropped. `None` until a probe is started.
+    probe_guard: Option<DropGuard>,
+}
+
+/// The result of probing the network path to one other node.
+struct ProbeResult {
+    peer_ip: IpAddr,
+    needs_tunnel: bool,
+}
+
+/// Tests which other nodes can be reached only through the tunnel, and responds to their tests.
 pub(super) struct Prober {
-    own: IpAddr,
-    /// Opened for the first peer.
+    /// This node's primary InternalIP, from which all probes are sent.
+    node_ip: IpAddr,
+    /// The socket that receives the probes of other nodes. It is opened when there is a first peer.
     socket: Option<UdpSocket>,
-    paths: BTreeMap<IpAddr, Path>,
-    probes: FuturesUnordered<BoxFuture<'static, Option<(IpAddr, bool)>>>,
-    attempts: Arc<Semaphore>,
+    /// The state of the path to each peer, by the peer's InternalIP.
+    paths: BTreeMap<IpAddr, PeerPath>,
+    /// The probes that are running. A probe that was cancelled returns `None`.
+    running_probes: FuturesUnordered<BoxFuture<'static, Option<ProbeResult>>>,
+    /// Limits the number of probe attempts that run at the same time. Further attempts wait.
+    attempt_permits: Arc<Semaphore>,
 }
 
 impl Prober {
-    pub(super) fn new(own: IpAddr) -> Self {
-        let attempts = Arc::new(Semaphore::new(ATTEMPTS));
+    pub(super) fn new(node_ip: IpAddr) -> Self {
         Self {
-            own,
+            node_ip,
             socket: None,
             paths: BTreeMap::new(),
-            probes: FuturesUnordered::new(),
-            attempts,
+            running_probes: FuturesUnordered::new(),
+            attempt_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_ATTEMPTS)),
         }
     }
 
     /// The peers that need the tunnel, each with its probe address.
-    pub(super) fn tunnelled(&self) -> BTreeMap<IpAddr, Option<IpAddr>> {
-        let dropping = self.paths.iter().filter(|(_, path)| path.found || path.reported);
-        dropping.map(|(peer, path)| (*peer, path.target)).collect()
+    pub(super) fn peers_needing_tunnel(&self) -> BTreeMap<IpAddr, Option<IpAddr>> {
+        let mut peers = BTreeMap::new();
+        for (&peer_ip, path) in &self.paths {
+            if path.we_need_tunnel || path.peer_needs_tunnel {
+                peers.insert(peer_ip, path.probe_address);
+            }
+        }
+        peers
     }
 
     /// Sets the peers, each with its probe address and the verdict of an earlier run.
-    pub(super) async fn follow(
+    pub(super) async fn set_peers(
         &mut self,
-        peers: BTreeMap<IpAddr, (Option<IpAddr>, bool)>,
+        peers: BTreeMap<IpAddr, PeerToProbe>,
     ) -> io::Result<()> {
-        self.paths.retain(|peer, path| peers.get(peer).is_some_and(|now| now.0 == path.target));
-        // Earlier verdicts hold even if the port is taken.
-        for (&peer, &(target, found)) in &peers {
-            self.paths.entry(peer).or_insert(Path {
-                target,
-                found,
-                reported: false,
-                probing: None,
+        // Forget the peers that have left, and the peers whose probe address has changed.
+        self.paths.retain(|peer_ip, path| {
+            peers.get(peer_ip).is_some_and(|peer| peer.probe_address == path.probe_address)
+        });
+
+        // Add the new peers before opening the socket, so that the results of earlier probes
+        // apply even if another process uses the port.
+        for (&peer_ip, peer) in &peers {
+            self.paths.entry(peer_ip).or_insert(PeerPath {
+                probe_address: peer.probe_address,
+                we_need_tunnel: peer.has_failed_before,
+                peer_needs_tunnel: false,
+                probe_guard: None,
             });
         }
+
         if self.socket.is_none() && !peers.is_empty() {
-            self.socket = Some(UdpSocket::bind((self.own, PROBE_PORT)).await?);
+            let socket = UdpSocket::bind((self.node_ip, PROBE_PORT)).await?;
+            self.socket = Some(socket);
         }
-        for (peer, (target, _)) in peers {
-            if self.paths.get(&peer).is_some_and(|path| path.probing.is_none()) {
-                self.start(peer, target.is_some());
+
+        // Probe each peer that has not been probed yet. If this node uses the tunnel in any case,
+        // the peer's verdict makes no difference.
+        for (peer_ip, peer) in peers {
+            let is_new = self.paths.get(&peer_ip).is_some_and(|path| path.probe_guard.is_none());
+            if is_new {
+                let requests_verdict = peer.probe_address.is_some();
+                self.start_probe(peer_ip, requests_verdict);
             }
         }
         Ok(())
     }
 
     /// Probes and answers until a peer starts or ceases to need the tunnel. Cancel-safe.
-    pub(super) async fn changed(&mut self) {
-        let before = self.tunnelled();
-        while self.tunnelled() == before {
+    pub(super) async fn run_until_change(&mut self) {
+        let before = self.peers_needing_tunnel();
+        while self.peers_needing_tunnel() == before {
+            // Without a socket, no probe has been started, so nothing can change.
             let Some(socket) = &self.socket else { return std::future::pending().await };
+
             let mut datagram = [0; 3];
             tokio::select! {
-                received = socket.recv_from(&mut datagram) => if let Ok((_, from)) = received {
-                    self.answer(datagram, from);
-                },
-                Some(ended) = self.probes.next() => {
-                    if let Some((peer, found)) = ended && let Some(path) = self.paths.get_mut(&peer) {
-                        path.found = found;
+                received = socket.recv_from(&mut datagram) => {
+                    if let Ok((_, sender)) = received {
+                        self.handle_datagram(datagram, sender);
+                    }
+                }
+                Some(finished_probe) = self.running_probes.next() => {
+                    if let Some(result) = finished_probe
+                        && let Some(path) = self.paths.get_mut(&result.peer_ip)
+                    {
+                        path.we_need_tunnel = result.needs_tunnel;
                     }
                 }
             }
         }
-        info!(nodes = self.tunnelled().len(), "nodes that need the tunnel");
+        info!(nodes = self.peers_needing_tunnel().len(), "nodes that need the tunnel");
     }
 
-    fn answer(&mut self, datagram: [u8; 3], from: SocketAddr) {
-        let [kind @ (QUESTION | VERDICT), dropped, asks] = datagram else { return };
-        let (Some(socket), Some(path)) = (&self.socket, self.paths.get_mut(&from.ip())) else {
+    fn handle_datagram(&mut self, datagram: [u8; 3], sender: SocketAddr) {
+        let [kind, needs_tunnel, requests_verdict] = datagram;
+        if kind != TEST && kind != VERDICT {
             return;
-        };
-        // The peer repeats what stays unanswered.
-        let _ = socket.try_send_to(&[ANSWER], from);
+        }
+        let Some(socket) = &self.socket else { return };
+        let Some(path) = self.paths.get_mut(&sender.ip()) else { return };
+
+        // A send error can be ignored, because the peer tries again if it gets no response.
+        let _ = socket.try_send_to(&[ACKNOWLEDGEMENT], sender);
+
         if kind == VERDICT {
-            path.reported = dropped != 0;
-            if asks != 0 {
-                self.start(from.ip(), false);
+            path.peer_needs_tunnel = needs_tunnel != 0;
+            if requests_verdict != 0 {
+                // The peer has just sent its verdict, so do not request that verdict again.
+                self.start_probe(sender.ip(), false);
             }
         }
     }
 
     /// Probes a peer until it has our verdict. `asks` requests its own in return.
-    fn start(&mut self, peer: IpAddr, asks: bool) {
-        let Some(path) = self.paths.get_mut(&peer) else { return };
-        let own = self.own;
-        let target = path.target;
-        let attempts = Arc::clone(&self.attempts);
-        let probe = async move {
-            let mut delay = LAG;
-            loop {
-                let permit = attempts.acquire().await;
-                if let Ok(dropped) = attempt(own, peer, target, asks).await {
-                    return (peer, dropped);
-                }
-                drop(permit);
-                sleep(delay).await;
-                delay = delay.saturating_mul(2).min(LONGEST_RETRY_DELAY);
-            }
+    fn start_probe(&mut self, peer_ip: IpAddr, requests_verdict: bool) {
+        let Some(path) = self.paths.get_mut(&peer_ip) else { return };
+        let probe = Probe {
+            node_ip: self.node_ip,
+            peer_ip,
+            probe_address: path.probe_address,
+            requests_verdict,
         };
+        let retries = probe.retry_until_acknowledged(Arc::clone(&self.attempt_permits));
+
+        // Replacing the guard cancels the earlier probe of this peer.
         let cancel = CancellationToken::new();
-        path.probing = Some(cancel.clone().drop_guard());
-        self.probes.push(async move { cancel.run_until_cancelled(probe).await }.boxed());
+        path.probe_guard = Some(cancel.clone().drop_guard());
+        let cancellable = async move { cancel.run_until_cancelled(retries).await };
+        self.running_probes.push(cancellable.boxed());
     }
 }
 
-/// Finds out whether bare packets are dropped, and tells the peer. Fails if it is silent.
-async fn attempt(
-    own: IpAddr,
-    peer: IpAddr,
-    target: Option<IpAddr>,
-    asks: bool,
-) -> io::Result<bool> {
-    let plain = UdpSocket::bind((own, 0)).await?;
-    let bare = UdpSocket::bind((own, 0)).await?;
-    plain.connect((peer, PROBE_PORT)).await?;
-    let mut dropped = true;
-    for target in [target; LOSSES].into_iter().flatten() {
-        // WireGuard reports its drop as an error.
-        let _ = bare.send_to(&[QUESTION], (target, PROBE_PORT)).await;
-        // The peer answers in order, so a slow peer does not look like a loss.
-        exchange(&plain, &[QUESTION]).await?;
-        if timeout(LAG, bare.recv_from(&mut [0])).await.is_ok() {
-            dropped = false;
-            break;
+/// One test of the network path from this node to a peer.
+struct Probe {
+    node_ip: IpAddr,
+    peer_ip: IpAddr,
+    /// The address to test in the peer's podCIDR. `None` if the tunnel is needed in any case.
+    probe_address: Option<IpAddr>,
+    /// Whether the peer is asked to send the result of its own test in return.
+    requests_verdict: bool,
+}
+
+impl Probe {
+    /// Repeats the probe with a growing delay, until the peer has acknowledged this node's verdict.
+    async fn retry_until_acknowledged(self, attempt_permits: Arc<Semaphore>) -> ProbeResult {
+        let mut delay = FIRST_RETRY_DELAY;
+        loop {
+            let permit = attempt_permits.acquire().await;
+            if let Ok(needs_tunnel) = self.test_and_send_verdict().await {
+                return ProbeResult { peer_ip: self.peer_ip, needs_tunnel };
+            }
+
+            // Let other probes run while this probe waits.
+            drop(permit);
+            sleep(delay).await;
+            delay = delay.saturating_mul(2).min(LONGEST_RETRY_DELAY);
         }
     }
-    exchange(&plain, &[VERDICT, dropped.into(), asks.into()]).await?;
-    Ok(dropped)
+
+    /// Tests the path once, and sends the verdict to the peer. Returns whether the tunnel is
+    /// needed. Fails if the peer does not respond on its node address.
+    async fn test_and_send_verdict(&self) -> io::Result<bool> {
+        let node_socket = UdpSocket::bind((self.node_ip, 0)).await?;
+        let pod_socket = UdpSocket::bind((self.node_ip, 0)).await?;
+        node_socket.connect((self.peer_ip, PROBE_PORT)).await?;
+
+        let needs_tunnel = match self.probe_address {
+            Some(address) => network_drops_pod_packets(&node_socket, &pod_socket, address).await?,
+            None => true,
+        };
+
+        let verdict = [VERDICT, u8::from(needs_tunnel), u8::from(self.requests_verdict)];
+        send_and_await_acknowledgement(&node_socket, &verdict).await?;
+        Ok(needs_tunnel)
+    }
 }
 
-async fn exchange(socket: &UdpSocket, datagram: &[u8]) -> io::Result<()> {
+/// Returns `true` if the peer responds on its node address, but never on `probe_address`.
+/// `node_socket` must be connected to the peer's node address.
+async fn network_drops_pod_packets(
+    node_socket: &UdpSocket,
+    pod_socket: &UdpSocket,
+    probe_address: IpAddr,
+) -> io::Result<bool> {
+    for _ in 0..REQUIRED_LOSSES {
+        // When WireGuard drops a packet, sending fails. Treat that like any other lost packet.
+        let _ = pod_socket.send_to(&[TEST], (probe_address, PROBE_PORT)).await;
+
+        // The peer responds to datagrams in order. Waiting for the response to this second
+        // datagram ensures that a slow peer is not mistaken for a lost packet.
+        send_and_await_acknowledgement(node_socket, &[TEST]).await?;
+
+        let mut response = [0];
+        if timeout(POD_RESPONSE_TIMEOUT, pod_socket.recv_from(&mut response)).await.is_ok() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Sends a datagram on a connected socket. Fails unless the peer acknowledges the datagram in time.
+async fn send_and_await_acknowledgement(socket: &UdpSocket, datagram: &[u8]) -> io::Result<()> {
     socket.send(datagram).await?;
-    let mut answer = [0];
-    timeout(PATIENCE, socket.recv(&mut answer)).await??;
-    if answer == [ANSWER] { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+
+    let mut response = [0];
+    timeout(NODE_RESPONSE_TIMEOUT, socket.recv(&mut response)).await??;
+    if response != [ACKNOWLEDGEMENT] {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -219,11 +324,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_earlier_verdict_holds_while_the_port_is_taken() {
-        let [own, peer, target] = [1, 2, 3].map(|last| IpAddr::from([127, 84, 73, last]));
-        let _taken = UdpSocket::bind((own, PROBE_PORT)).await;
-        let mut prober = Prober::new(own);
-        prober.follow([(peer, (Some(target), true))].into()).await.unwrap_err();
-        assert_eq!(prober.tunnelled(), BTreeMap::from([(peer, Some(target))]));
+    async fn an_earlier_verdict_applies_even_if_the_port_is_in_use() {
+        let [node_ip, peer_ip, target] =
+            [1, 2, 3].map(|last_byte| IpAddr::from([127, 84, 73, last_byte]));
+        let _other_socket = UdpSocket::bind((node_ip, PROBE_PORT)).await;
+        let mut prober = Prober::new(node_ip);
+        let peer = PeerToProbe { probe_address: Some(target), has_failed_before: true };
+        prober.set_peers([(peer_ip, peer)].into()).await.unwrap_err();
+        assert_eq!(prober.peers_needing_tunnel(), BTreeMap::from([(peer_ip, Some(target))]));
     }
 }

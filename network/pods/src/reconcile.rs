@@ -9,8 +9,9 @@
 //! the catch-all route is restored at once, and everything else after the burst of
 //! changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -31,68 +32,92 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::TABLE;
-use super::firewall::ensure_accepts;
+use super::firewall::ensure_accept_rules;
 use super::netlink::{
-    InterfaceAddress, Link, ROUTE_PROTOCOL, addresses, all_routes, links, our_routes,
+    InterfaceAddress, Link, ROUTE_PROTOCOL, list_addresses, list_all_routes, list_links,
+    list_pod_network_routes,
 };
-use super::nodes::NodeView;
-use super::probe::{PROBE_PORT, Prober, probe_address};
-use super::routes::{NextHop, Peer, apply_step, plan_next_hops, plan_routes};
-use super::rules::{plan_nodes, plan_table};
-use super::stack::Stack;
+use super::nodes::NodeCache;
+use super::probe::{PROBE_PORT, PeerToProbe, Prober, probe_address};
+use super::routes::{NextHop, Peer, apply_route_step, plan_next_hops, plan_routes};
+use super::rules::{plan_node_set_update, plan_table};
+use super::stack::IpFamilyStack;
 use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
 use super::{NetworkError, PodNetwork, sysctl};
 
 /// Delay between the first change of a burst and the pass.
-const QUIET: Duration = Duration::from_millis(50);
+const BURST_DELAY: Duration = Duration::from_millis(50);
 
-/// Delay after a failed pass; doubled after each further failure, up to the maximum.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The delay before a failed repair is tried again. It doubles after each further failure.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The longest delay between two attempts at a repair that keeps failing.
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Schedule of one reconciled part.
-struct Keeping {
-    what: &'static str,
-    pace: Pace,
-    due: Option<Instant>,
+/// Decides when one part of the pod network, such as its routes, is checked and repaired next.
+struct RepairSchedule {
+    /// The name of the repaired part, for log messages.
+    description: &'static str,
+    /// Slows the repairs down if other software keeps undoing them.
+    back_off: Pace,
+    /// The time of the next pass, or `None` if no pass is needed.
+    next_pass: Option<Instant>,
+    /// The time to wait before a retry, if the next pass fails.
     retry_delay: Duration,
 }
 
-impl Keeping {
-    /// Starts with a pass, since changes may have happened before the subscription.
-    fn new(what: &'static str) -> Self {
-        let pace = Pace::new(what);
-        Self { what, pace, due: Some(Instant::now()), retry_delay: RETRY_DELAY }
+impl RepairSchedule {
+    /// Creates a schedule whose first pass is due at once, because the network may have changed
+    /// before the agent subscribed to the kernel's notifications.
+    fn new(description: &'static str) -> Self {
+        Self {
+            description,
+            back_off: Pace::new(description),
+            next_pass: Some(Instant::now()),
+            retry_delay: FIRST_RETRY_DELAY,
+        }
     }
 
-    /// Notes a change. Returns true for the first one of a burst.
-    fn notice(&mut self) -> bool {
+    /// Schedules a pass because something has changed. Returns `true` if this is the first change
+    /// of a burst, unless repairs are currently delayed by a back-off.
+    fn schedule_after_change(&mut self) -> bool {
         let now = Instant::now();
-        let next = self.pace.next(now).max(after(now, QUIET));
-        let first = self.due.is_none() && next == after(now, QUIET);
-        self.due = Some(self.due.map_or(next, |at| at.min(next)));
-        first
+        let end_of_burst = after(now, BURST_DELAY);
+        let pass_time = self.back_off.next(now).max(end_of_burst);
+
+        let starts_burst = self.next_pass.is_none() && pass_time == end_of_burst;
+        self.schedule_no_later_than(pass_time);
+        starts_burst
     }
 
-    /// Whether a pass is due.
-    fn begin(&mut self) -> bool {
-        self.due.take_if(|at| *at <= Instant::now()).is_some()
+    /// Schedules a pass at `time`, unless an earlier pass is already scheduled.
+    fn schedule_no_later_than(&mut self, time: Instant) {
+        if self.next_pass.is_none_or(|scheduled| time < scheduled) {
+            self.next_pass = Some(time);
+        }
     }
 
-    /// Notes the result of a pass: whether something was restored.
-    fn end(&mut self, mended: Result<bool, NetworkError>) {
-        match mended {
-            Ok(mended) => {
-                self.retry_delay = RETRY_DELAY;
-                if mended {
-                    self.pace.repaired(Instant::now());
+    /// If a pass is due, removes it from the schedule and returns `true`. The caller must then run
+    /// the pass.
+    fn take_due_pass(&mut self) -> bool {
+        self.next_pass.take_if(|scheduled| *scheduled <= Instant::now()).is_some()
+    }
+
+    /// Records the outcome of a pass, and schedules a retry if the pass failed. `Ok(true)` means
+    /// that the pass had to repair something.
+    fn record_outcome(&mut self, outcome: Result<bool, NetworkError>) {
+        match outcome {
+            Ok(has_repaired) => {
+                self.retry_delay = FIRST_RETRY_DELAY;
+                if has_repaired {
+                    self.back_off.repaired(Instant::now());
                 }
             }
             Err(err) => {
-                warn!(error = chain(&err), "cannot restore {}, will retry", self.what);
-                let next = after(Instant::now(), self.retry_delay);
-                self.due = Some(self.due.map_or(next, |at| at.min(next)));
+                warn!(error = chain(&err), "cannot restore {}, will retry", self.description);
+                let retry_time = after(Instant::now(), self.retry_delay);
+                self.schedule_no_later_than(retry_time);
                 self.retry_delay = (self.retry_delay * 2).min(LONGEST_RETRY_DELAY);
             }
         }
@@ -100,15 +125,15 @@ impl Keeping {
 }
 
 /// State of the routes to other nodes between passes.
-pub(super) struct Routing {
+pub(super) struct RoutingState {
     /// The next hops that this process has set.
-    laid: BTreeMap<IpNet, NextHop>,
+    applied_next_hops: BTreeMap<IpNet, NextHop>,
     prober: Prober,
 }
 
-impl Routing {
-    pub(super) fn new(own: Ips) -> Self {
-        Self { laid: BTreeMap::new(), prober: Prober::new(own.primary()) }
+impl RoutingState {
+    pub(super) fn new(node_ips: Ips) -> Self {
+        Self { applied_next_hops: BTreeMap::new(), prober: Prober::new(node_ips.primary()) }
     }
 }
 
@@ -120,89 +145,119 @@ impl PodNetwork {
         client: Client,
         cancel: CancellationToken,
     ) -> Result<(), NetworkError> {
-        self.keep_for(Reflector::new(Api::all(client), watcher::Config::default()), cancel).await
+        let nodes = Reflector::new(Api::all(client), watcher::Config::default());
+        self.reconcile_until_cancelled(nodes, cancel).await
     }
 
-    pub(super) async fn keep_for(
+    pub(super) async fn reconcile_until_cancelled(
         &self,
         nodes: Reflector<Node>,
         cancel: CancellationToken,
     ) -> Result<(), NetworkError> {
-        let socket = |source| NetworkError::Socket { source };
+        // Subscribe to the kernel's notifications about routes and nftables, and watch the Nodes.
+        let socket_error = |source| NetworkError::Socket { source };
         let interest = Interest {
             protocol: route::POD_PROTOCOL,
             networks: self.config.cluster_cidr.iter().collect(),
-            comes_and_goes: |name| VethPair::key_in_name(name).is_some(),
+            comes_and_goes: |name| VethPair::key_in_interface_name(name).is_some(),
         };
-        let mut route_notices = RouteNotices::subscribe(interest).map_err(socket)?;
-        let mut table_notices = TableNotices::subscribe(TABLE).map_err(socket)?;
+        let mut route_notices = RouteNotices::subscribe(interest).map_err(socket_error)?;
+        let mut table_notices = TableNotices::subscribe(TABLE).map_err(socket_error)?;
         let mut nodes = nodes.logging(warnings!());
-        let mut view = NodeView::default();
-        let mut transit = false;
-        let mut routing = Routing::new(self.config.node_ips);
-        let mut routes = Keeping::new("routes of the pod network");
-        let mut table = Keeping::new("rules of table skiff-network");
-        let mut firewall = Keeping::new("the pods' accept rules in the host's firewall");
-        // The table was loaded at the start, but may have been removed.
-        table.due = None;
+
+        let mut node_cache = NodeCache::default();
+        let mut routing = RoutingState::new(self.config.node_ips);
+        // Whether the host's firewall must accept pod traffic that only passes through this node.
+        let mut accepts_transit = false;
+
+        let mut route_repair = RepairSchedule::new("routes of the pod network");
+        let mut table_repair = RepairSchedule::new("rules of table skiff-network");
+        let mut firewall_repair =
+            RepairSchedule::new("the pods' accept rules in the host's firewall");
+
+        // `open` has loaded the nftables table, so a first pass is needed only if the table has
+        // been removed since then.
+        table_repair.next_pass = None;
         for family in self.config.cluster_cidr.families() {
-            if nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?.is_none() {
-                table.notice();
+            let listing = nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?;
+            if listing.is_none() {
+                table_repair.schedule_after_change();
             }
         }
+
         loop {
-            let next = [routes.due, table.due, firewall.due].into_iter().flatten().min();
+            // Wait until something changes, or until the first scheduled pass is due. Every arm
+            // is cancel-safe. A pass that has begun always finishes.
+            let pass_times =
+                [route_repair.next_pass, table_repair.next_pass, firewall_repair.next_pass];
+            let first_pass_time = pass_times.into_iter().flatten().min();
             let mut nodes_changed = false;
-            // Every arm is cancel-safe. A pass, once begun, finishes.
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
-                change = nodes.next() => nodes_changed = view.observe(change),
-                () = routing.prober.changed() => nodes_changed = true,
-                changed = route_notices.changed() => {
-                    changed.map_err(socket)?;
-                    if routes.notice() {
-                        for stack in &self.stacks {
-                            if let Err(err) = stack.ensure_catch_all(&self.node).await {
-                                warn!(error = chain(&err), "no catch-all route");
-                            }
-                        }
+                change = nodes.next() => nodes_changed = node_cache.apply_change(change),
+                () = routing.prober.run_until_change() => nodes_changed = true,
+                notice = route_notices.changed() => {
+                    notice.map_err(socket_error)?;
+                    let starts_burst = route_repair.schedule_after_change();
+                    if starts_burst {
+                        self.restore_catch_all_routes().await;
                     }
                 }
-                touched = table_notices.changed() => {
-                    let touched = touched.map_err(socket)?;
-                    if touched.own {
-                        table.notice();
+                notice = table_notices.changed() => {
+                    let changed_tables = notice.map_err(socket_error)?;
+                    if changed_tables.own {
+                        table_repair.schedule_after_change();
                     }
-                    if touched.others {
-                        firewall.notice();
+                    if changed_tables.others {
+                        firewall_repair.schedule_after_change();
                     }
                 }
-                () = skiff_clock::sleep_until(next) => {}
+                () = skiff_clock::sleep_until(first_pass_time) => {}
             }
+
+            // Apply changes of nodes at once. These updates are recorded as `false` (no repair),
+            // so that they do not cause a back-off.
             if nodes_changed {
-                let synced = self.sync_routes(&view, &mut routing).await;
-                // Changes caused by nodes do not count as repairs.
-                routes.end(synced.map(|_| false));
-                if !transit && view.peers().len() > 1 {
-                    transit = true;
-                    firewall
-                        .end(ensure_accepts(self.config.cluster_cidr, true).await.map(|_| false));
+                let outcome = self.sync_routes(&node_cache, &mut routing).await;
+                route_repair.record_outcome(outcome.map(|_| false));
+
+                // As soon as there is a second node, pod traffic may pass through this node.
+                if !accepts_transit && node_cache.peers().len() > 1 {
+                    accepts_transit = true;
+                    let outcome =
+                        ensure_accept_rules(self.config.cluster_cidr, accepts_transit).await;
+                    firewall_repair.record_outcome(outcome.map(|_| false));
                 }
             }
-            if routes.begin() {
-                routes.end(self.sync_routes(&view, &mut routing).await);
+
+            // Run the repair passes that are due.
+            if route_repair.take_due_pass() {
+                let outcome = self.sync_routes(&node_cache, &mut routing).await;
+                route_repair.record_outcome(outcome);
             }
-            if table.begin() {
-                table.end(self.reload_tables().await);
+            if table_repair.take_due_pass() {
+                let outcome = self.reload_nftables_tables().await;
+                table_repair.record_outcome(outcome);
             }
-            if firewall.begin() {
-                firewall.end(ensure_accepts(self.config.cluster_cidr, transit).await);
+            if firewall_repair.take_due_pass() {
+                let outcome = ensure_accept_rules(self.config.cluster_cidr, accepts_transit).await;
+                firewall_repair.record_outcome(outcome);
+            }
+        }
+    }
+
+    /// Restores the route that rejects packets for unknown pods, in each IP family. Errors are
+    /// only logged, because the next pass over the routes tries again.
+    async fn restore_catch_all_routes(&self) {
+        for stack in &self.stacks {
+            if let Err(err) = stack.ensure_catch_all_route(&self.netlink).await {
+                warn!(error = chain(&err), "cannot restore the catch-all route of the pod network");
             }
         }
     }
 
     /// Loads our tables again.
-    async fn reload_tables(&self) -> Result<bool, NetworkError> {
+    async fn reload_nftables_tables(&self) -> Result<bool, NetworkError> {
         for stack in &self.stacks {
             let table = stack.table.lock().await;
             nft::apply(plan_table(&table)).await?;
@@ -213,202 +268,403 @@ impl PodNetwork {
     /// One pass over all routes to pods. Returns whether something was missing.
     pub(super) async fn sync_routes(
         &self,
-        view: &NodeView,
-        routing: &mut Routing,
+        node_cache: &NodeCache,
+        routing: &mut RoutingState,
     ) -> Result<bool, NetworkError> {
-        let links = links(&self.node).await?;
-        // One pod or family that fails must not affect the others.
+        // Repair the connections to this node's own pods. An error is returned only at the end,
+        // so that one failing pod or IP family does not affect the others.
+        let links = list_links(&self.netlink).await?;
         let mut outcome = self.repair_veth_pairs(&links).await;
-        // Only addresses of links that are up can be used.
-        let is_up = |index| links.iter().any(|link: &Link| link.index == index && link.up);
-        let mut local = addresses(&self.node).await?;
-        local.retain(|address| is_up(address.link));
+
+        // Find the node's usable addresses. An address is usable only if its interface is up.
+        let mut local_addresses = list_addresses(&self.netlink).await?;
+        local_addresses
+            .retain(|address| links.iter().any(|link| link.index == address.link && link.up));
+
         for stack in &self.stacks {
-            let mended = self.sync_family(stack, view, &local, routing).await;
-            outcome = outcome.and_then(|earlier| Ok(earlier | mended?));
+            let family_outcome =
+                self.sync_ip_family(stack, node_cache, &local_addresses, routing).await;
+            outcome = combine_outcomes(outcome, family_outcome);
         }
         outcome
     }
 
-    async fn sync_family(
+    /// Reconciles the kernel settings, addresses and routes of one IP family. Returns whether
+    /// anything had to be repaired.
+    async fn sync_ip_family(
         &self,
-        stack: &Stack,
-        view: &NodeView,
-        local: &[InterfaceAddress],
-        Routing { laid, prober }: &mut Routing,
+        stack: &IpFamilyStack,
+        node_cache: &NodeCache,
+        local_addresses: &[InterfaceAddress],
+        routing: &mut RoutingState,
     ) -> Result<bool, NetworkError> {
-        let Stack { family, cluster_cidr, .. } = *stack;
-        let node = &self.node;
-        let own = self.config.node_ips;
-        let mut mended = stack.ensure_catch_all(node).await?;
-        mended |= sysctl::forwarding(family).apply()?;
-        let needed = own.get(family).unwrap_or(own.primary());
-        let has_needed = local.iter().any(|address| address.net.addr() == needed);
-        if own.get(family).is_none() {
-            ensure_host_address(node, stack.pod_cidr.network(), local).await?;
-        } else if family == own.family() && (!has_needed || needed.is_loopback()) {
-            ensure_host_address(node, family.offline(), local).await?;
+        // Restore the catch-all route, and make sure that the kernel forwards packets.
+        let mut has_repaired = stack.ensure_catch_all_route(&self.netlink).await?;
+        has_repaired |= sysctl::forwarding_setting(stack.family).apply()?;
+
+        // Check that the node still has the address through which it reaches other nodes.
+        let node_ips = self.config.node_ips;
+        let node_ip = node_ips.get(stack.family).unwrap_or(node_ips.primary());
+        let has_node_ip = local_addresses.iter().any(|address| address.net.addr() == node_ip);
+        self.ensure_substitute_address(stack, has_node_ip, local_addresses).await?;
+
+        // Update the addresses on which host ports are open. This fails if the nftables table is
+        // missing for a moment. That must not delay the routes, so the error is returned last.
+        let routes = list_all_routes(&self.netlink, stack.family).await?;
+        let address_sets_result = stack.ensure_local_address_sets(LocalSets::of(&routes)).await;
+
+        // While the node's address is missing or its interface is down, no other node can be
+        // reached. When the address or the interface returns, netlink triggers another pass.
+        if node_cache.has_all_nodes() && has_node_ip {
+            has_repaired |= self
+                .sync_routes_to_peers(stack, node_cache, local_addresses, routes, routing)
+                .await?;
         }
-        let routes = all_routes(node, family).await?;
-        // The table may be missing for a moment, which must not delay the routes.
-        let has_local = stack.ensure_local(LocalSets::of(&routes)).await;
-        // Without its address or link this node reaches no other node. Netlink reports
-        // when either returns.
-        if !view.is_listed() || !has_needed {
-            return has_local.map(|()| mended);
+
+        address_sets_result?;
+        Ok(has_repaired)
+    }
+
+    /// Gives the node a substitute address if it has no usable InternalIP in this IP family.
+    /// `has_node_ip` says whether the InternalIP is on an interface that is up.
+    async fn ensure_substitute_address(
+        &self,
+        stack: &IpFamilyStack,
+        has_node_ip: bool,
+        local_addresses: &[InterfaceAddress],
+    ) -> Result<(), NetworkError> {
+        let Some(node_ip) = self.config.node_ips.get(stack.family) else {
+            // The node has no InternalIP of this family, but it needs an address to reach its
+            // own pods. It uses the first address of its podCIDR.
+            let first_address = stack.pod_cidr.network();
+            return ensure_host_address(&self.netlink, first_address, local_addresses).await;
+        };
+
+        // A node without a network gets the fixed address for offline machines.
+        let is_primary_family = stack.family == self.config.node_ips.family();
+        let is_offline = !has_node_ip || node_ip.is_loopback();
+        if is_primary_family && is_offline {
+            ensure_host_address(&self.netlink, stack.family.offline(), local_addresses).await?;
         }
-        let (observed, foreign): (Vec<_>, Vec<_>) = (routes.into_iter())
+        Ok(())
+    }
+
+    /// Reconciles the routes to the pods of other nodes, in one IP family. `routes` contains all
+    /// existing routes of that family. Returns whether any route had to be changed.
+    async fn sync_routes_to_peers(
+        &self,
+        stack: &IpFamilyStack,
+        node_cache: &NodeCache,
+        local_addresses: &[InterfaceAddress],
+        routes: Vec<RouteMessage>,
+        routing: &mut RoutingState,
+    ) -> Result<bool, NetworkError> {
+        let family = stack.family;
+        let RoutingState { applied_next_hops, prober } = routing;
+
+        // Observe: separate the pod network's routes from the host's other routes.
+        let (observed, host_routes): (Vec<_>, Vec<_>) = routes
+            .into_iter()
             .filter(route::is_main)
             .partition(|route| route.header.protocol == ROUTE_PROTOCOL);
-        let mut desired = self.next_hops(family, view, local, &observed, prober).await;
-        // A route that the host had before ours stays.
-        for net in foreign.iter().filter_map(destination) {
-            let was_ours = laid.contains_key(&net)
-                || observed.iter().any(|route| destination(route) == Some(net));
-            if !was_ours && desired.remove(&net).is_some() {
-                warn!(%net, "this machine has its own route to a node's pods; delete it if they do not answer");
-            }
-        }
-        let mut tunnel = None;
-        if desired.values().any(|next_hop| matches!(next_hop, NextHop::Tunnel(_))) {
-            let pod_cidr = self.config.pod_cidr;
-            tunnel = Some(ensure_tunnel(node, own.primary(), pod_cidr, self.mtu, local).await?);
-        }
-        let steps = plan_routes(&desired, &observed, laid, cluster_cidr);
-        mended |= !steps.is_empty();
-        let mut first_failure = Ok(());
+
+        // Plan: choose the next hop for each node's podCIDR, and compare with the observed routes.
+        let mut desired =
+            self.desired_next_hops(family, node_cache, local_addresses, &observed, prober).await;
+        remove_conflicts_with_host_routes(&mut desired, &host_routes, &observed, applied_next_hops);
+        let tunnel = self.ensure_tunnel_if_needed(&desired, local_addresses).await?;
+        let steps = plan_routes(&desired, &observed, applied_next_hops, stack.cluster_cidr);
+        let has_changes = !steps.is_empty();
+
+        // Apply: run all steps and keep only the first error, so that one unreachable node does
+        // not affect the routes to other nodes.
+        let mut steps_result = Ok(());
         for step in steps {
-            // One unreachable node must not affect the others.
-            first_failure = first_failure.and(apply_step(node, step, tunnel.as_ref()).await);
+            let result = apply_route_step(&self.netlink, step, tunnel.as_ref()).await;
+            steps_result = steps_result.and(result);
         }
-        let mut addresses = view.addresses(family);
-        for peer in view.peers() {
-            let next_hop = peer.pod_cidr.get(family).and_then(|net| desired.get(&net));
-            if let (Some(NextHop::Tunnel(_)), Some(ip)) = (next_hop, peer.ips.get(family)) {
-                addresses.remove(&ip);
+
+        // Tell nftables which nodes pods can reach without masquerading.
+        let direct_node_ips = self.directly_reachable_node_ips(family, node_cache, &desired);
+        let mut table = stack.table.lock().await;
+        if table.direct_node_ips != direct_node_ips {
+            nft::apply(plan_node_set_update(family, &direct_node_ips)).await?;
+            table.direct_node_ips = direct_node_ips;
+        }
+
+        // Remember the next hops for later passes, but only if all steps have succeeded.
+        steps_result?;
+        applied_next_hops.retain(|net, _| Family::of(*net) != family);
+        applied_next_hops.extend(desired);
+        Ok(has_changes)
+    }
+
+    /// Sets up the VXLAN tunnel if one of the desired routes uses it. Returns the tunnel's
+    /// interface, or `None` if no route needs the tunnel.
+    async fn ensure_tunnel_if_needed(
+        &self,
+        desired: &BTreeMap<IpNet, NextHop>,
+        local_addresses: &[InterfaceAddress],
+    ) -> Result<Option<Link>, NetworkError> {
+        let is_needed = desired.values().any(|next_hop| matches!(next_hop, NextHop::Tunnel(_)));
+        if !is_needed {
+            return Ok(None);
+        }
+
+        let node_ip = self.config.node_ips.primary();
+        let pod_cidr = self.config.pod_cidr;
+        let tunnel =
+            ensure_tunnel(&self.netlink, node_ip, pod_cidr, self.mtu, local_addresses).await?;
+        Ok(Some(tunnel))
+    }
+
+    /// Returns the addresses of this node and of all nodes that are not reached through the tunnel.
+    fn directly_reachable_node_ips(
+        &self,
+        family: Family,
+        node_cache: &NodeCache,
+        next_hops: &BTreeMap<IpNet, NextHop>,
+    ) -> BTreeSet<IpAddr> {
+        let mut direct_ips = node_cache.node_ips(family);
+        for peer in node_cache.peers() {
+            if let Some(pod_cidr) = peer.pod_cidr.get(family)
+                && let Some(NextHop::Tunnel(_)) = next_hops.get(&pod_cidr)
+                && let Some(peer_ip) = peer.ips.get(family)
+            {
+                direct_ips.remove(&peer_ip);
             }
         }
-        addresses.extend(own.get(family));
-        let mut table = stack.table.lock().await;
-        if table.nodes != addresses {
-            nft::apply(plan_nodes(family, &addresses)).await?;
-            table.nodes = addresses;
-        }
-        first_failure?;
-        laid.retain(|net, _| Family::of(*net) != family);
-        laid.extend(desired);
-        has_local.map(|()| mended)
+        direct_ips.extend(self.config.node_ips.get(family));
+        direct_ips
     }
 
     /// The desired next hops of one family. Probes run in the primary family, and their
     /// verdicts apply to both.
-    async fn next_hops(
+    async fn desired_next_hops(
         &self,
         family: Family,
-        view: &NodeView,
-        local: &[InterfaceAddress],
+        node_cache: &NodeCache,
+        local_addresses: &[InterfaceAddress],
         observed: &[RouteMessage],
         prober: &mut Prober,
     ) -> BTreeMap<IpNet, NextHop> {
-        let own = self.config.node_ips;
-        let mut peers = view.peers();
-        // The own Node may still show an earlier address.
-        peers.retain(|peer| {
-            peer.pod_cidr.primary() != self.config.pod_cidr.primary()
-                || peer.ips.primary() == own.primary()
-        });
-        let mut paths = BTreeMap::new();
+        let node_ips = self.config.node_ips;
+        let mut peers = node_cache.peers();
+        peers.retain(|peer| !self.is_this_node_with_old_address(peer));
+
+        // Probe the other nodes, to find out whether direct routes to them work.
         let mut desired = BTreeMap::new();
-        if family == own.family() {
-            if peers.iter().filter(|peer| peer.ips.primary() == own.primary()).count() > 1 {
-                warn!(
-                    address = %own.primary(),
-                    "another Node has this address, so its pods are unreachable; give each \
-                     machine its own with --node-ip, or delete the Node of one that is gone"
-                );
-            }
-            for (net, next_hop) in plan_next_hops(family, &peers, own, local) {
-                let address = match next_hop {
-                    NextHop::Direct { address, .. } => address,
-                    NextHop::Tunnel(end) => {
-                        paths.insert(end.node, (None, false));
-                        continue;
-                    }
-                };
-                let target = probe_address(net);
-                let has_failed = observed.iter().any(|route| {
-                    destination(route) == Some(target.into()) && gateway(route) == Some(address)
-                });
-                paths.insert(address, (Some(target), has_failed));
-                desired.insert(IpNet::from(target), next_hop);
-            }
-            if let Err(error) = prober.follow(paths).await {
+        if family == node_ips.family() {
+            warn_if_address_is_shared(node_ips.primary(), &peers);
+            let unprobed_next_hops = plan_next_hops(family, &peers, node_ips, local_addresses);
+            let ProbePlan { peers_to_probe, probe_routes } =
+                plan_probes(unprobed_next_hops, observed);
+            if let Err(error) = prober.set_peers(peers_to_probe).await {
                 warn!(%error, port = PROBE_PORT, "cannot probe whether this subnet needs the tunnel");
             }
+            desired = probe_routes;
         }
-        let failed = prober.tunnelled();
-        desired.retain(|net, _| failed.values().any(|target| *target == Some(net.addr())));
-        let peers = peers.into_iter().map(|peer| Peer {
-            needs_tunnel: peer.needs_tunnel || peer.ips.iter().any(|ip| failed.contains_key(&ip)),
-            ..peer
-        });
-        desired.extend(plan_next_hops(family, &peers.collect(), own, local));
+
+        // A probe address needs its own route only if the rest of its podCIDR uses the tunnel.
+        let tunnel_peers = prober.peers_needing_tunnel();
+        desired.retain(|net, _| tunnel_peers.values().any(|address| *address == Some(net.addr())));
+
+        // Choose the next hop for each podCIDR, now with the results of the probes.
+        let mut probed_peers = BTreeSet::new();
+        for mut peer in peers {
+            if peer.ips.iter().any(|ip| tunnel_peers.contains_key(&ip)) {
+                peer.needs_tunnel = true;
+            }
+            probed_peers.insert(peer);
+        }
+        desired.extend(plan_next_hops(family, &probed_peers, node_ips, local_addresses));
         desired
+    }
+
+    /// Returns whether `peer` is this node's own Node object, which still shows a previous address
+    /// of the node. Such an object must not be mistaken for another node.
+    fn is_this_node_with_old_address(&self, peer: &Peer) -> bool {
+        peer.pod_cidr.primary() == self.config.pod_cidr.primary()
+            && peer.ips.primary() != self.config.node_ips.primary()
     }
 
     /// Restores veth pairs that are deleted or lack a route. Returns whether there were
     /// any.
     async fn repair_veth_pairs(&self, links: &[Link]) -> Result<bool, NetworkError> {
-        if self.unrouted_veth_pairs(links).await?.is_empty()
-            && self.deleted_veth_pairs(links).is_empty()
+        // Usually nothing is broken. Check that first, without blocking `attach` and `detach`.
+        if self.find_unrouted_veth_pairs(links).await?.is_empty()
+            && self.find_deleted_veth_pairs(links).is_empty()
         {
             return Ok(false);
         }
-        // A pair that is being attached or detached looks the same.
-        let _nobody_plugs = self.plugging.write().await;
-        let links = super::netlink::links(&self.node).await?;
+
+        // A veth pair also looks broken while it is being attached or detached. So wait until no
+        // such operation is running, and list the interfaces again.
+        let _repair_guard = self.veth_repair_lock.write().await;
+        let links = list_links(&self.netlink).await?;
+
+        // Repair every pair, even if the repair of another pair fails.
         let mut outcome = Ok(false);
-        for (link, key, ips) in self.unrouted_veth_pairs(&links).await? {
-            let repaired = repair_veth_pair(&self.node, key, link, ips).await;
-            outcome = outcome.and(repaired).map(|()| true);
+        for UnroutedVethPair { node_end, key, pod_ips } in
+            self.find_unrouted_veth_pairs(&links).await?
+        {
+            let result = repair_veth_pair(&self.netlink, key, node_end, pod_ips).await;
+            outcome = combine_outcomes(outcome, result.map(|()| true));
         }
-        for (uid, namespace, ips) in self.deleted_veth_pairs(&links) {
+        for DeletedVethPair { uid, namespace, pod_ips } in self.find_deleted_veth_pairs(&links) {
             warn!(pod = uid, "the pod's interface was deleted, creating it again");
-            let pair = VethPair::of(&uid);
-            let created = ensure_veth_pair(&self.node, &pair, &uid, namespace, ips, self.mtu).await;
-            outcome = outcome.and(created).map(|()| true);
+            let pair = VethPair::for_pod(&uid);
+            let result =
+                ensure_veth_pair(&self.netlink, &pair, &uid, namespace, pod_ips, self.mtu).await;
+            outcome = combine_outcomes(outcome, result.map(|()| true));
         }
         outcome
     }
 
     /// Pairs of attached pods without a route, with keys and addresses.
-    async fn unrouted_veth_pairs<'a>(
+    async fn find_unrouted_veth_pairs<'a>(
         &self,
         links: &'a [Link],
-    ) -> Result<Vec<(&'a Link, &'a str, Ips)>, NetworkError> {
-        let mut routed = Vec::new();
+    ) -> Result<Vec<UnroutedVethPair<'a>>, NetworkError> {
+        let mut routed_networks: Vec<IpNet> = Vec::new();
         for stack in &self.stacks {
-            routed
-                .extend(our_routes(&self.node, stack.family).await?.iter().filter_map(destination));
+            let routes = list_pod_network_routes(&self.netlink, stack.family).await?;
+            routed_networks.extend(routes.iter().filter_map(destination));
         }
-        let loose = links.iter().filter_map(|link| {
-            let key = VethPair::key_in_name(&link.name)?;
-            let ips = self.held(key)?;
-            ips.iter().any(|ip| !routed.contains(&ip.into())).then_some((link, key, ips))
-        });
-        Ok(loose.collect())
+
+        let mut unrouted = Vec::new();
+        for link in links {
+            let Some(key) = VethPair::key_in_interface_name(&link.name) else { continue };
+            let Some(pod_ips) = self.assigned_addresses(key) else { continue };
+            let lacks_route = pod_ips.iter().any(|ip| !routed_networks.contains(&IpNet::from(ip)));
+            if lacks_route {
+                unrouted.push(UnroutedVethPair { node_end: link, key, pod_ips });
+            }
+        }
+        Ok(unrouted)
     }
 
     /// Attached pods whose sandbox runs without a pair: UID, namespace and addresses.
-    fn deleted_veth_pairs(&self, links: &[Link]) -> Vec<(String, File, Ips)> {
-        let attached = self.attached.lock();
-        let deleted = attached.iter().filter_map(|(uid, namespace)| {
-            let pair = VethPair::of(uid);
+    fn find_deleted_veth_pairs(&self, links: &[Link]) -> Vec<DeletedVethPair> {
+        let attached_pods = self.attached_pods.lock();
+        let mut deleted = Vec::new();
+        for (uid, namespace) in attached_pods.iter() {
+            let pair = VethPair::for_pod(uid);
             if links.iter().any(|link| link.name == pair.name) {
-                return None;
+                continue;
             }
-            Some((uid.clone(), namespace.reopen()?, self.held(&pair.key)?))
-        });
-        deleted.collect()
+
+            // If the sandbox has exited, there is nothing to connect.
+            let Some(namespace) = namespace.reopen() else { continue };
+            let Some(pod_ips) = self.assigned_addresses(&pair.key) else { continue };
+            deleted.push(DeletedVethPair { uid: uid.clone(), namespace, pod_ips });
+        }
+        deleted
     }
+}
+
+/// A pod's veth pair that exists, but lacks the route from the node to the pod.
+struct UnroutedVethPair<'a> {
+    /// The end of the veth pair that is in the node's network namespace.
+    node_end: &'a Link,
+    /// The key of the veth pair, which identifies the pod.
+    key: &'a str,
+    pod_ips: Ips,
+}
+
+/// The data that is needed to create the deleted veth pair of a running pod again.
+struct DeletedVethPair {
+    /// The UID of the pod.
+    uid: String,
+    /// The open file that refers to the pod's network namespace.
+    namespace: File,
+    pod_ips: Ips,
+}
+
+/// The nodes whose network paths must be probed, and the routes that the probes may need.
+struct ProbePlan {
+    /// The nodes to probe, by their InternalIPs.
+    peers_to_probe: BTreeMap<IpAddr, PeerToProbe>,
+    /// A direct route to each probe address. The route lets probes bypass the tunnel.
+    probe_routes: BTreeMap<IpNet, NextHop>,
+}
+
+/// Decides how each other node is probed. `next_hops` contains the next hop that each podCIDR
+/// would have without probes, and `observed` contains the pod network's existing routes.
+fn plan_probes(next_hops: BTreeMap<IpNet, NextHop>, observed: &[RouteMessage]) -> ProbePlan {
+    let mut peers_to_probe = BTreeMap::new();
+    let mut probe_routes = BTreeMap::new();
+    for (pod_cidr, next_hop) in next_hops {
+        match next_hop {
+            // The tunnel is used in any case, so the peer only needs to be told.
+            NextHop::Tunnel(end) => {
+                let peer = PeerToProbe { probe_address: None, has_failed_before: false };
+                peers_to_probe.insert(end.node_ip, peer);
+            }
+            NextHop::Direct { address: peer_ip, .. } => {
+                let target_ip = probe_address(pod_cidr);
+                let target_net = IpNet::from(target_ip);
+
+                // A route to the probe address is added only after a failed probe. So this route
+                // tells a restarted agent the earlier result.
+                let has_failed_before = observed.iter().any(|route| {
+                    destination(route) == Some(target_net) && gateway(route) == Some(peer_ip)
+                });
+
+                let peer = PeerToProbe { probe_address: Some(target_ip), has_failed_before };
+                peers_to_probe.insert(peer_ip, peer);
+                probe_routes.insert(target_net, next_hop);
+            }
+        }
+    }
+    ProbePlan { peers_to_probe, probe_routes }
+}
+
+/// Removes from `desired` each network to which the host had its own route before the pod network
+/// added one. The route of the host is kept.
+fn remove_conflicts_with_host_routes(
+    desired: &mut BTreeMap<IpNet, NextHop>,
+    host_routes: &[RouteMessage],
+    observed: &[RouteMessage],
+    applied_next_hops: &BTreeMap<IpNet, NextHop>,
+) {
+    for net in host_routes.iter().filter_map(destination) {
+        let had_pod_route = applied_next_hops.contains_key(&net)
+            || observed.iter().any(|route| destination(route) == Some(net));
+        if had_pod_route {
+            continue;
+        }
+
+        let was_desired = desired.remove(&net).is_some();
+        if was_desired {
+            warn!(
+                %net,
+                "this machine has its own route to another node's pods, so Skiff adds none; \
+                 delete that route if the pods are unreachable"
+            );
+        }
+    }
+}
+
+/// Logs a warning if more than one Node has this node's address.
+fn warn_if_address_is_shared(node_ip: IpAddr, peers: &BTreeSet<Peer>) {
+    let nodes_with_address = peers.iter().filter(|peer| peer.ips.primary() == node_ip).count();
+    if nodes_with_address > 1 {
+        warn!(
+            address = %node_ip,
+            "another Node has this address, so its pods are unreachable; give each machine its \
+             own address with --node-ip, or delete the Node of a machine that no longer exists"
+        );
+    }
+}
+
+/// Combines the outcomes of two repair steps. The earlier error wins. If neither step failed, the
+/// result says whether either step had to repair something.
+fn combine_outcomes(
+    earlier: Result<bool, NetworkError>,
+    later: Result<bool, NetworkError>,
+) -> Result<bool, NetworkError> {
+    let has_repaired_earlier = earlier?;
+    let has_repaired_later = later?;
+    Ok(has_repaired_earlier || has_repaired_later)
 }

@@ -28,7 +28,7 @@ use skiff_ip::{Cidrs, Family, Ips};
 
 use super::NetworkError;
 use super::netlink::{InterfaceAddress, Link, delete_route, ensure_route, route_to};
-use super::tunnel::{TUNNEL, TunnelEnd, ensure_remote_end};
+use super::tunnel::{TUNNEL_INTERFACE, TunnelEnd, ensure_remote_tunnel_end};
 
 /// Label of a Node. With `true`, pod traffic between it and other nodes uses the VXLAN tunnel.
 const TUNNEL_LABEL: &str = "skiff.dev/tunnel";
@@ -43,18 +43,21 @@ pub(super) struct Peer {
 
 impl Peer {
     /// Reads a Node. `None` while it lacks a podCIDR or an InternalIP.
-    pub(super) fn of(node: &Node) -> Option<Self> {
+    pub(super) fn from_node(node: &Node) -> Option<Self> {
         let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(TUNNEL_LABEL));
         let needs_tunnel = label.is_some_and(|value| value == "true");
-        Some(Self { pod_cidr: pod_cidrs(node)?, ips: internal_ips(node)?, needs_tunnel })
+        let pod_cidr = pod_cidrs(node)?;
+        let ips = internal_ips(node)?;
+        Some(Self { pod_cidr, ips, needs_tunnel })
     }
 }
 
 /// The node's podCIDR of each family.
 pub fn pod_cidrs(node: &Node) -> Option<Cidrs> {
     let spec = node.spec.as_ref()?;
-    let all = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
-    Cidrs::first_of(all.filter_map(|cidr| cidr.parse().ok()))
+    // The field `podCIDR` contains the primary range, and `podCIDRs` lists all ranges.
+    let cidr_texts = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
+    Cidrs::first_of(cidr_texts.filter_map(|text| text.parse().ok()))
 }
 
 /// The node's first InternalIP of each family.
@@ -79,34 +82,56 @@ pub(super) enum NextHop {
 pub(super) fn plan_next_hops(
     family: Family,
     peers: &BTreeSet<Peer>,
-    own: Ips,
-    local: &[InterfaceAddress],
+    node_ips: Ips,
+    local_addresses: &[InterfaceAddress],
 ) -> BTreeMap<IpNet, NextHop> {
-    let is_local = |ip| local.iter().any(|address| address.net.addr() == ip);
-    let always = peers.iter().any(|peer| peer.needs_tunnel && peer.ips.primary() == own.primary());
-    let direct = |peer: &Peer| {
-        if always || peer.needs_tunnel {
-            return None;
+    // `peers` includes this node, which may itself have the label that requests the tunnel.
+    let this_node_needs_tunnel =
+        peers.iter().any(|peer| peer.needs_tunnel && peer.ips.primary() == node_ips.primary());
+    let allows_direct_routes = !this_node_needs_tunnel && node_ips.get(family).is_some();
+
+    let mut next_hops = BTreeMap::new();
+    for peer in peers {
+        // The pods of this node need no next hop, because each has a route to its veth pair.
+        let is_this_node =
+            local_addresses.iter().any(|address| address.net.addr() == peer.ips.primary());
+        if is_this_node {
+            continue;
         }
-        let address = own.get(family).and(peer.ips.get(family))?;
-        let near = local.iter().filter(|at| at.net.contains(&address));
-        Some(NextHop::Direct { link: near.max_by_key(|at| at.net.prefix_len())?.link, address })
-    };
-    let tunnel = |peer: &Peer| {
-        Some(NextHop::Tunnel(TunnelEnd::new(peer.ips.get(own.family())?, peer.pod_cidr)))
-    };
-    peers
-        .iter()
-        .filter(|peer| !is_local(peer.ips.primary()))
-        .filter_map(|peer| {
-            Some((peer.pod_cidr.get(family)?, direct(peer).or_else(|| tunnel(peer))?))
-        })
-        .collect()
+        let Some(pod_cidr) = peer.pod_cidr.get(family) else { continue };
+
+        // Prefer a direct route. Otherwise use the tunnel, which runs in the primary IP family.
+        if allows_direct_routes
+            && !peer.needs_tunnel
+            && let Some(next_hop) = direct_next_hop(family, peer, local_addresses)
+        {
+            next_hops.insert(pod_cidr, next_hop);
+        } else if let Some(peer_ip) = peer.ips.get(node_ips.family()) {
+            let tunnel_end = TunnelEnd::new(peer_ip, peer.pod_cidr);
+            next_hops.insert(pod_cidr, NextHop::Tunnel(tunnel_end));
+        }
+    }
+    next_hops
+}
+
+/// Returns the next hop of a direct route to `peer`. Returns `None` if the peer has no address of
+/// this IP family in one of this node's subnets.
+fn direct_next_hop(
+    family: Family,
+    peer: &Peer,
+    local_addresses: &[InterfaceAddress],
+) -> Option<NextHop> {
+    let peer_ip = peer.ips.get(family)?;
+
+    // If several subnets contain the peer's address, use the interface of the smallest subnet.
+    let shared_subnets = local_addresses.iter().filter(|address| address.net.contains(&peer_ip));
+    let smallest_subnet = shared_subnets.max_by_key(|address| address.net.prefix_len())?;
+    Some(NextHop::Direct { link: smallest_subnet.link, address: peer_ip })
 }
 
 /// A change to the routing table.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum RouteStep {
     Ensure(IpNet, NextHop),
     Delete(RouteMessage),
 }
@@ -117,55 +142,80 @@ pub(super) enum Step {
 pub(super) fn plan_routes(
     desired: &BTreeMap<IpNet, NextHop>,
     observed: &[RouteMessage],
-    laid: &BTreeMap<IpNet, NextHop>,
+    applied_next_hops: &BTreeMap<IpNet, NextHop>,
     cluster_cidr: IpNet,
-) -> Vec<Step> {
-    let is_as_desired = |net: &IpNet, next_hop: &NextHop| {
-        observed.iter().filter(|route| destination(route) == Some(*net)).any(|route| match next_hop
-        {
-            NextHop::Direct { link, address } => {
-                output_interface(route) == Some(*link) && gateway(route) == Some(*address)
-            }
-            NextHop::Tunnel(end) => {
-                gateway(route) == Some(end.gateway(*net)) && laid.get(net) == Some(next_hop)
-            }
-        })
-    };
-    let stale = observed.iter().filter(|route| {
-        destination(route).is_some_and(|net| {
-            (net.prefix_len() < net.max_prefix_len() || gateway(route).is_some())
-                && net != cluster_cidr.trunc()
-                && !desired.contains_key(&net)
-        })
-    });
-    let mut steps: Vec<_> = stale.map(|route| Step::Delete(route.clone())).collect();
-    // A changed next hop is replaced in place, so that there is always a route.
-    steps.extend(
-        desired
-            .iter()
-            .filter(|(net, next_hop)| !is_as_desired(net, next_hop))
-            .map(|(net, next_hop)| Step::Ensure(*net, *next_hop)),
-    );
+) -> Vec<RouteStep> {
+    let mut steps = Vec::new();
+
+    // Delete the routes that are no longer desired, for example because their node has left.
+    for route in observed {
+        let Some(net) = destination(route) else { continue };
+        let is_single_address = net.prefix_len() == net.max_prefix_len();
+        let leads_to_local_pod = is_single_address && gateway(route).is_none();
+        let is_catch_all = net == cluster_cidr.trunc();
+        if !leads_to_local_pod && !is_catch_all && !desired.contains_key(&net) {
+            steps.push(RouteStep::Delete(route.clone()));
+        }
+    }
+
+    // Add the missing routes. A route with the wrong next hop is replaced in a single step, so
+    // that the network is never without a route.
+    for (&net, &next_hop) in desired {
+        let is_up_to_date =
+            observed.iter().any(|route| is_desired_route(route, net, next_hop, applied_next_hops));
+        if !is_up_to_date {
+            steps.push(RouteStep::Ensure(net, next_hop));
+        }
+    }
     steps
 }
 
+/// Returns whether the existing `route` leads to the network `net` through `next_hop`.
+fn is_desired_route(
+    route: &RouteMessage,
+    net: IpNet,
+    next_hop: NextHop,
+    applied_next_hops: &BTreeMap<IpNet, NextHop>,
+) -> bool {
+    if destination(route) != Some(net) {
+        return false;
+    }
+    match next_hop {
+        NextHop::Direct { link, address } => {
+            output_interface(route) == Some(link) && gateway(route) == Some(address)
+        }
+        // A route through the tunnel does not show the other node's address. So the route counts
+        // as correct only if this process has set the same next hop.
+        NextHop::Tunnel(end) => {
+            gateway(route) == Some(end.next_hop_address(net))
+                && applied_next_hops.get(&net) == Some(&next_hop)
+        }
+    }
+}
+
 /// Applies one step. Steps through the tunnel need it to be up.
-pub(super) async fn apply_step(
+pub(super) async fn apply_route_step(
     handle: &Handle,
-    step: Step,
+    step: RouteStep,
     tunnel: Option<&Link>,
 ) -> Result<(), NetworkError> {
     match step {
-        Step::Delete(route) => delete_route(handle, route).await,
-        Step::Ensure(net, NextHop::Direct { link, address }) => {
-            ensure_route(handle, route_to(net, Some(address)).output_interface(link).build()).await
+        RouteStep::Delete(route) => delete_route(handle, route).await,
+        RouteStep::Ensure(net, NextHop::Direct { link, address }) => {
+            let route = route_to(net, Some(address)).output_interface(link);
+            ensure_route(handle, route.build()).await
         }
-        Step::Ensure(net, NextHop::Tunnel(end)) => {
+        RouteStep::Ensure(net, NextHop::Tunnel(end)) => {
             let Some(tunnel) = tunnel else {
-                return Err(NetworkError::Vanished { name: TUNNEL.to_owned() });
+                return Err(NetworkError::Vanished { name: TUNNEL_INTERFACE.to_owned() });
             };
-            ensure_remote_end(handle, tunnel, end, net).await?;
-            let route = route_to(net, Some(end.gateway(net))).output_interface(tunnel.index);
+
+            // Tell the tunnel which node is behind the next hop.
+            ensure_remote_tunnel_end(handle, tunnel, end, net).await?;
+
+            // `onlink` makes the kernel accept a next hop that is outside the interface's subnets.
+            let next_hop_address = end.next_hop_address(net);
+            let route = route_to(net, Some(next_hop_address)).output_interface(tunnel.index);
             ensure_route(handle, route.onlink().build()).await
         }
     }
@@ -175,59 +225,63 @@ pub(super) async fn apply_step(
 mod tests {
     use super::*;
 
-    fn net(text: &str) -> IpNet {
+    fn parse_cidr(text: &str) -> IpNet {
         text.parse().unwrap()
     }
 
-    fn peers(list: &[(&str, [u8; 4])]) -> BTreeSet<Peer> {
+    fn peers_without_label(list: &[(&str, [u8; 4])]) -> BTreeSet<Peer> {
         list.iter()
             .map(|(cidr, ip)| Peer {
-                pod_cidr: net(cidr).into(),
+                pod_cidr: parse_cidr(cidr).into(),
                 ips: IpAddr::from(*ip).into(),
                 needs_tunnel: false,
             })
             .collect()
     }
 
-    fn route(cidr: &str, next_hop: [u8; 4], link: u32) -> RouteMessage {
-        route_to(net(cidr), Some(next_hop.into())).output_interface(link).build()
+    fn route_via(cidr: &str, next_hop: [u8; 4], link: u32) -> RouteMessage {
+        route_to(parse_cidr(cidr), Some(next_hop.into())).output_interface(link).build()
     }
 
-    fn tunnel(node: [u8; 4]) -> NextHop {
-        NextHop::Tunnel(TunnelEnd::new(node.into(), net("10.244.3.0/24").into()))
+    fn tunnel_to(node_ip: [u8; 4]) -> NextHop {
+        NextHop::Tunnel(TunnelEnd::new(node_ip.into(), parse_cidr("10.244.3.0/24").into()))
     }
 
     #[test]
     fn a_family_that_either_node_lacks_takes_the_tunnel() {
-        let local =
-            ["192.0.2.1/24", "fd00::1/64"].map(|at| InterfaceAddress { link: 2, net: net(at) });
+        let local = ["192.0.2.1/24", "fd00::1/64"]
+            .map(|cidr| InterfaceAddress { link: 2, net: parse_cidr(cidr) });
         let direct = NextHop::Direct { link: 2, address: "fd00::3".parse().unwrap() };
         let cases = [
             ("192.0.2.1,fd00::1", "192.0.2.3,fd00::3", direct),
-            ("192.0.2.1,fd00::1", "192.0.2.3", tunnel([192, 0, 2, 3])),
-            ("192.0.2.1", "192.0.2.3,fd00::3", tunnel([192, 0, 2, 3])),
+            ("192.0.2.1,fd00::1", "192.0.2.3", tunnel_to([192, 0, 2, 3])),
+            ("192.0.2.1", "192.0.2.3,fd00::3", tunnel_to([192, 0, 2, 3])),
         ];
-        for (own, other, expected) in cases {
+        for (node_ips, peer_ips, expected) in cases {
             let pod_cidr = "10.244.3.0/24,fd01::/64".parse().unwrap();
             let peers = BTreeSet::from([Peer {
                 pod_cidr,
-                ips: other.parse().unwrap(),
+                ips: peer_ips.parse().unwrap(),
                 needs_tunnel: false,
             }]);
-            let planned = plan_next_hops(Family::V6, &peers, own.parse().unwrap(), &local);
-            assert_eq!(planned, BTreeMap::from([(net("fd01::/64"), expected)]), "{own} {other}");
+            let planned = plan_next_hops(Family::V6, &peers, node_ips.parse().unwrap(), &local);
+            assert_eq!(
+                planned,
+                BTreeMap::from([(parse_cidr("fd01::/64"), expected)]),
+                "{node_ips} {peer_ips}"
+            );
         }
     }
 
     #[test]
     fn nodes_on_the_same_network_are_routed_directly() {
         let local = [
-            InterfaceAddress { link: 2, net: net("192.168.56.10/24") },
-            InterfaceAddress { link: 3, net: net("192.168.0.1/16") },
+            InterfaceAddress { link: 2, net: parse_cidr("192.168.56.10/24") },
+            InterfaceAddress { link: 3, net: parse_cidr("192.168.0.1/16") },
         ];
         let next_hops = plan_next_hops(
             Family::V4,
-            &peers(&[
+            &peers_without_label(&[
                 ("10.244.0.0/24", [192, 168, 56, 10]),
                 ("10.244.1.0/24", [192, 168, 56, 11]),
                 ("10.244.2.0/24", [192, 168, 7, 7]),
@@ -240,9 +294,9 @@ mod tests {
         assert_eq!(
             next_hops,
             BTreeMap::from([
-                (net("10.244.1.0/24"), direct(2, [192, 168, 56, 11])),
-                (net("10.244.2.0/24"), direct(3, [192, 168, 7, 7])),
-                (net("10.244.3.0/24"), tunnel([172, 16, 0, 9])),
+                (parse_cidr("10.244.1.0/24"), direct(2, [192, 168, 56, 11])),
+                (parse_cidr("10.244.2.0/24"), direct(3, [192, 168, 7, 7])),
+                (parse_cidr("10.244.3.0/24"), tunnel_to([172, 16, 0, 9])),
             ]),
             "our own pods need no next hop"
         );
@@ -250,7 +304,7 @@ mod tests {
 
     #[test]
     fn a_label_on_either_node_selects_the_tunnel() {
-        let local = [InterfaceAddress { link: 2, net: net("192.0.2.1/24") }];
+        let local = [InterfaceAddress { link: 2, net: parse_cidr("192.0.2.1/24") }];
         for (labelled, expected) in [(1, true), (2, false), (3, true)] {
             let peers = [1, 2, 3].map(|host| {
                 let address = format!("192.0.2.{host}");
@@ -259,39 +313,51 @@ mod tests {
                     "spec": {"podCIDR": format!("10.244.{host}.0/24")},
                     "status": {"addresses": [{"type": "InternalIP", "address": address}]},
                 });
-                Peer::of(&serde_json::from_value(node).unwrap()).unwrap()
+                Peer::from_node(&serde_json::from_value(node).unwrap()).unwrap()
             });
             let planned = plan_next_hops(Family::V4, &peers.into(), peers[0].ips, &local);
-            let tunnels = planned[&net("10.244.3.0/24")] == tunnel([192, 0, 2, 3]);
-            assert_eq!(tunnels, expected, "node {labelled}");
+            let uses_tunnel = planned[&parse_cidr("10.244.3.0/24")] == tunnel_to([192, 0, 2, 3]);
+            assert_eq!(uses_tunnel, expected, "node {labelled}");
         }
     }
 
     #[test]
     fn only_changed_routes_are_planned() {
-        let cluster = net("10.244.0.0/16");
+        let cluster = parse_cidr("10.244.0.0/16");
         let direct = |ip: [u8; 4]| NextHop::Direct { link: 2, address: ip.into() };
         let desired = BTreeMap::from([
-            (net("10.244.1.0/24"), direct([192, 168, 56, 11])),
-            (net("10.244.2.0/24"), direct([192, 168, 56, 12])),
+            (parse_cidr("10.244.1.0/24"), direct([192, 168, 56, 11])),
+            (parse_cidr("10.244.2.0/24"), direct([192, 168, 56, 12])),
         ]);
-        let pod = route_to(net("10.244.0.7/32"), None).output_interface(9).build();
-        let catch_all = route("10.244.0.0/16", [0, 0, 0, 0], 0);
-        let first = route("10.244.1.0/24", [192, 168, 56, 11], 2);
-        let gone = route("10.244.9.0/24", [192, 168, 56, 19], 2);
-        let observed = [pod, catch_all, first.clone(), gone.clone()];
-        let second = Step::Ensure(net("10.244.2.0/24"), direct([192, 168, 56, 12]));
-        let nothing = BTreeMap::new();
-        let planned = plan_routes(&desired, &observed, &nothing, cluster);
-        assert_eq!(planned, [Step::Delete(gone), second]);
+        let pod = route_to(parse_cidr("10.244.0.7/32"), None).output_interface(9).build();
+        let catch_all = route_via("10.244.0.0/16", [0, 0, 0, 0], 0);
+        let first = route_via("10.244.1.0/24", [192, 168, 56, 11], 2);
+        let obsolete = route_via("10.244.9.0/24", [192, 168, 56, 19], 2);
+        let observed = [pod, catch_all, first.clone(), obsolete.clone()];
+        let second = RouteStep::Ensure(parse_cidr("10.244.2.0/24"), direct([192, 168, 56, 12]));
+        let none_applied = BTreeMap::new();
+        let planned = plan_routes(&desired, &observed, &none_applied, cluster);
+        assert_eq!(planned, [RouteStep::Delete(obsolete), second]);
 
-        let moved = BTreeMap::from([(net("10.244.1.0/24"), direct([192, 168, 56, 77]))]);
-        let planned = plan_routes(&moved, &[first], &nothing, cluster);
-        assert_eq!(planned, [Step::Ensure(net("10.244.1.0/24"), direct([192, 168, 56, 77]))]);
+        let moved = BTreeMap::from([(parse_cidr("10.244.1.0/24"), direct([192, 168, 56, 77]))]);
+        let planned = plan_routes(&moved, &[first], &none_applied, cluster);
+        assert_eq!(
+            planned,
+            [RouteStep::Ensure(parse_cidr("10.244.1.0/24"), direct([192, 168, 56, 77]))]
+        );
 
-        let far = BTreeMap::from([(net("10.244.3.0/24"), tunnel([9, 9, 9, 9]))]);
-        let laid = [route("10.244.3.0/24", [10, 244, 3, 0], 5)];
-        assert_eq!(plan_routes(&far, &laid, &far, cluster), [], "laid by us and still there");
-        assert_eq!(plan_routes(&far, &laid, &nothing, cluster).len(), 1, "after a restart");
+        let through_tunnel =
+            BTreeMap::from([(parse_cidr("10.244.3.0/24"), tunnel_to([9, 9, 9, 9]))]);
+        let tunnel_routes = [route_via("10.244.3.0/24", [10, 244, 3, 0], 5)];
+        assert_eq!(
+            plan_routes(&through_tunnel, &tunnel_routes, &through_tunnel, cluster),
+            [],
+            "laid by us and still there"
+        );
+        assert_eq!(
+            plan_routes(&through_tunnel, &tunnel_routes, &none_applied, cluster).len(),
+            1,
+            "after a restart"
+        );
     }
 }

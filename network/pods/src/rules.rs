@@ -61,28 +61,60 @@ use skiff_hostnet::setting::Setting;
 use skiff_ip::Family;
 
 use super::TABLE;
-use super::host_ports::{self, Forwards};
+use super::host_ports::{self, HostPortsByPod};
 use super::probe::{PROBE_PORT, probe_address};
-use super::tunnel::{TUNNEL, TUNNEL_ID, TUNNEL_PORT};
+use super::tunnel::{TUNNEL_ID, TUNNEL_INTERFACE, TUNNEL_PORT};
 
 /// Parameters of the table's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Desired {
+pub(super) struct DesiredTable {
     /// The node's InternalIP of the primary family.
     pub(super) node_ip: IpAddr,
     pub(super) pod_cidr: IpNet,
     pub(super) cluster_cidr: IpNet,
-    pub(super) nodes: BTreeSet<IpAddr>,
-    pub(super) local: LocalSets,
-    pub(super) saved: Vec<Setting>,
-    pub(super) forwards: Forwards,
+    pub(super) direct_node_ips: BTreeSet<IpAddr>,
+    pub(super) local_sets: LocalSets,
+    pub(super) original_settings: Vec<Setting>,
+    pub(super) forwards: HostPortsByPod,
 }
 
 /// Commands that replace the table by the desired one. They run in one transaction, so
 /// no packet meets a partial table.
-pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
+pub(super) fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     let family = Family::of(desired.pod_cidr);
     let table = Table::of(family, TABLE);
+
+    // Start with an empty table.
+    let mut commands = table.renew();
+    commands.extend(plan_masquerading(table, desired));
+    commands.push(table.add_chain("saved", None));
+
+    // Probes and VXLAN packets travel between nodes only in the primary IP family.
+    if Family::of(desired.node_ip) == family {
+        commands.extend(plan_probe_chain(table, desired));
+        commands.extend(plan_tunnel_protection(desired));
+    }
+    commands.extend(plan_mss_clamp(table));
+
+    // Store the original kernel settings as comments, so that a teardown can restore them.
+    for setting in &desired.original_settings {
+        let comment_rule = Rule::note(setting.to_string());
+        commands.push(table.rule("add", "saved", &comment_rule));
+    }
+
+    // Fill the sets of addresses, and add the rules for host ports.
+    commands.extend(plan_node_set_elements(table, &desired.direct_node_ips));
+    commands.extend(LocalSets::plan_add(table, family));
+    commands.extend(desired.local_sets.plan_fill(table));
+    commands.extend(host_ports::plan_host_port_chains(family, &desired.forwards));
+    commands
+}
+
+/// Returns the commands that add the empty set `nodes`, and the chain that masquerades connections.
+fn plan_masquerading(table: Table<'_>, desired: &DesiredTable) -> [Value; 4] {
+    let family = Family::of(desired.pod_cidr);
+
+    // Masquerade connections from this node's pods to addresses outside the cluster.
     let to_outside = vec![
         comes_from(desired.pod_cidr),
         matches(ip(family, "daddr"), "!=", prefix(desired.cluster_cidr)),
@@ -90,117 +122,143 @@ pub(super) fn plan_table(desired: &Desired) -> Vec<Value> {
         matches(meta("oifname"), "!=", "skiff*"),
         masquerade(),
     ];
+
+    // Masquerade connections that enter the tunnel without a pod's source address, so that the
+    // replies also use the tunnel.
     let into_tunnel = vec![
-        matches(meta("oifname"), "==", TUNNEL),
+        matches(meta("oifname"), "==", TUNNEL_INTERFACE),
         matches(ip(family, "saddr"), "!=", prefix(desired.cluster_cidr)),
         masquerade(),
     ];
-    let mut commands = table.renew();
-    commands.extend([
+
+    let hook = Hook { kind: "nat", hook: "postrouting", priority: 100 };
+    [
         table.command("add", "set", json!({"name": "nodes", "type": family.nft_address()})),
-        table.add_chain(
-            "postrouting",
-            Some(Hook { kind: "nat", hook: "postrouting", priority: 100 }),
-        ),
+        table.add_chain("postrouting", Some(hook)),
         table.rule("add", "postrouting", &to_outside.into()),
         table.rule("add", "postrouting", &into_tunnel.into()),
-        table.add_chain("saved", None),
-    ]);
-    if Family::of(desired.node_ip) == family {
-        let probe = vec![
-            matches(ip(family, "daddr"), "==", probe_address(desired.pod_cidr).to_string()),
-            matches(header("udp", "dport"), "==", PROBE_PORT),
-            dnat((desired.node_ip, PROBE_PORT).into()),
-        ];
-        let hook = Hook { kind: "nat", hook: "prerouting", priority: -100 };
-        commands.push(table.add_chain("probe", Some(hook)));
-        commands.push(table.rule("add", "probe", &probe.into()));
-        commands.extend(plan_tunnel_guard(desired));
-    }
-    commands.extend(plan_mss_clamp(table));
-    let notes = desired.saved.iter().map(|setting| Rule::note(setting.to_string()));
-    commands.extend(notes.map(|note| table.rule("add", "saved", &note)));
-    commands.extend(plan_node_elements(table, &desired.nodes));
-    commands.extend(LocalSets::plan_add(table, family));
-    commands.extend(desired.local.plan_fill(table));
-    commands.extend(host_ports::plan_chains(family, &desired.forwards));
-    commands
+    ]
+}
+
+/// Returns the commands that add the chain `probe`. Other nodes send their probes to the last
+/// address of this node's podCIDR, and the chain redirects the probes to the agent.
+fn plan_probe_chain(table: Table<'_>, desired: &DesiredTable) -> [Value; 2] {
+    let family = Family::of(desired.pod_cidr);
+    let redirect = vec![
+        matches(ip(family, "daddr"), "==", probe_address(desired.pod_cidr).to_string()),
+        matches(header("udp", "dport"), "==", PROBE_PORT),
+        dnat((desired.node_ip, PROBE_PORT).into()),
+    ];
+    let hook = Hook { kind: "nat", hook: "prerouting", priority: -100 };
+    [table.add_chain("probe", Some(hook)), table.rule("add", "probe", &redirect.into())]
 }
 
 fn plan_mss_clamp(table: Table<'_>) -> [Value; 2] {
-    let size = json!({"tcp option": {"name": "maxseg", "field": "size"}});
+    let mss_option = json!({"tcp option": {"name": "maxseg", "field": "size"}});
     let clamp = vec![
-        matches(meta("oifname"), "==", TUNNEL),
+        matches(meta("oifname"), "==", TUNNEL_INTERFACE),
         matches(header("tcp", "flags"), "in", "syn"),
-        json!({"mangle": {"key": size, "value": {"rt": {"key": "mtu"}}}}),
+        json!({"mangle": {"key": mss_option, "value": {"rt": {"key": "mtu"}}}}),
     ];
     let hook = Hook { kind: "filter", hook: "forward", priority: -150 };
     [table.add_chain("clamp-mss", Some(hook)), table.rule("add", "clamp-mss", &clamp.into())]
 }
 
-fn plan_tunnel_guard(desired: &Desired) -> Vec<Value> {
+fn plan_tunnel_protection(desired: &DesiredTable) -> Vec<Value> {
     let family = Family::of(desired.node_ip);
     let table = Table::of(family, TABLE);
-    let guard = |chain, hook, tests: &[Value]| {
-        let port = matches(header("udp", "dport"), "==", TUNNEL_PORT);
-        let id = json!({"payload": {"base": "th", "offset": 96, "len": 24}});
-        let rule = [&[port, matches(id, "==", TUNNEL_ID)], tests, &[verdict("drop")]].concat();
-        let hook = Hook { kind: "filter", hook, priority: 0 };
-        [table.add_chain(chain, Some(hook)), table.rule("add", chain, &rule.into())]
-    };
-    let not_to = |address: Value| matches(ip(family, "daddr"), "!=", address);
-    let from_pod = matches(meta("iifname"), "==", "skiff*");
-    // wg-quick gives this name to the interface of `skiff.conf`.
-    let no_vpn = matches(meta("iifname"), "!=", "skiff");
-    [
-        guard(
-            "tunnel-guard",
-            "prerouting",
-            &[from_pod, no_vpn, not_to(prefix(desired.cluster_cidr))],
-        ),
-        guard("tunnel-input", "input", &[not_to(json!(desired.node_ip))]),
-    ]
-    .concat()
-}
+    let mut commands = Vec::new();
 
-/// Commands that replace the elements of the set `nodes`.
-pub(super) fn plan_nodes(family: Family, nodes: &BTreeSet<IpAddr>) -> Vec<Value> {
-    let table = Table::of(family, TABLE);
-    let mut commands = vec![table.named("flush", "set", "nodes")];
-    commands.extend(plan_node_elements(table, nodes));
+    // Drop the VXLAN packets that a pod sends to an address outside the pod network. An interface
+    // named exactly `skiff` is not a pod's: wg-quick creates it for a VPN in `skiff.conf`.
+    let from_pod_to_outside = [
+        matches(meta("iifname"), "==", "skiff*"),
+        matches(meta("iifname"), "!=", "skiff"),
+        matches(ip(family, "daddr"), "!=", prefix(desired.cluster_cidr)),
+    ];
+    commands.extend(plan_vxlan_drop_chain(
+        table,
+        "tunnel-guard",
+        "prerouting",
+        from_pod_to_outside,
+    ));
+
+    // Drop the VXLAN packets for every address of the host except the node's InternalIP.
+    let to_other_address = [matches(ip(family, "daddr"), "!=", json!(desired.node_ip))];
+    commands.extend(plan_vxlan_drop_chain(table, "tunnel-input", "input", to_other_address));
     commands
 }
 
-fn plan_node_elements(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
-    let elements: Vec<_> = nodes.iter().map(|node| node.to_string().into()).collect();
-    (!elements.is_empty()).then(|| table.elements("add", "nodes", elements))
+/// Returns the commands that add a chain with one rule. The rule drops the packets of Skiff's
+/// VXLAN tunnel that match all `conditions`.
+fn plan_vxlan_drop_chain(
+    table: Table<'_>,
+    chain: &str,
+    hook: &'static str,
+    conditions: impl IntoIterator<Item = Value>,
+) -> [Value; 2] {
+    // The VXLAN network identifier has 24 bits, and begins 96 bits after the start of the UDP
+    // header (`th` means transport header).
+    let vxlan_id = json!({"payload": {"base": "th", "offset": 96, "len": 24}});
+    let mut statements = vec![
+        matches(header("udp", "dport"), "==", TUNNEL_PORT),
+        matches(vxlan_id, "==", TUNNEL_ID),
+    ];
+    statements.extend(conditions);
+    statements.push(verdict("drop"));
+
+    let hook = Hook { kind: "filter", hook, priority: 0 };
+    [table.add_chain(chain, Some(hook)), table.rule("add", chain, &statements.into())]
+}
+
+/// Commands that replace the elements of the set `nodes`.
+pub(super) fn plan_node_set_update(family: Family, nodes: &BTreeSet<IpAddr>) -> Vec<Value> {
+    let table = Table::of(family, TABLE);
+    let mut commands = vec![table.named("flush", "set", "nodes")];
+    commands.extend(plan_node_set_elements(table, nodes));
+    commands
+}
+
+fn plan_node_set_elements(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
+    if nodes.is_empty() {
+        return None;
+    }
+    let elements = nodes.iter().map(|node_ip| Value::from(node_ip.to_string())).collect();
+    Some(table.elements("add", "nodes", elements))
 }
 
 /// The settings stored in the chain `saved` of our table's listing.
-pub(super) fn saved_settings(table: &Value) -> Vec<Setting> {
-    objects(table)
-        .filter_map(|object| object.get("rule"))
-        .filter(|rule| rule["chain"] == "saved")
-        .filter_map(|rule| Setting::parse(rule["comment"].as_str()?))
-        .collect()
+pub(super) fn saved_settings_in_listing(listing: &Value) -> Vec<Setting> {
+    let mut settings = Vec::new();
+    for object in objects(listing) {
+        if let Some(rule) = object.get("rule")
+            && rule["chain"] == "saved"
+            && let Some(comment) = rule["comment"].as_str()
+            && let Some(setting) = Setting::parse(comment)
+        {
+            settings.push(setting);
+        }
+    }
+    settings
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn listing(objects: Value) -> Value {
+    fn nft_listing_of(objects: Value) -> Value {
         json!({"nftables": objects})
     }
 
     #[test]
     fn saved_settings_are_read_back() {
-        let table = listing(json!([
+        let table = nft_listing_of(json!([
             {"rule": {"chain": "saved", "comment": "net.ipv4.ip_forward=0"}},
             {"rule": {"chain": "saved", "comment": "kernel.panic=1"}},
             {"rule": {"chain": "postrouting", "comment": "net.ipv4.tcp_syncookies=0"}},
         ]));
-        let saved: Vec<_> = saved_settings(&table).iter().map(Setting::to_string).collect();
+        let saved: Vec<_> =
+            saved_settings_in_listing(&table).iter().map(Setting::to_string).collect();
         assert_eq!(saved, ["net.ipv4.ip_forward=0"]);
     }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use rtnetlink::Handle;
+use serde_json::Value;
 use skiff_client::chain;
 use skiff_hostnet::local_sets::LocalSets;
 use skiff_hostnet::route::{destination, output_interface};
@@ -21,155 +22,245 @@ use tracing::{info, warn};
 use super::TABLE;
 use super::address::AddressPool;
 use super::cluster_route::ensure_cluster_route;
-use super::host_ports::{Forward, Forwards, judge_flows, observed_forwards, plan_forwards};
-use super::netlink::{all_routes, links, our_routes};
-use super::rules::{Desired, plan_table, saved_settings};
+use super::host_ports::{
+    HostPortForward, HostPortsByPod, host_ports_in_listing, plan_host_port_update,
+    valid_udp_destinations,
+};
+use super::netlink::{list_all_routes, list_links, list_pod_network_routes};
+use super::rules::{DesiredTable, plan_table, saved_settings_in_listing};
 use super::veth::{VethPair, addresses_in_alias};
 use super::{Config, HostPort, NetworkError, sysctl};
 
 /// The pod network of one IP family.
 #[derive(Debug)]
-pub(super) struct Stack {
+pub(super) struct IpFamilyStack {
     pub(super) family: Family,
     pub(super) pod_cidr: IpNet,
     pub(super) cluster_cidr: IpNet,
     /// Whether the host had connections with other machines in `cluster_cidr` at the start.
-    has_peers: bool,
+    has_conflicting_peers: bool,
     /// Held only to look up or change an entry, never across an await.
     pub(super) pool: Mutex<AddressPool>,
     /// Content of our nftables table. Locked during a change, so that changes are
     /// serialized.
-    pub(super) table: tokio::sync::Mutex<Desired>,
+    pub(super) table: tokio::sync::Mutex<DesiredTable>,
 }
 
-impl Stack {
+impl IpFamilyStack {
     /// Loads the rules, and adopts the addresses of attached pods.
     pub(super) async fn open(
-        node: &Handle,
+        handle: &Handle,
         config: &Config,
         pod_cidr: IpNet,
         cluster_cidr: IpNet,
     ) -> Result<Self, NetworkError> {
         let family = Family::of(pod_cidr);
-        let adopted = observe_pods(node, family).await?;
+
+        // Find the pods that were attached before the agent restarted.
+        let adopted = observe_pod_addresses(handle, family).await?;
         info!(%pod_cidr, adopted = adopted.len(), "pod addresses read");
-        let used = survey::used().await.map_err(|source| NetworkError::Socket { source })?;
-        let has_peers = used.iter().any(|used| {
-            matches!(used, Used::Peer(ip) if cluster_cidr.contains(ip) && !pod_cidr.contains(ip))
+
+        // Add the catch-all route, unless the host talks to other machines in the cluster CIDR.
+        let used_ranges = survey::used().await.map_err(|source| NetworkError::Socket { source })?;
+        let has_conflicting_peers = used_ranges.iter().any(|used| match used {
+            Used::Peer(ip) => cluster_cidr.contains(ip) && !pod_cidr.contains(ip),
+            Used::Network(..) => false,
         });
-        ensure_cluster_route(node, cluster_cidr, has_peers).await?;
-        let local = LocalSets::of(&all_routes(node, family).await?);
-        let table = ensure_rules(config, pod_cidr, cluster_cidr, &adopted, local).await?.into();
-        let pool = Mutex::new(AddressPool::new(pod_cidr, adopted));
-        Ok(Self { family, pod_cidr, cluster_cidr, has_peers, pool, table })
+        ensure_cluster_route(handle, cluster_cidr, has_conflicting_peers).await?;
+
+        // Load the nftables table, and turn on packet forwarding.
+        let routes = list_all_routes(handle, family).await?;
+        let local_sets = LocalSets::of(&routes);
+        let table =
+            ensure_table_and_settings(config, pod_cidr, cluster_cidr, &adopted, local_sets).await?;
+
+        Ok(Self {
+            family,
+            pod_cidr,
+            cluster_cidr,
+            has_conflicting_peers,
+            pool: Mutex::new(AddressPool::new(pod_cidr, adopted)),
+            table: tokio::sync::Mutex::new(table),
+        })
     }
 
     /// Reconciles the catch-all route. Returns whether it was missing.
-    pub(super) async fn ensure_catch_all(&self, node: &Handle) -> Result<bool, NetworkError> {
-        ensure_cluster_route(node, self.cluster_cidr, self.has_peers).await
+    pub(super) async fn ensure_catch_all_route(
+        &self,
+        handle: &Handle,
+    ) -> Result<bool, NetworkError> {
+        ensure_cluster_route(handle, self.cluster_cidr, self.has_conflicting_peers).await
     }
 
     /// Loads the machine's addresses, at which host ports answer, if they have changed.
-    pub(super) async fn ensure_local(&self, local: LocalSets) -> Result<(), NetworkError> {
+    pub(super) async fn ensure_local_address_sets(
+        &self,
+        local_sets: LocalSets,
+    ) -> Result<(), NetworkError> {
         let mut table = self.table.lock().await;
-        if table.local != local {
-            nft::apply(local.plan_refill(nft::Table::of(self.family, TABLE), self.family)).await?;
-            table.local = local;
-            // A datagram that came before the change has left an entry without a translation.
-            forget_flows(self.family, &table.forwards, table.forwards.values().flatten()).await;
+        if table.local_sets == local_sets {
+            return Ok(());
         }
+
+        let commands = local_sets.plan_refill(nft::Table::of(self.family, TABLE), self.family);
+        nft::apply(commands).await?;
+        table.local_sets = local_sets;
+
+        // A UDP datagram that reached a new address before this update has left a conntrack entry
+        // without DNAT. That entry would keep the flow from reaching the pod.
+        delete_stale_udp_flows(self.family, &table.forwards, table.forwards.values().flatten())
+            .await;
         Ok(())
     }
 
     /// Replaces the host ports of one pod.
-    pub(super) async fn forward(&self, key: &str, ports: &[HostPort]) -> Result<(), NetworkError> {
+    pub(super) async fn set_host_ports(
+        &self,
+        key: &str,
+        ports: &[HostPort],
+    ) -> Result<(), NetworkError> {
         let family = self.family;
-        let Some(pod) = self.pool.lock().held(key) else { return Ok(()) };
-        let mut wanted: Vec<_> = ports
-            .iter()
-            .filter(|port| port.address.is_none_or(|ip| Family::of(ip) == family))
-            .map(|port| Forward { key: key.to_owned(), port: port.clone(), pod })
-            .collect();
-        wanted.sort();
+        let Some(pod_ip) = self.pool.lock().address_of(key) else { return Ok(()) };
+
+        // Select the host ports that apply to this IP family.
+        let mut desired = Vec::new();
+        for port in ports {
+            if port.address.is_none_or(|ip| Family::of(ip) == family) {
+                desired.push(HostPortForward { key: key.to_owned(), port: port.clone(), pod_ip });
+            }
+        }
+        desired.sort();
+
         let mut table = self.table.lock().await;
-        if table.forwards.get(key).map_or(&[][..], Vec::as_slice) == wanted {
+        let observed = table.forwards.get(key).map(Vec::as_slice).unwrap_or_default();
+        if observed == desired.as_slice() {
             return Ok(());
         }
-        let mut changed = table.clone();
-        let before = match wanted.is_empty() {
-            true => changed.forwards.remove(key),
-            false => changed.forwards.insert(key.to_owned(), wanted.clone()),
+
+        // Change a copy, so that `table` still matches the kernel's table if nftables fails.
+        let mut new_table = table.clone();
+        let previous = if desired.is_empty() {
+            new_table.forwards.remove(key)
+        } else {
+            new_table.forwards.insert(key.to_owned(), desired.clone())
         };
-        if let Err(err) = nft::apply(plan_forwards(family, &changed.forwards)).await {
-            // Another program may have removed the table.
+        if let Err(err) = nft::apply(plan_host_port_update(family, &new_table.forwards)).await {
+            // Other software may have removed the table, so try to load the whole table.
             warn!(error = chain(&err), "cannot change host ports alone, loading the whole table");
-            nft::apply(plan_table(&changed)).await?;
+            nft::apply(plan_table(&new_table)).await?;
         }
-        *table = changed;
-        let ports = before.iter().flatten().chain(&wanted);
-        forget_flows(family, &table.forwards, ports).await;
+        *table = new_table;
+
+        // Existing UDP flows would keep their old destination, so delete their conntrack entries.
+        let changed_ports = previous.iter().flatten().chain(&desired);
+        delete_stale_udp_flows(family, &table.forwards, changed_ports).await;
         Ok(())
     }
 }
 
 /// Loads our rules and returns their content. Keeps the host ports of attached pods
 /// from an earlier run.
-async fn ensure_rules(
+async fn ensure_table_and_settings(
     config: &Config,
     pod_cidr: IpNet,
     cluster_cidr: IpNet,
     adopted: &BTreeMap<String, IpAddr>,
-    local: LocalSets,
-) -> Result<Desired, NetworkError> {
+    local_sets: LocalSets,
+) -> Result<DesiredTable, NetworkError> {
     let family = Family::of(pod_cidr);
-    let settings = sysctl::desired(family);
-    // Read before the stored note, which may be older.
-    let earlier = nft::observe(&["list", "table", family.nft(), TABLE]).await?;
-    let former = former_file(family, &config.data_dir);
-    let saved = match earlier.as_ref().map(saved_settings).or_else(|| noted_former(&former)) {
-        Some(saved) => saved,
-        None => settings.iter().map(|one| Setting::observe(&one.name)).collect::<Result<_, _>>()?,
+    let desired_settings = sysctl::desired_settings(family);
+    let old_listing = nft::observe(&["list", "table", family.nft(), TABLE]).await?;
+
+    // Record the original kernel settings, so that a teardown can restore them. If no earlier run
+    // of the agent has recorded them, the current values are still the original values.
+    let settings_file = original_settings_file(family, &config.data_dir);
+    let original_settings = match read_original_settings(old_listing.as_ref(), &settings_file) {
+        Some(settings) => settings,
+        None => observe_current_values(&desired_settings)?,
     };
-    note_former(&former, &saved).map_err(|source| NetworkError::Note { path: former, source })?;
-    let before = earlier.as_ref().map(observed_forwards).unwrap_or_default();
-    let mut forwards = before.clone();
+    note_former(&settings_file, &original_settings)
+        .map_err(|source| NetworkError::Note { path: settings_file, source })?;
+
+    // Keep the host ports of the pods that are still attached.
+    let old_forwards = old_listing.as_ref().map(host_ports_in_listing).unwrap_or_default();
+    let mut forwards = old_forwards.clone();
     forwards.retain(|key, _| adopted.contains_key(key));
-    forwards.values_mut().for_each(|list| list.sort());
-    let nodes = config.node_ips.get(family).into_iter().collect();
-    let node_ip = config.node_ips.primary();
-    let desired = Desired { node_ip, pod_cidr, cluster_cidr, nodes, local, saved, forwards };
-    nft::apply(plan_table(&desired)).await?;
-    forget_flows(family, &desired.forwards, before.values().flatten()).await;
-    for setting in settings {
+    for pod_forwards in forwards.values_mut() {
+        pod_forwards.sort();
+    }
+
+    // Load the table. The addresses of the other nodes are added when the Nodes are known.
+    let table = DesiredTable {
+        node_ip: config.node_ips.primary(),
+        pod_cidr,
+        cluster_cidr,
+        direct_node_ips: config.node_ips.get(family).into_iter().collect(),
+        local_sets,
+        original_settings,
+        forwards,
+    };
+    nft::apply(plan_table(&table)).await?;
+    delete_stale_udp_flows(family, &table.forwards, old_forwards.values().flatten()).await;
+
+    // Turn on packet forwarding.
+    for setting in desired_settings {
         setting.apply()?;
     }
-    Ok(desired)
+    Ok(table)
+}
+
+/// Returns the original kernel settings that an earlier run of the agent has recorded, if any.
+/// The listing of the nftables table takes precedence, because the file may be older.
+fn read_original_settings(listing: Option<&Value>, settings_file: &Path) -> Option<Vec<Setting>> {
+    match listing {
+        Some(listing) => Some(saved_settings_in_listing(listing)),
+        None => noted_former(settings_file),
+    }
+}
+
+/// Reads the value that each of these kernel settings has now.
+fn observe_current_values(settings: &[Setting]) -> Result<Vec<Setting>, NetworkError> {
+    let mut observed = Vec::new();
+    for setting in settings {
+        observed.push(Setting::observe(&setting.name)?);
+    }
+    Ok(observed)
 }
 
 /// Deletes conntrack entries of UDP flows to changed host ports. Best effort: a
 /// remaining entry costs its client a time-out.
-async fn forget_flows(
+async fn delete_stale_udp_flows(
     family: Family,
-    forwards: &Forwards,
-    changed: impl Iterator<Item = &Forward>,
+    forwards: &HostPortsByPod,
+    changed: impl Iterator<Item = &HostPortForward>,
 ) {
-    if let Err(err) = flows::forget(family, judge_flows(forwards, changed)).await {
+    let valid_destinations = valid_udp_destinations(forwards, changed);
+    if let Err(err) = flows::forget(family, valid_destinations).await {
         warn!(error = chain(&err), "UDP clients of a host port may stay with a pod that is gone");
     }
 }
 
 /// Removes our table and restores kernel settings.
-pub(super) async fn remove_rules(family: Family, data_dir: &Path) -> Result<(), NetworkError> {
-    let table = nft::observe(&["list", "table", family.nft(), TABLE]).await?;
-    let former = former_file(family, data_dir);
-    let saved = table.as_ref().map(saved_settings).or_else(|| noted_former(&former));
-    sysctl::restore(&saved.unwrap_or_default())?;
-    if table.is_some() {
-        nft::apply(vec![nft::Table::of(family, TABLE).itself("delete")]).await?;
+pub(super) async fn remove_table_and_restore_settings(
+    family: Family,
+    data_dir: &Path,
+) -> Result<(), NetworkError> {
+    let listing = nft::observe(&["list", "table", family.nft(), TABLE]).await?;
+
+    // Restore the settings first, while the table and the file still record the original values.
+    let settings_file = original_settings_file(family, data_dir);
+    let original_settings =
+        read_original_settings(listing.as_ref(), &settings_file).unwrap_or_default();
+    sysctl::restore_settings(&original_settings)?;
+
+    if listing.is_some() {
+        let delete_table = nft::Table::of(family, TABLE).itself("delete");
+        nft::apply(vec![delete_table]).await?;
     }
-    match std::fs::remove_file(&former) {
+
+    match std::fs::remove_file(&settings_file) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(NetworkError::Note { path: former, source })
+            Err(NetworkError::Note { path: settings_file, source })
         }
         _ => Ok(()),
     }
@@ -177,28 +268,34 @@ pub(super) async fn remove_rules(family: Family, data_dir: &Path) -> Result<(), 
 
 /// File with earlier values of kernel settings. The table has them as well, but other
 /// programs can remove it.
-fn former_file(family: Family, data_dir: &Path) -> PathBuf {
-    data_dir
-        .join("network")
-        .join(family.pick("agent-former-settings", "agent-former-settings-ipv6"))
+fn original_settings_file(family: Family, data_dir: &Path) -> PathBuf {
+    let file_name = family.pick("agent-former-settings", "agent-former-settings-ipv6");
+    data_dir.join("network").join(file_name)
 }
 
 /// Attached pods with their addresses. Interfaces of early versions have no alias;
 /// there the route has the address.
-async fn observe_pods(
-    node: &Handle,
+async fn observe_pod_addresses(
+    handle: &Handle,
     family: Family,
 ) -> Result<BTreeMap<String, IpAddr>, NetworkError> {
-    let routes = our_routes(node, family).await?;
-    let routed = |link: u32| {
-        let route = routes.iter().find(|route| output_interface(route) == Some(link))?;
-        Some(destination(route)?.addr())
-    };
-    let links = links(node).await?;
-    let pods = links.iter().filter_map(|link| {
-        let key = VethPair::key_in_name(&link.name)?;
-        let ip = routed(link.index).or_else(|| addresses_in_alias(&link.alias)?.get(family))?;
-        Some((key.to_owned(), ip))
-    });
-    Ok(pods.collect())
+    let routes = list_pod_network_routes(handle, family).await?;
+    let links = list_links(handle).await?;
+
+    let mut pod_addresses = BTreeMap::new();
+    for link in &links {
+        let Some(key) = VethPair::key_in_interface_name(&link.name) else { continue };
+
+        // Both the route to the pod and the interface's alias contain the pod's address. Either
+        // can be missing: other software may remove the route, and old versions set no alias.
+        let route = routes.iter().find(|route| output_interface(route) == Some(link.index));
+        if let Some(pod_net) = route.and_then(destination) {
+            pod_addresses.insert(key.to_owned(), pod_net.addr());
+        } else if let Some(pod_ips) = addresses_in_alias(&link.alias)
+            && let Some(pod_ip) = pod_ips.get(family)
+        {
+            pod_addresses.insert(key.to_owned(), pod_ip);
+        }
+    }
+    Ok(pod_addresses)
 }

@@ -9,58 +9,75 @@ use skiff_hostnet::setting::{Setting, SettingError};
 use skiff_ip::Family;
 
 /// The setting that allows forwarding, which pods need.
-pub(super) fn forwarding(family: Family) -> Setting {
-    Setting::new(family.pick("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"), "1")
+pub(super) fn forwarding_setting(family: Family) -> Setting {
+    let name = family.pick("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding");
+    Setting::new(name, "1")
 }
 
 /// The settings that turn forwarding on, in order.
-pub(super) fn desired(family: Family) -> Vec<Setting> {
+pub(super) fn desired_settings(family: Family) -> Vec<Setting> {
     let mut settings = Vec::new();
-    if family == Family::V6 {
-        // Without IPv6 the last setting fails and names the cause.
-        for entry in std::fs::read_dir("/proc/sys/net/ipv6/conf").into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let holds = |key, value| {
-                let setting = of_interface(&name, key, value);
-                Setting::observe(&setting.name).is_ok_and(|observed| observed == setting)
-            };
-            let is_virtual = name.starts_with("skiff") || name.starts_with("veth");
-            if !is_virtual && holds("accept_ra", "1") && holds("forwarding", "0") {
-                settings.push(of_interface(&name, "accept_ra", "2"));
+
+    // If the kernel has no IPv6, this directory is missing. The error is ignored here, because
+    // applying the forwarding setting then fails with an error that shows the cause.
+    if family == Family::V6
+        && let Ok(entries) = std::fs::read_dir("/proc/sys/net/ipv6/conf")
+    {
+        for entry in entries.flatten() {
+            let interface = entry.file_name().to_string_lossy().into_owned();
+            if would_lose_router_advertisements(&interface) {
+                settings.push(ipv6_interface_setting(&interface, "accept_ra", "2"));
             }
         }
     }
-    settings.push(forwarding(family));
+
+    settings.push(forwarding_setting(family));
     settings
 }
 
+/// Returns whether turning on IPv6 forwarding would make this interface of the host ignore router
+/// advertisements. The interfaces of Skiff and of containers do not count.
+fn would_lose_router_advertisements(interface: &str) -> bool {
+    let has_value = |key: &str, value: &str| {
+        let expected = ipv6_interface_setting(interface, key, value);
+        Setting::observe(&expected.name).is_ok_and(|observed| observed == expected)
+    };
+    let is_virtual = interface.starts_with("skiff") || interface.starts_with("veth");
+    !is_virtual && has_value("accept_ra", "1") && has_value("forwarding", "0")
+}
+
 /// Restores earlier values, in reverse order.
-pub(super) fn restore(saved: &[Setting]) -> Result<(), SettingError> {
-    saved.iter().rev().try_for_each(apply_if_present)
+pub(super) fn restore_settings(original_settings: &[Setting]) -> Result<(), SettingError> {
+    for setting in original_settings.iter().rev() {
+        apply_setting_if_present(setting)?;
+    }
+    Ok(())
 }
 
 /// Turns IPv6 on for one of our interfaces. It gets no link-local address, and takes no
 /// routes from the other end.
 pub(super) fn enable_ipv6(interface: &str) -> Result<(), SettingError> {
-    let settings = [("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0")];
-    settings
-        .iter()
-        .try_for_each(|(key, value)| of_interface(interface, key, value).apply().map(drop))
+    for (key, value) in [("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0")] {
+        ipv6_interface_setting(interface, key, value).apply()?;
+    }
+    Ok(())
 }
 
 /// Turns IPv6 off for one of our interfaces. Otherwise the kernel would advertise a
 /// link-local address to the pod and answer its multicast.
 pub(super) fn disable_ipv6(interface: &str) -> Result<(), SettingError> {
-    apply_if_present(&of_interface(interface, "disable_ipv6", "1"))
+    apply_setting_if_present(&ipv6_interface_setting(interface, "disable_ipv6", "1"))
 }
 
 /// An IPv6 setting of an interface, or of `all`.
-pub(super) fn of_interface(interface: &str, key: &str, value: &str) -> Setting {
-    Setting::new(&format!("net.ipv6.conf.{}.{key}", interface.replace('.', "/")), value)
+pub(super) fn ipv6_interface_setting(interface: &str, key: &str, value: &str) -> Setting {
+    // Dots separate the parts of a setting's name, so a dot in the interface name becomes a slash.
+    let interface = interface.replace('.', "/");
+    Setting::new(&format!("net.ipv6.conf.{interface}.{key}"), value)
 }
 
 /// A setting is missing if its interface is gone, or the kernel has no IPv6.
-fn apply_if_present(setting: &Setting) -> Result<(), SettingError> {
+fn apply_setting_if_present(setting: &Setting) -> Result<(), SettingError> {
     match setting.apply() {
         Err(err) if err.source.kind() != ErrorKind::NotFound => Err(err),
         _ => Ok(()),

@@ -18,6 +18,7 @@
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
 use ipnet::IpNet;
@@ -28,17 +29,25 @@ use sha2::{Digest, Sha256};
 use skiff_ip::{Family, Ips};
 
 use super::netlink::{
-    Link, connect_in, delete_link, ensure_address, ensure_neighbour, ensure_route, failed, is_gone,
-    link_named, route_to,
+    Link, connect_netlink_in_namespace, delete_link, ensure_address, ensure_neighbour,
+    ensure_route, find_link, is_no_such_interface, route_to, to_network_error,
 };
 use super::{NetworkError, sysctl};
 
 /// The default gateway of all pods.
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
+const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
+
+/// The IPv6 address of the default gateway in every pod.
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// The pod side's name, as in every Kubernetes pod.
 const POD_INTERFACE: &str = "eth0";
+
+/// The index of the loopback interface `lo`, which is the same in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
+
+/// The number of hexadecimal digits in the key that identifies a pod's veth pair.
+const KEY_LENGTH: usize = 10;
 
 /// Names and MAC addresses of a pod's veth pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,30 +63,40 @@ pub(super) struct VethPair {
 
 impl VethPair {
     /// The veth pair of the pod with this UID.
-    pub(super) fn of(pod_uid: &str) -> Self {
+    pub(super) fn for_pod(pod_uid: &str) -> Self {
         let digest = Sha256::digest(pod_uid.as_bytes());
-        Self::with_key([digest[0], digest[1], digest[2], digest[3], digest[4]])
+        Self::from_key_bytes([digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
-    fn with_key(bytes: [u8; 5]) -> Self {
+    fn from_key_bytes(bytes: [u8; 5]) -> Self {
         let key: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        // 0a and 0e mark locally administered unicast addresses, one for each side.
+        let name = format!("skiff{key}");
+
+        // The two MAC addresses differ only in the first byte. Both 0x0a and 0x0e mean that the
+        // address is a locally administered unicast address.
         let [a, b, c, d, e] = bytes;
-        let mac = |first| [first, a, b, c, d, e];
-        Self { name: format!("skiff{key}"), key, node_mac: mac(0x0a), pod_mac: mac(0x0e) }
+        let node_mac = [0x0a, a, b, c, d, e];
+        let pod_mac = [0x0e, a, b, c, d, e];
+        Self { key, name, node_mac, pod_mac }
     }
 
-    fn of_key(key: &str) -> Option<Self> {
-        let number = u64::from_str_radix(key, 16).ok().filter(|_| key.len() == 10)?;
+    fn from_key(key: &str) -> Option<Self> {
+        if key.len() != KEY_LENGTH {
+            return None;
+        }
+        let number = u64::from_str_radix(key, 16).ok()?;
+
+        // The key fills only the last five of the number's eight bytes.
         let [_, _, _, bytes @ ..] = number.to_be_bytes();
-        Some(Self::with_key(bytes))
+        Some(Self::from_key_bytes(bytes))
     }
 
     /// The key in an interface's name, if it belongs to a pod's veth pair.
-    pub(super) fn key_in_name(name: &str) -> Option<&str> {
+    pub(super) fn key_in_interface_name(name: &str) -> Option<&str> {
         let key = name.strip_prefix("skiff")?;
-        let is_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-        (key.len() == 10 && key.bytes().all(is_hex)).then_some(key)
+        let is_lower_case_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+        let is_key = key.len() == KEY_LENGTH && key.bytes().all(is_lower_case_hex);
+        is_key.then_some(key)
     }
 }
 
@@ -91,75 +110,93 @@ pub(super) struct PodNamespace {
 impl PodNamespace {
     /// Opens the namespace of a sandbox's process.
     pub(super) fn open(pid: u32) -> Result<(Self, File), NetworkError> {
-        let gone = |source| NetworkError::Sandbox { pid, source };
-        let file = File::open(format!("/proc/{pid}/ns/net")).map_err(gone)?;
-        Ok((Self { pid, inode: file.metadata().map_err(gone)?.ino() }, file))
+        let sandbox_error = |source| NetworkError::Sandbox { pid, source };
+        let file = File::open(format!("/proc/{pid}/ns/net")).map_err(sandbox_error)?;
+        let inode = file.metadata().map_err(sandbox_error)?.ino();
+        Ok((Self { pid, inode }, file))
     }
 
     /// Opens it again, unless the sandbox has ended; process ids are reused.
     pub(super) fn reopen(self) -> Option<File> {
-        let (now, file) = Self::open(self.pid).ok()?;
-        (now.inode == self.inode).then_some(file)
+        let (current, file) = Self::open(self.pid).ok()?;
+
+        // The kernel reuses process IDs, so the ID may now belong to a different process.
+        if current.inode != self.inode {
+            return None;
+        }
+        Some(file)
     }
 }
 
 /// The pod's addresses in the alias of the node's side.
 pub(super) fn addresses_in_alias(alias: &str) -> Option<Ips> {
-    alias.strip_prefix("skiff pod ")?.split(' ').nth(1)?.parse().ok()
+    let uid_and_addresses = alias.strip_prefix("skiff pod ")?;
+    let addresses = uid_and_addresses.split(' ').nth(1)?;
+    addresses.parse().ok()
 }
 
 /// Restores the node's side after another program set it down or removed its route. A
 /// missing pair is fine.
 pub(super) async fn repair_veth_pair(
-    node: &Handle,
+    node_handle: &Handle,
     key: &str,
-    end: &Link,
-    ips: Ips,
+    node_end: &Link,
+    pod_ips: Ips,
 ) -> Result<(), NetworkError> {
-    let Some(pair) = VethPair::of_key(key) else { return Ok(()) };
-    let up = LinkMessageBuilder::<LinkUnspec>::new().index(end.index).up().build();
-    match node.link().set(up).execute().await {
-        Err(err) if is_gone(&err) => return Ok(()),
-        other => other.map_err(failed(&format!("bring {} up", pair.name)))?,
+    let Some(pair) = VethPair::from_key(key) else { return Ok(()) };
+
+    let bring_up = LinkMessageBuilder::<LinkUnspec>::new().index(node_end.index).up().build();
+    match node_handle.link().set(bring_up).execute().await {
+        Err(err) if is_no_such_interface(&err) => return Ok(()),
+        result => result.map_err(to_network_error(&format!("bring {} up", pair.name)))?,
     }
-    lead_to_pod(node, &pair, end, ips).await
+
+    ensure_routes_to_pod(node_handle, &pair, node_end, pod_ips).await
 }
 
 /// Connects a sandbox's `namespace` and gives the pod its addresses. Safe to
 /// repeat; a pair to an earlier sandbox is replaced.
 pub(super) async fn ensure_veth_pair(
-    node: &Handle,
+    node_handle: &Handle,
     pair: &VethPair,
     pod_uid: &str,
     namespace: File,
-    ips: Ips,
+    pod_ips: Ips,
     mtu: u32,
 ) -> Result<(), NetworkError> {
-    // IPv6 may be off: by the machine's default, or in a sandbox whose network Docker set up.
-    let ipv6 = ips.get(Family::V6).map(|_| sysctl::of_interface("all", "disable_ipv6", "0"));
-    let copy = namespace.try_clone().map_err(|source| NetworkError::Socket { source })?;
-    let pod = connect_in(copy, ipv6).await?;
+    // Open a netlink connection inside the pod. If the pod has an IPv6 address, also turn IPv6 on
+    // there. It may be off by the machine's default, or because Docker set up the sandbox.
+    let mut enable_ipv6 = None;
+    if pod_ips.get(Family::V6).is_some() {
+        enable_ipv6 = Some(sysctl::ipv6_interface_setting("all", "disable_ipv6", "0"));
+    }
+    let namespace_copy = namespace.try_clone().map_err(|source| NetworkError::Socket { source })?;
+    let pod_handle = connect_netlink_in_namespace(namespace_copy, enable_ipv6).await?;
 
-    let mut node_end = link_named(node, &pair.name).await?;
-    let mut pod_end = link_named(&pod, POD_INTERFACE).await?;
-    if !is_plugged(pair, node_end.as_ref(), pod_end.as_ref()) {
-        if let Some(stale) = &node_end {
-            delete_link(node, stale).await?;
+    // Create the veth pair, unless it already connects the node to this sandbox.
+    let mut node_end = find_link(node_handle, &pair.name).await?;
+    let mut pod_end = find_link(&pod_handle, POD_INTERFACE).await?;
+    if !are_ends_connected(pair, node_end.as_ref(), pod_end.as_ref()) {
+        if let Some(stale_end) = &node_end {
+            delete_link(node_handle, stale_end).await?;
         }
-        create_pair(node, pair, &namespace, mtu).await?;
-        node_end = link_named(node, &pair.name).await?;
-        pod_end = link_named(&pod, POD_INTERFACE).await?;
+        create_veth_pair(node_handle, pair, &namespace, mtu).await?;
+        node_end = find_link(node_handle, &pair.name).await?;
+        pod_end = find_link(&pod_handle, POD_INTERFACE).await?;
     }
     let (Some(node_end), Some(pod_end)) = (node_end, pod_end) else {
         return Err(NetworkError::Vanished { name: pair.name.clone() });
     };
-    configure_node_end(node, pair, pod_uid, &node_end, ips).await?;
-    configure_pod_end(&pod, pair, &pod_end, ips).await
+
+    // Bring both ends up, and add the addresses and routes.
+    configure_node_end(node_handle, pair, pod_uid, &node_end, pod_ips).await?;
+    configure_pod_end(&pod_handle, pair, &pod_end, pod_ips).await
 }
 
 /// Whether both ends exist and are peers.
-fn is_plugged(pair: &VethPair, node_end: Option<&Link>, pod_end: Option<&Link>) -> bool {
-    let (Some(node_end), Some(pod_end)) = (node_end, pod_end) else { return false };
+fn are_ends_connected(pair: &VethPair, node_end: Option<&Link>, pod_end: Option<&Link>) -> bool {
+    let Some(node_end) = node_end else { return false };
+    let Some(pod_end) = pod_end else { return false };
     node_end.peer == Some(pod_end.index)
         && pod_end.peer == Some(node_end.index)
         && pod_end.mac == pair.pod_mac
@@ -167,84 +204,101 @@ fn is_plugged(pair: &VethPair, node_end: Option<&Link>, pod_end: Option<&Link>) 
 
 /// Creates the pair with its pod side already inside the sandbox:
 /// `ip link add NAME type veth peer name eth0 netns FD`.
-async fn create_pair(
-    node: &Handle,
+async fn create_veth_pair(
+    node_handle: &Handle,
     pair: &VethPair,
     namespace: &File,
     mtu: u32,
 ) -> Result<(), NetworkError> {
-    use std::os::fd::AsRawFd;
-    // Not up yet: that would fail before both ends exist.
-    let peer = LinkMessageBuilder::<LinkUnspec>::new()
+    // The interfaces are brought up later, because that fails until both ends exist.
+    let pod_end = LinkMessageBuilder::<LinkUnspec>::new()
         .name(POD_INTERFACE)
         .address(pair.pod_mac.to_vec())
         .mtu(mtu)
         .setns_by_fd(namespace.as_raw_fd())
         .build();
-    let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
+    let both_ends = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(pair.name.as_str())
         .address(pair.node_mac.to_vec())
         .mtu(mtu)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+        .set_info_data(InfoData::Veth(InfoVeth::Peer(pod_end)))
         .build();
-    let what = format!("create the veth pair {}", pair.name);
-    node.link().add(message).execute().await.map_err(failed(&what))
+
+    let action = format!("create the veth pair {}", pair.name);
+    node_handle.link().add(both_ends).execute().await.map_err(to_network_error(&action))
 }
 
 async fn configure_node_end(
-    node: &Handle,
+    node_handle: &Handle,
     pair: &VethPair,
     pod_uid: &str,
-    end: &Link,
-    ips: Ips,
+    node_end: &Link,
+    pod_ips: Ips,
 ) -> Result<(), NetworkError> {
-    match ips.get(Family::V6) {
-        Some(_) => sysctl::enable_ipv6(&pair.name)?,
-        None => sysctl::disable_ipv6(&pair.name)?,
+    if pod_ips.get(Family::V6).is_some() {
+        sysctl::enable_ipv6(&pair.name)?;
+    } else {
+        sysctl::disable_ipv6(&pair.name)?;
     }
-    let up = LinkMessageBuilder::<LinkUnspec>::new()
-        .index(end.index)
-        .alias(format!("skiff pod {pod_uid} {ips}"))
+
+    // Store the pod's addresses in the interface's alias, where a restarted agent can read them.
+    let bring_up = LinkMessageBuilder::<LinkUnspec>::new()
+        .index(node_end.index)
+        .alias(format!("skiff pod {pod_uid} {pod_ips}"))
         .up()
         .build();
-    let what = format!("bring {} up", pair.name);
-    node.link().set(up).execute().await.map_err(failed(&what))?;
-    lead_to_pod(node, pair, end, ips).await
+    let action = format!("bring {} up", pair.name);
+    node_handle.link().set(bring_up).execute().await.map_err(to_network_error(&action))?;
+
+    ensure_routes_to_pod(node_handle, pair, node_end, pod_ips).await
 }
 
 /// Adds the node's neighbour entry and route for a pod.
-async fn lead_to_pod(
-    node: &Handle,
+async fn ensure_routes_to_pod(
+    node_handle: &Handle,
     pair: &VethPair,
-    end: &Link,
-    ips: Ips,
+    node_end: &Link,
+    pod_ips: Ips,
 ) -> Result<(), NetworkError> {
-    for ip in ips.iter() {
-        ensure_neighbour(node, end.index, ip, &pair.pod_mac).await?;
-        let route = route_to(ip.into(), None).output_interface(end.index).scope(RouteScope::Link);
-        ensure_route(node, route.build()).await?;
+    for ip in pod_ips.iter() {
+        // Tell the node the pod's MAC address, so that the node need not ask for it.
+        ensure_neighbour(node_handle, node_end.index, ip, &pair.pod_mac).await?;
+
+        // `ip route` shows this route as `10.244.1.7 dev skiff0a1b2c3d4e scope link`.
+        let route =
+            route_to(ip.into(), None).output_interface(node_end.index).scope(RouteScope::Link);
+        ensure_route(node_handle, route.build()).await?;
     }
     Ok(())
 }
 
 async fn configure_pod_end(
-    pod: &Handle,
+    pod_handle: &Handle,
     pair: &VethPair,
-    end: &Link,
-    ips: Ips,
+    pod_end: &Link,
+    pod_ips: Ips,
 ) -> Result<(), NetworkError> {
-    // Index 1 is `lo` in every network namespace.
-    for index in [1, end.index] {
-        let up = LinkMessageBuilder::<LinkUnspec>::new().index(index).up().build();
-        pod.link().set(up).execute().await.map_err(failed("bring the pod's interfaces up"))?;
+    for index in [LOOPBACK_INDEX, pod_end.index] {
+        let bring_up = LinkMessageBuilder::<LinkUnspec>::new().index(index).up().build();
+        let request = pod_handle.link().set(bring_up);
+        request.execute().await.map_err(to_network_error("bring the pod's interfaces up"))?;
     }
-    for ip in ips.iter() {
+
+    for ip in pod_ips.iter() {
+        ensure_address(pod_handle, pod_end.index, ip).await?;
+
+        // No interface has the gateway's address. This neighbour entry makes the pod send the
+        // packets for the gateway to the node's end of the veth pair.
         let family = Family::of(ip);
-        let gateway: IpAddr = family.pick(GATEWAY.into(), GATEWAY_V6.into());
-        ensure_address(pod, end.index, ip).await?;
-        ensure_neighbour(pod, end.index, gateway, &pair.node_mac).await?;
-        let default = route_to(IpNet::new_assert(family.unspecified(), 0), Some(gateway));
-        ensure_route(pod, default.output_interface(end.index).onlink().build()).await?;
+        let gateway: IpAddr = family.pick(GATEWAY_V4.into(), GATEWAY_V6.into());
+        ensure_neighbour(pod_handle, pod_end.index, gateway, &pair.node_mac).await?;
+
+        // Send all packets to the gateway. `onlink` makes the kernel accept a gateway that is
+        // outside the pod's subnet.
+        let all_addresses = IpNet::new_assert(family.unspecified(), 0);
+        let default_route =
+            route_to(all_addresses, Some(gateway)).output_interface(pod_end.index).onlink();
+        ensure_route(pod_handle, default_route.build()).await?;
     }
     Ok(())
 }
@@ -255,13 +309,13 @@ mod tests {
 
     #[test]
     fn names_are_derived_from_the_uid() {
-        let pair = VethPair::of("0d5a7b2e-27a1-4f0c-b8a5-3c1f8a9f2c11");
+        let pair = VethPair::for_pod("0d5a7b2e-27a1-4f0c-b8a5-3c1f8a9f2c11");
         assert_eq!(pair.name.len(), 15, "the kernel's limit");
-        assert_eq!(VethPair::key_in_name(&pair.name), Some(pair.key.as_str()));
+        assert_eq!(VethPair::key_in_interface_name(&pair.name), Some(pair.key.as_str()));
         assert_ne!(pair.node_mac, pair.pod_mac);
-        assert_eq!(pair, VethPair::of("0d5a7b2e-27a1-4f0c-b8a5-3c1f8a9f2c11"));
-        assert_eq!(VethPair::of_key(&pair.key), Some(pair.clone()), "the key tells all of it");
-        assert_ne!(pair.name, VethPair::of("another").name);
+        assert_eq!(pair, VethPair::for_pod("0d5a7b2e-27a1-4f0c-b8a5-3c1f8a9f2c11"));
+        assert_eq!(VethPair::from_key(&pair.key), Some(pair.clone()), "the key tells all of it");
+        assert_ne!(pair.name, VethPair::for_pod("another").name);
     }
 
     #[test]
@@ -288,13 +342,13 @@ mod tests {
             ("eth0", None),
         ];
         for (name, key) in cases {
-            assert_eq!(VethPair::key_in_name(name), key, "{name}");
+            assert_eq!(VethPair::key_in_interface_name(name), key, "{name}");
         }
     }
 
     #[test]
     fn attached_means_that_both_ends_are_peers() {
-        let pair = VethPair::of("a");
+        let pair = VethPair::for_pod("a");
         let node = Link {
             index: 7,
             name: pair.name.clone(),
@@ -316,9 +370,12 @@ mod tests {
             tunnel_local: None,
         };
         let other = Link { peer: Some(9), ..pod.clone() };
-        assert!(is_plugged(&pair, Some(&node), Some(&pod)));
-        assert!(!is_plugged(&pair, Some(&node), Some(&other)), "plugged into another sandbox");
-        assert!(!is_plugged(&pair, None, Some(&pod)));
-        assert!(!is_plugged(&pair, Some(&node), None));
+        assert!(are_ends_connected(&pair, Some(&node), Some(&pod)));
+        assert!(
+            !are_ends_connected(&pair, Some(&node), Some(&other)),
+            "plugged into another sandbox"
+        );
+        assert!(!are_ends_connected(&pair, None, Some(&pod)));
+        assert!(!are_ends_connected(&pair, Some(&node), None));
     }
 }

@@ -12,9 +12,9 @@ use skiff_hostnet::nft::{self, NftError};
 use crate::explain::{Connection, Verdict};
 use crate::policy::{Direction, Protocol};
 use crate::rules::{cache, rule_counter};
-use crate::table::NAME;
+use crate::table::TABLE_NAME;
 use crate::view::View;
-use crate::{items, text};
+use crate::{items_or_empty, str_or_empty};
 
 /// Numbers of packets by the name of their counter. That of a cached flow is
 /// `flow CLIENT SERVER PROTOCOL PORT`.
@@ -27,17 +27,20 @@ pub async fn counters() -> Result<Counters, NftError> {
         let sum: &mut u64 = counters.entry(name).or_default();
         *sum = sum.saturating_add(packets);
     };
-    let table = nft::observe(&["--terse", "list", "table", "inet", NAME]).await?;
+    let table = nft::observe(&["--terse", "list", "table", "inet", TABLE_NAME]).await?;
     for rule in table.iter().flat_map(nft::objects).map(|object| &object["rule"]) {
-        let packets = items(&rule["expr"]).iter().find_map(packets);
+        let packets = items_or_empty(&rule["expr"]).iter().find_map(packet_count);
         if let Some((name, packets)) = rule["comment"].as_str().zip(packets) {
             add(name.to_owned(), packets);
         }
     }
-    for (name, _, protocol) in cache::sets() {
-        let set = nft::observe(&["list", "set", "inet", NAME, &name]).await?;
-        let flows = set.iter().flat_map(nft::objects).flat_map(|one| items(&one["set"]["elem"]));
-        for (name, packets) in flows.filter_map(|flow| read_flow(&flow["elem"], protocol)) {
+    for (name, _, protocol) in cache::flow_sets() {
+        let set = nft::observe(&["list", "set", "inet", TABLE_NAME, &name]).await?;
+        let flows = set
+            .iter()
+            .flat_map(nft::objects)
+            .flat_map(|object| items_or_empty(&object["set"]["elem"]));
+        for (name, packets) in flows.filter_map(|flow| read_flow_counter(&flow["elem"], protocol)) {
             add(name, packets);
         }
     }
@@ -49,11 +52,15 @@ impl View {
     pub fn add_cached(&self, node: &str, counters: &mut Counters) {
         let pods: HashMap<_, _> =
             self.pods().flat_map(|pod| pod.addresses.iter().map(move |ip| (*ip, pod))).collect();
-        let flows = counters.iter().filter_map(|(name, packets)| Some((parse(name)?, *packets)));
+        let flows = counters
+            .iter()
+            .filter_map(|(name, packets)| Some((parse_flow_counter_name(name)?, *packets)));
         for ((client, server, protocol, port), packets) in flows.collect::<Vec<_>>() {
             let sides = [(Direction::Egress, client, server), (Direction::Ingress, server, client)];
-            for (direction, own, peer_address) in sides {
-                let Some(pod) = pods.get(&own).filter(|pod| &*pod.node == node) else { continue };
+            for (direction, pod_address, peer_address) in sides {
+                let Some(pod) = pods.get(&pod_address).filter(|pod| &*pod.node == node) else {
+                    continue;
+                };
                 let peer = pods.get(&peer_address).copied();
                 let connection = Connection { pod, direction, peer_address, peer, protocol, port };
                 if let Verdict::Allowed(policy, index) = self.decide(&connection) {
@@ -65,20 +72,27 @@ impl View {
     }
 }
 
-fn packets(object: &Value) -> Option<u64> {
+fn packet_count(object: &Value) -> Option<u64> {
     object["counter"]["packets"].as_u64()
 }
 
-fn read_flow(element: &Value, protocol: Protocol) -> Option<(String, u64)> {
-    let [.., client, server, port] = items(&element["val"]["concat"]) else { return None };
-    let name = format!("flow {} {} {} {port}", text(client), text(server), protocol.keyword());
+fn read_flow_counter(element: &Value, protocol: Protocol) -> Option<(String, u64)> {
+    let [.., client, server, port] = items_or_empty(&element["val"]["concat"]) else { return None };
+    let name = format!(
+        "flow {} {} {} {port}",
+        str_or_empty(client),
+        str_or_empty(server),
+        protocol.nft_keyword()
+    );
     // The rules have counted the packet that added the flow.
-    Some((name, packets(element)?.saturating_sub(1)))
+    Some((name, packet_count(element)?.saturating_sub(1)))
 }
 
-fn parse(name: &str) -> Option<(IpAddr, IpAddr, Protocol, u16)> {
+fn parse_flow_counter_name(name: &str) -> Option<(IpAddr, IpAddr, Protocol, u16)> {
     let mut words = name.strip_prefix("flow ")?.split(' ');
     let client = words.next()?.parse().ok()?;
     let server = words.next()?.parse().ok()?;
-    Some((client, server, Protocol::parse(words.next()?)?, words.next()?.parse().ok()?))
+    let protocol = Protocol::parse(words.next()?)?;
+    let port = words.next()?.parse().ok()?;
+    Some((client, server, protocol, port))
 }

@@ -38,7 +38,7 @@ pub enum Verdict {
 impl View {
     /// Decides on a connection as the kernel's rules do.
     pub fn decide(&self, connection: &Connection<'_>) -> Verdict {
-        self.decide_by(&self.selecting(connection.pod), connection)
+        self.decide_by(&self.policies_selecting(connection.pod), connection)
     }
 
     pub(crate) fn decide_by(
@@ -49,7 +49,7 @@ impl View {
         let mut isolating = Vec::new();
         for &(name, policy) in policies {
             let Some(rules) = policy.rules(connection.direction) else { continue };
-            match rules.iter().position(|rule| self.allows(rule, connection)) {
+            match rules.iter().position(|rule| self.rule_allows_connection(rule, connection)) {
                 Some(index) => return Verdict::Allowed(name.clone(), index),
                 None => isolating.push(name.clone()),
             }
@@ -57,15 +57,20 @@ impl View {
         if isolating.is_empty() { Verdict::NotIsolated } else { Verdict::Denied(isolating) }
     }
 
-    fn allows(&self, rule: &Rule, connection: &Connection<'_>) -> bool {
+    fn rule_allows_connection(&self, rule: &Rule, connection: &Connection<'_>) -> bool {
         let &Connection { pod, direction, peer_address, peer, protocol, port } = connection;
         let server = if direction == Direction::Ingress { Some(pod) } else { peer };
         let is_peer = |Peers { pods, blocks }: &Peers| {
             blocks.contains(peer_address)
-                || pods.as_ref().zip(peer).is_some_and(|(pods, peer)| self.is_member(pods, peer))
+                || pods
+                    .as_ref()
+                    .zip(peer)
+                    .is_some_and(|(pods, peer)| self.is_group_member(pods, peer))
         };
         let has_name = |name: &str| {
-            server.is_some_and(|pod| pod.ports(protocol, name).any(|number| number == port))
+            server.is_some_and(|pod| {
+                pod.port_numbers_for_name(protocol, name).any(|number| number == port)
+            })
         };
         rule.peers.as_ref().is_none_or(is_peer) && rule.opens(protocol, port, has_name)
     }

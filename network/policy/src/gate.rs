@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::pod::Pod;
-use crate::text;
+use crate::str_or_empty;
 
 /// Time-out of the list of policies. Without an answer the cached policies apply.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,17 +30,17 @@ pub struct GateError(pub(crate) String);
 #[derive(Clone)]
 pub struct Gate {
     pub(crate) client: Client,
-    pub(crate) requests_tx: mpsc::Sender<Request>,
+    pub(crate) requests_tx: mpsc::Sender<GateRequest>,
     pub(crate) failures_rx: watch::Receiver<Option<String>>,
 }
 
-pub(crate) enum Request {
-    Attach(Pod, Option<Waiter>),
+pub(crate) enum GateRequest {
+    Attach(Pod, Option<WaitingPod>),
     Detach(String),
 }
 
 /// A pod that waits for the policies up to a revision.
-pub(crate) struct Waiter {
+pub(crate) struct WaitingPod {
     pub(crate) revision: u64,
     pub(crate) loaded_tx: oneshot::Sender<Result<(), GateError>>,
 }
@@ -48,30 +48,34 @@ pub(crate) struct Waiter {
 impl Gate {
     /// Returns when the pod's interface may be created.
     pub async fn before_attach(&self, pod: &core::Pod) -> Result<(), GateError> {
-        let Some(pod) = read(pod) else { return Ok(()) };
-        let revision = match timeout(LIST_TIMEOUT, self.newest_policy(&pod.name.namespace)).await {
-            Ok(Ok(None)) => {
-                self.send(Request::Attach(pod, None)).await;
-                return Ok(());
-            }
-            Ok(Ok(Some(revision))) => revision,
-            Ok(Err(_)) | Err(_) => 0,
-        };
-        self.load(pod, revision).await
+        let Some(pod) = reduce_pod_without_status(pod) else { return Ok(()) };
+        let revision =
+            match timeout(LIST_TIMEOUT, self.fetch_newest_policy_revision(&pod.name.namespace))
+                .await
+            {
+                Ok(Ok(None)) => {
+                    self.send_request(GateRequest::Attach(pod, None)).await;
+                    return Ok(());
+                }
+                Ok(Ok(Some(revision))) => revision,
+                // The list failed or timed out. Revision 0 waits only for the cached policies.
+                Ok(Err(_)) | Err(_) => 0,
+            };
+        self.attach_and_wait_for_rules(pod, revision).await
     }
 
     /// Makes the pod a known peer on this node, ahead of its status in the API. Returns when
     /// the source check knows its addresses, so that its first packet passes.
     pub async fn attached(&self, pod: &core::Pod, addresses: &[IpAddr]) {
-        let Some(mut pod) = read(pod) else { return };
+        let Some(mut pod) = reduce_pod_without_status(pod) else { return };
         pod.addresses = addresses.into();
         // The main loop updates the source check also if it cannot load the policies.
-        let _ = self.load(pod, 0).await;
+        let _ = self.attach_and_wait_for_rules(pod, 0).await;
     }
 
     /// Forgets a pod whose interface is gone.
     pub async fn detached(&self, uid: &str) {
-        self.send(Request::Detach(uid.to_owned())).await;
+        self.send_request(GateRequest::Detach(uid.to_owned())).await;
     }
 
     /// The cause while the kernel refuses the rules, and `None` when it takes them again.
@@ -80,9 +84,9 @@ impl Gate {
     }
 
     /// Waits until the kernel has the pod, and the policies up to `revision`.
-    async fn load(&self, pod: Pod, revision: u64) -> Result<(), GateError> {
+    async fn attach_and_wait_for_rules(&self, pod: Pod, revision: u64) -> Result<(), GateError> {
         let (loaded_tx, loaded_rx) = oneshot::channel();
-        self.send(Request::Attach(pod, Some(Waiter { revision, loaded_tx }))).await;
+        self.send_request(GateRequest::Attach(pod, Some(WaitingPod { revision, loaded_tx }))).await;
         match timeout(LOAD_TIMEOUT, loaded_rx).await {
             Ok(Ok(loaded)) => loaded,
             Ok(Err(_)) => Err(GateError("the agent is stopping".into())),
@@ -90,13 +94,13 @@ impl Gate {
         }
     }
 
-    async fn send(&self, request: Request) {
+    async fn send_request(&self, request: GateRequest) {
         // The main loop ends only with the agent.
         let _ = self.requests_tx.send(request).await;
     }
 
     /// The highest revision among the policies of a namespace.
-    async fn newest_policy(&self, namespace: &str) -> kube::Result<Option<u64>> {
+    async fn fetch_newest_policy_revision(&self, namespace: &str) -> kube::Result<Option<u64>> {
         let path = format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies");
         let request = http::Request::get(path)
             .header("accept", "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1")
@@ -126,11 +130,11 @@ struct Metadata {
     resource_version: String,
 }
 
-fn read(pod: &core::Pod) -> Option<Pod> {
+fn reduce_pod_without_status(pod: &core::Pod) -> Option<Pod> {
     // The status may be that of an earlier sandbox.
     let object = serde_json::json!({"metadata": pod.metadata, "spec": pod.spec});
     let mut pod = Pod::read(&object)?;
     // The interface is named after this UID, whatever annotations say.
-    pod.uid = text(&object["metadata"]["uid"]).into();
+    pod.uid = str_or_empty(&object["metadata"]["uid"]).into();
     Some(pod)
 }

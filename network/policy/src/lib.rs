@@ -51,12 +51,12 @@ pub use view::{Kind, View};
 use serde_json::Value;
 
 /// The items of a JSON list; none for other values.
-fn items(list: &Value) -> &[Value] {
+fn items_or_empty(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// A JSON string; empty for other values.
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -65,6 +65,6 @@ fn port_number(value: &Value) -> Option<u16> {
 }
 
 /// The resource version of an object. Skiff's are numbers that grow with every write.
-fn revision(object: &Value) -> u64 {
-    text(&object["metadata"]["resourceVersion"]).parse().unwrap_or(0)
+fn object_revision(object: &Value) -> u64 {
+    str_or_empty(&object["metadata"]["resourceVersion"]).parse().unwrap_or(0)
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::text;
+use crate::str_or_empty;
 
 /// Namespace and name of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,7 +14,7 @@ pub struct Name {
 impl Name {
     /// The name in an object's metadata.
     pub fn of(object: &Value) -> Self {
-        let field = |name: &str| text(&object["metadata"][name]).into();
+        let field = |name: &str| str_or_empty(&object["metadata"][name]).into();
         Self { namespace: field("namespace"), name: field("name") }
     }
 }

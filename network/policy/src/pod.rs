@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use crate::name::Name;
 use crate::policy::Protocol;
 use crate::selector::Labels;
-use crate::{items, port_number, text};
+use crate::{items_or_empty, port_number, str_or_empty};
 
 /// The label of the gateway's pods in `kube-system`, and its value.
 const GATEWAY_LABEL: &str = "app.kubernetes.io/name";
-const GATEWAY: &str = "skiff-gateway";
+const GATEWAY_NAME: &str = "skiff-gateway";
 
 /// A pod in the pod network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Pod {
     pub(crate) uid: Box<str>,
     pub(crate) is_mirror: bool,
     pub(crate) labels: Labels,
-    ports: Box<[(Box<str>, Protocol, u16)]>,
+    named_ports: Box<[(Box<str>, Protocol, u16)]>,
 }
 
 impl Pod {
@@ -36,24 +36,29 @@ impl Pod {
         let metadata = &pod["metadata"];
         let spec = &pod["spec"];
         let status = &pod["status"];
-        if spec["hostNetwork"] == true || matches!(text(&status["phase"]), "Succeeded" | "Failed") {
+        if spec["hostNetwork"] == true
+            || matches!(str_or_empty(&status["phase"]), "Succeeded" | "Failed")
+        {
             return None;
         }
-        let containers = items(&spec["containers"]).iter().chain(items(&spec["initContainers"]));
-        let ports =
-            containers.flat_map(|container| items(&container["ports"])).filter_map(|port| {
+        let containers = items_or_empty(&spec["containers"])
+            .iter()
+            .chain(items_or_empty(&spec["initContainers"]));
+        let named_ports = containers
+            .flat_map(|container| items_or_empty(&container["ports"]))
+            .filter_map(|port| {
                 let name = port["name"].as_str()?.into();
                 Some((name, Protocol::of_port(port)?, port_number(&port["containerPort"])?))
             });
         let mirrored = metadata["annotations"]["kubernetes.io/config.mirror"].as_str();
         Some(Self {
             name: Name::of(pod),
-            node: text(&spec["nodeName"]).into(),
-            addresses: addresses(pod),
-            uid: mirrored.unwrap_or(text(&metadata["uid"])).into(),
+            node: str_or_empty(&spec["nodeName"]).into(),
+            addresses: read_pod_ips(pod),
+            uid: mirrored.unwrap_or(str_or_empty(&metadata["uid"])).into(),
             is_mirror: mirrored.is_some(),
             labels: Labels::read(&metadata["labels"]),
-            ports: ports.collect(),
+            named_ports: named_ports.collect(),
         })
     }
 
@@ -63,7 +68,7 @@ impl Pod {
         Self {
             name: Name { namespace: "kube-system".into(), name: "kube-dns".into() },
             labels: Labels::read(&json!({"k8s-app": "kube-dns"})),
-            ports: [("dns".into(), Protocol::Udp, 53), ("dns-tcp".into(), Protocol::Tcp, 53)]
+            named_ports: [("dns".into(), Protocol::Udp, 53), ("dns-tcp".into(), Protocol::Tcp, 53)]
                 .into(),
             ..Self::default()
         }
@@ -72,26 +77,34 @@ impl Pod {
     /// The gateway as selectors see it.
     pub(crate) fn gateway() -> Self {
         Self {
-            name: Name { namespace: "kube-system".into(), name: GATEWAY.into() },
-            labels: Labels::read(&json!({GATEWAY_LABEL: GATEWAY})),
+            name: Name { namespace: "kube-system".into(), name: GATEWAY_NAME.into() },
+            labels: Labels::read(&json!({GATEWAY_LABEL: GATEWAY_NAME})),
             ..Self::default()
         }
     }
 
     /// The numbers of its ports with this name.
-    pub(crate) fn ports(&self, protocol: Protocol, name: &str) -> impl Iterator<Item = u16> {
-        let named = self.ports.iter().filter(move |port| &*port.0 == name && port.1 == protocol);
-        named.map(|port| port.2)
+    pub(crate) fn port_numbers_for_name(
+        &self,
+        protocol: Protocol,
+        name: &str,
+    ) -> impl Iterator<Item = u16> {
+        self.named_ports
+            .iter()
+            .filter(move |(port_name, port_protocol, _)| {
+                &**port_name == name && *port_protocol == protocol
+            })
+            .map(|(_, _, number)| *number)
     }
 }
 
 pub(crate) fn is_gateway(pod: &Value) -> bool {
     pod["spec"]["hostNetwork"] == true
         && pod["metadata"]["namespace"] == "kube-system"
-        && pod["metadata"]["labels"][GATEWAY_LABEL] == GATEWAY
+        && pod["metadata"]["labels"][GATEWAY_LABEL] == GATEWAY_NAME
 }
 
-pub(crate) fn addresses(pod: &Value) -> Box<[IpAddr]> {
-    let entries = items(&pod["status"]["podIPs"]).iter();
-    entries.filter_map(|entry| text(&entry["ip"]).parse().ok()).collect()
+pub(crate) fn read_pod_ips(pod: &Value) -> Box<[IpAddr]> {
+    let entries = items_or_empty(&pod["status"]["podIPs"]).iter();
+    entries.filter_map(|entry| str_or_empty(&entry["ip"]).parse().ok()).collect()
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use crate::ranges::Ranges;
+use crate::ranges::AddressRanges;
 use crate::selector::{LabelMap, Selector};
-use crate::{items, port_number, text};
+use crate::{items_or_empty, port_number, str_or_empty};
 
 /// Direction of a connection, seen from the pod that a policy selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,14 +27,14 @@ impl Direction {
     pub fn is_among<'a>(self, mut types: impl ExactSizeIterator<Item = &'a str>) -> bool {
         match self {
             // The first release stored a policy that has no spec without types.
-            Self::Ingress => types.len() == 0 || types.any(|one| one == "Ingress"),
-            Self::Egress => types.any(|one| one == "Egress"),
+            Self::Ingress => types.len() == 0 || types.any(|policy_type| policy_type == "Ingress"),
+            Self::Egress => types.any(|policy_type| policy_type == "Egress"),
         }
     }
 
     /// The entries of a rule's `from` or `to`. A rule without any admits all peers.
     pub fn peers(self, rule: &Value) -> &[Value] {
-        items(&rule[if self == Self::Ingress { "from" } else { "to" }])
+        items_or_empty(&rule[if self == Self::Ingress { "from" } else { "to" }])
     }
 }
 
@@ -63,7 +63,7 @@ impl Protocol {
 
     /// The protocol with this name, in upper or lower case.
     pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|protocol| protocol.keyword().eq_ignore_ascii_case(name))
+        Self::ALL.into_iter().find(|protocol| protocol.nft_keyword().eq_ignore_ascii_case(name))
     }
 
     /// The protocol of a port in a policy, container, Service or EndpointSlice.
@@ -71,7 +71,7 @@ impl Protocol {
         port["protocol"].as_str().map_or(Some(Self::Tcp), Self::parse)
     }
 
-    pub(crate) fn keyword(self) -> &'static str {
+    pub(crate) fn nft_keyword(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
             Self::Udp => "udp",
@@ -93,33 +93,33 @@ pub struct Rule {
     /// `None` allows all peers.
     pub(crate) peers: Option<Peers>,
     /// `None` allows all ports and protocols.
-    pub(crate) ports: Option<Box<[(Protocol, Port)]>>,
+    pub(crate) ports: Option<Box<[(Protocol, PolicyPort)]>>,
 }
 
 /// The pods and addresses that a rule names.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Peers {
-    pub(crate) pods: Option<Group>,
-    pub(crate) blocks: Ranges,
+    pub(crate) pods: Option<PodGroup>,
+    pub(crate) blocks: AddressRanges,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Port {
+pub(crate) enum PolicyPort {
     Numbers(RangeInclusive<u16>),
     Named(Arc<str>),
 }
 
 /// Pods that a rule refers to. Equal groups share one nftables set.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Group {
+pub(crate) enum PodGroup {
     /// Pods that match one of these pairs.
-    Selected(Arc<[(Namespaces, Selector)]>),
+    Selected(Arc<[(NamespaceCondition, Selector)]>),
     /// Pods that have a port of this name.
     WithPort(Protocol, Arc<str>),
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Namespaces {
+pub(crate) enum NamespaceCondition {
     Named(Box<str>),
     Selected(Selector),
 }
@@ -127,12 +127,13 @@ pub(crate) enum Namespaces {
 impl Policy {
     pub(crate) fn read(policy: &Value) -> Self {
         let spec = &policy["spec"];
-        let namespace = text(&policy["metadata"]["namespace"]);
+        let namespace = str_or_empty(&policy["metadata"]["namespace"]);
         let rules = |direction: Direction, list: &str| {
-            let rules =
-                items(&spec[list]).iter().map(|rule| Rule::read(rule, direction, namespace));
+            let rules = items_or_empty(&spec[list])
+                .iter()
+                .map(|rule| Rule::read(rule, direction, namespace));
             direction
-                .is_among(items(&spec["policyTypes"]).iter().map(text))
+                .is_among(items_or_empty(&spec["policyTypes"]).iter().map(str_or_empty))
                 .then(|| rules.collect())
         };
         Self {
@@ -155,7 +156,7 @@ impl Rule {
     /// Reads a rule of a policy in `namespace`.
     pub fn read(rule: &Value, direction: Direction, namespace: &str) -> Self {
         let peers = direction.peers(rule);
-        let ports = items(&rule["ports"]);
+        let ports = items_or_empty(&rule["ports"]);
         Self {
             peers: (!peers.is_empty()).then(|| Peers::read(peers, namespace)),
             ports: (!ports.is_empty()).then(|| ports.iter().filter_map(read_port).collect()),
@@ -164,10 +165,10 @@ impl Rule {
 
     /// Whether the rule covers a port. `has_name` tells whether the server gives it that name.
     pub fn opens(&self, protocol: Protocol, port: u16, has_name: impl Fn(&str) -> bool) -> bool {
-        let covers = |entry: &(Protocol, Port)| match &entry.1 {
-            _ if entry.0 != protocol => false,
-            Port::Numbers(numbers) => numbers.contains(&port),
-            Port::Named(name) => has_name(name),
+        let covers = |(rule_protocol, rule_port): &(Protocol, PolicyPort)| match rule_port {
+            _ if *rule_protocol != protocol => false,
+            PolicyPort::Numbers(numbers) => numbers.contains(&port),
+            PolicyPort::Named(name) => has_name(name),
         };
         self.ports.as_ref().is_none_or(|ports| ports.iter().any(covers))
     }
@@ -179,20 +180,22 @@ impl Peers {
         let selectors = peers.iter().filter_map(|peer| {
             let namespaces = match (&peer["namespaceSelector"], &peer["podSelector"]) {
                 (Value::Null, Value::Null) => return None,
-                (Value::Null, _) => Namespaces::Named(namespace.into()),
-                (selector, _) => Namespaces::Selected(Selector::read(selector)),
+                (Value::Null, _) => NamespaceCondition::Named(namespace.into()),
+                (selector, _) => NamespaceCondition::Selected(Selector::read(selector)),
             };
             Some((namespaces, Selector::read(&peer["podSelector"])))
         });
         let selectors: Arc<[_]> = selectors.collect();
-        let net = |net: &Value| text(net).parse::<IpNet>().ok();
+        let net = |net: &Value| str_or_empty(net).parse::<IpNet>().ok();
         let blocks = peers.iter().filter_map(|peer| {
-            let except =
-                items(&peer["ipBlock"]["except"]).iter().map(net).collect::<Option<_>>()?;
+            let except = items_or_empty(&peer["ipBlock"]["except"])
+                .iter()
+                .map(net)
+                .collect::<Option<_>>()?;
             Some((net(&peer["ipBlock"]["cidr"])?, except))
         });
-        let pods = (!selectors.is_empty()).then_some(Group::Selected(selectors));
-        Self { pods, blocks: Ranges::new(blocks) }
+        let pods = (!selectors.is_empty()).then_some(PodGroup::Selected(selectors));
+        Self { pods, blocks: AddressRanges::new(blocks) }
     }
 
     /// Whether an `ipBlock` has this address.
@@ -201,33 +204,35 @@ impl Peers {
     }
 
     /// Whether the selectors match a pod with `labels` in `namespace`.
-    pub fn has_pod<L: LabelMap>(&self, namespace: &str, of_namespace: &L, labels: &L) -> bool {
-        let Some(Group::Selected(pairs)) = &self.pods else { return false };
-        selects_pod(pairs, namespace, || Some(of_namespace), labels)
+    pub fn has_pod<L: LabelMap>(&self, namespace: &str, namespace_labels: &L, labels: &L) -> bool {
+        let Some(PodGroup::Selected(pairs)) = &self.pods else { return false };
+        selects_pod(pairs, namespace, || Some(namespace_labels), labels)
     }
 }
 
 /// Whether a pair matches a pod. No selector matches a namespace whose labels are unknown.
 pub(crate) fn selects_pod<'a, L: LabelMap + 'a>(
-    pairs: &[(Namespaces, Selector)],
+    pairs: &[(NamespaceCondition, Selector)],
     namespace: &str,
-    of_namespace: impl Fn() -> Option<&'a L>,
+    namespace_labels: impl Fn() -> Option<&'a L>,
     labels: &L,
 ) -> bool {
-    let is_in = |namespaces: &Namespaces| match namespaces {
-        Namespaces::Named(name) => **name == *namespace,
-        Namespaces::Selected(selector) => of_namespace().is_some_and(|own| selector.matches(own)),
+    let is_in = |namespaces: &NamespaceCondition| match namespaces {
+        NamespaceCondition::Named(name) => **name == *namespace,
+        NamespaceCondition::Selected(selector) => {
+            namespace_labels().is_some_and(|known_labels| selector.matches(known_labels))
+        }
     };
     pairs.iter().any(|(namespaces, pods)| is_in(namespaces) && pods.matches(labels))
 }
 
-fn read_port(entry: &Value) -> Option<(Protocol, Port)> {
+fn read_port(entry: &Value) -> Option<(Protocol, PolicyPort)> {
     let port = match &entry["port"] {
-        Value::Null => Port::Numbers(0..=u16::MAX),
-        Value::String(name) => Port::Named(name.as_str().into()),
+        Value::Null => PolicyPort::Numbers(0..=u16::MAX),
+        Value::String(name) => PolicyPort::Named(name.as_str().into()),
         number => {
             let first = port_number(number)?;
-            Port::Numbers(first..=port_number(&entry["endPort"]).unwrap_or(first).max(first))
+            PolicyPort::Numbers(first..=port_number(&entry["endPort"]).unwrap_or(first).max(first))
         }
     };
     Some((Protocol::of_port(entry)?, port))

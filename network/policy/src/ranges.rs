@@ -7,17 +7,19 @@ use skiff_ip::{Family, is_offline};
 
 /// Addresses of both families, as first and last address of sorted, disjoint ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Ranges(Box<[(IpAddr, IpAddr)]>);
+pub(crate) struct AddressRanges(Box<[(IpAddr, IpAddr)]>);
 
-impl Ranges {
+impl AddressRanges {
     /// The union of networks, each without its own exceptions.
     pub(crate) fn new(blocks: impl Iterator<Item = (IpNet, Vec<IpNet>)>) -> Self {
-        let mut ranges: Vec<_> = blocks.flat_map(|(net, holes)| subtract(net, holes)).collect();
+        let mut ranges: Vec<_> = blocks
+            .flat_map(|(net, exceptions)| ranges_without_exceptions(net, exceptions))
+            .collect();
         ranges.sort();
-        ranges.dedup_by(|next, kept| {
-            let overlaps = next.0 <= kept.1;
+        ranges.dedup_by(|next, previous| {
+            let overlaps = next.0 <= previous.1;
             if overlaps {
-                kept.1 = kept.1.max(next.1);
+                previous.1 = previous.1.max(next.1);
             }
             overlaps
         });
@@ -30,18 +32,20 @@ impl Ranges {
 
     /// Whether the node with this address is inside. A block that excepts the private networks
     /// means the internet, so it has no offline node, although it has the offline address.
-    pub(crate) fn contains_node(&self, own: IpAddr) -> bool {
-        if !is_offline(own) {
-            return self.contains(own);
+    pub(crate) fn contains_node(&self, node_address: IpAddr) -> bool {
+        if !is_offline(node_address) {
+            return self.contains(node_address);
         }
         let public = [192, 0, 1, 1].into();
         let private = [192, 168, 0, 1].into();
-        let is_internet = own.is_ipv4() && self.contains(public) && !self.contains(private);
-        !is_internet && (self.contains(own) || self.contains(Family::of(own).offline()))
+        let is_internet =
+            node_address.is_ipv4() && self.contains(public) && !self.contains(private);
+        !is_internet
+            && (self.contains(node_address) || self.contains(Family::of(node_address).offline()))
     }
 
     /// The ranges of one family in `nft` syntax, if there are any.
-    pub(crate) fn expression(&self, family: Family) -> Option<String> {
+    pub(crate) fn to_nft_expression(&self, family: Family) -> Option<String> {
         let ranges = self.0.iter().filter(|(first, _)| Family::of(*first) == family);
         let show = |(first, last): &(IpAddr, IpAddr)| match first == last {
             true => first.to_string(),
@@ -52,25 +56,25 @@ impl Ranges {
     }
 }
 
-fn subtract(net: IpNet, mut holes: Vec<IpNet>) -> Vec<(IpAddr, IpAddr)> {
-    holes.retain(|hole| net.contains(hole));
-    holes.sort_by_key(IpNet::network);
+fn ranges_without_exceptions(net: IpNet, mut exceptions: Vec<IpNet>) -> Vec<(IpAddr, IpAddr)> {
+    exceptions.retain(|exception| net.contains(exception));
+    exceptions.sort_by_key(IpNet::network);
     let mut ranges = Vec::new();
     let mut first = net.network();
-    for hole in holes {
-        if first < hole.network() {
-            ranges.push((first, step(hole.network(), -1)));
+    for exception in exceptions {
+        if first < exception.network() {
+            ranges.push((first, offset_address(exception.network(), -1)));
         }
-        if hole.broadcast() == net.broadcast() {
+        if exception.broadcast() == net.broadcast() {
             return ranges;
         }
-        first = first.max(step(hole.broadcast(), 1));
+        first = first.max(offset_address(exception.broadcast(), 1));
     }
     ranges.push((first, net.broadcast()));
     ranges
 }
 
-fn step(address: IpAddr, by: i32) -> IpAddr {
+fn offset_address(address: IpAddr, by: i32) -> IpAddr {
     match address {
         IpAddr::V4(ip) => Ipv4Addr::from(ip.to_bits().wrapping_add_signed(by)).into(),
         IpAddr::V6(ip) => Ipv6Addr::from(ip.to_bits().wrapping_add_signed(by.into())).into(),
@@ -82,8 +86,8 @@ mod tests {
     use super::*;
 
     /// Blocks are separated by commas; a block's exceptions follow its network.
-    fn parse(blocks: &str) -> Ranges {
-        Ranges::new(blocks.split(',').map(|block| {
+    fn parse_blocks(blocks: &str) -> AddressRanges {
+        AddressRanges::new(blocks.split(',').map(|block| {
             let mut nets = block.split(' ').map(|net| net.parse().unwrap());
             (nets.next().unwrap(), nets.collect())
         }))
@@ -91,10 +95,12 @@ mod tests {
 
     #[test]
     fn an_offline_node_is_not_on_the_internet() {
-        for own in [Family::V4.offline(), [127, 0, 0, 1].into()] {
-            assert!(parse("0.0.0.0/0").contains_node(own));
-            assert!(parse("192.0.0.115/32").contains_node(own));
-            assert!(!parse("0.0.0.0/0 10.0.0.0/8 192.168.0.0/16").contains_node(own));
+        for node_address in [Family::V4.offline(), [127, 0, 0, 1].into()] {
+            assert!(parse_blocks("0.0.0.0/0").contains_node(node_address));
+            assert!(parse_blocks("192.0.0.115/32").contains_node(node_address));
+            assert!(
+                !parse_blocks("0.0.0.0/0 10.0.0.0/8 192.168.0.0/16").contains_node(node_address)
+            );
         }
     }
 
@@ -110,7 +116,11 @@ mod tests {
             ("::/0 10.0.0.0/8", None),
         ];
         for (blocks, expected) in cases {
-            assert_eq!(parse(blocks).expression(Family::V4).as_deref(), expected, "{blocks}");
+            assert_eq!(
+                parse_blocks(blocks).to_nft_expression(Family::V4).as_deref(),
+                expected,
+                "{blocks}"
+            );
         }
     }
 }

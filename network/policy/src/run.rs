@@ -15,19 +15,19 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use crate::gate::{Gate, GateError, Request, Waiter};
+use crate::gate::{Gate, GateError, GateRequest, WaitingPod};
 use crate::rules::Node;
 use crate::table::{self, Table};
 use crate::view::View;
 use crate::watch::Watches;
 
 /// Capacity of the queue of requests. When it is full, pod workers wait.
-const REQUESTS: usize = 256;
+const REQUEST_QUEUE_CAPACITY: usize = 256;
 /// Delay after a failed transaction.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Least time between two repairs. It does not grow, because pods are unprotected
 /// meanwhile.
-const REPAIR_PAUSE: Duration = Duration::from_millis(250);
+const MIN_REPAIR_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the gate for new pods, and the task that enforces policies until cancelled.
 pub fn start(
@@ -35,15 +35,15 @@ pub fn start(
     client: Client,
     cancel: CancellationToken,
 ) -> (Gate, impl Future<Output = ()>) {
-    let (requests_tx, requests_rx) = mpsc::channel(REQUESTS);
+    let (requests_tx, requests_rx) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let (failures_tx, failures_rx) = watch::channel(None);
-    let enforcer = Enforcer {
+    let enforcer = PolicyEnforcer {
         view: View::default(),
         watches: Watches::new(client.clone()),
         table: Table::new(node),
         waiters: Vec::new(),
-        notices: None,
-        routes: None,
+        table_notices: None,
+        route_notices: None,
         next_repair: Instant::now(),
         not_before: None,
         failures_tx,
@@ -57,15 +57,15 @@ pub fn start(
     (Gate { client, requests_tx, failures_rx }, task)
 }
 
-struct Enforcer {
+struct PolicyEnforcer {
     view: View,
     watches: Watches,
     table: Table,
-    waiters: Vec<Waiter>,
+    waiters: Vec<WaitingPod>,
     /// Also without policies, because a saved ruleset may bring a table back.
-    notices: Option<TableNotices>,
+    table_notices: Option<TableNotices>,
     /// Subscribed only while the table is loaded.
-    routes: Option<RouteNotices>,
+    route_notices: Option<RouteNotices>,
     next_repair: Instant,
     /// Time before which nothing is loaded.
     not_before: Option<Instant>,
@@ -74,85 +74,88 @@ struct Enforcer {
     kernel_failure: Option<String>,
 }
 
-impl Enforcer {
+impl PolicyEnforcer {
     async fn run(
         mut self,
-        mut requests_rx: mpsc::Receiver<Request>,
+        mut requests_rx: mpsc::Receiver<GateRequest>,
         cancel: CancellationToken,
     ) -> io::Result<()> {
-        self.kernel_failure = self.table.try_kernel().await.err().map(|err| chain(&err));
+        self.kernel_failure = self.table.check_kernel_support().await.err().map(|err| chain(&err));
         let mut requests = Vec::new();
         loop {
-            let notice = async { Some(self.notices.as_mut()?.changed().await) };
-            let rerouted = async { Some(self.routes.as_mut()?.changed().await) };
+            let notice = async { Some(self.table_notices.as_mut()?.changed().await) };
+            let rerouted = async { Some(self.route_notices.as_mut()?.changed().await) };
             let due = self.not_before.unwrap_or_else(Instant::now);
             // Every arm is cancel-safe. A pass, once begun, finishes.
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
-                () = self.watches.update(&mut self.view) => {}
-                1.. = requests_rx.recv_many(&mut requests, REQUESTS) => {
-                    requests.drain(..).for_each(|request| self.take(request));
+                () = self.watches.apply_next_batch(&mut self.view) => {}
+                1.. = requests_rx.recv_many(&mut requests, REQUEST_QUEUE_CAPACITY) => {
+                    requests.drain(..).for_each(|request| self.handle_gate_request(request));
                 }
-                Some(touched) = notice => self.take_notice(touched?).await?,
+                Some(touched) = notice => self.handle_table_notice(touched?).await?,
                 Some(changed) = rerouted => {
                     changed?;
-                    self.take_routes();
+                    self.drain_route_notices();
                 }
                 () = sleep_until(due), if self.not_before.is_some() => self.not_before = None,
             }
             self.waiters.retain(|waiter| !waiter.loaded_tx.is_closed());
             if self.watches.is_server_too_old() {
-                self.table.sync_sources().await;
+                self.table.sync_allowed_sources().await;
                 // Such a cluster has never enforced policies, and its pods must start.
                 self.waiters.drain(..).for_each(|waiter| drop(waiter.loaded_tx.send(Ok(()))));
-            } else if self.watches.is_complete() && self.not_before.is_none() {
-                self.pass().await?;
+            } else if self.watches.are_all_synced() && self.not_before.is_none() {
+                self.load_rules_and_release_pods().await?;
             } else {
-                self.table.sync_sources().await;
+                self.table.sync_allowed_sources().await;
             }
         }
     }
 
-    fn take(&mut self, request: Request) {
+    fn handle_gate_request(&mut self, request: GateRequest) {
         match request {
-            Request::Attach(pod, waiter) => {
+            GateRequest::Attach(pod, waiter) => {
                 // Its route may be new even if its addresses are not.
-                self.table.note_routes();
-                self.view.attach(pod);
+                self.table.mark_routes_changed();
+                self.view.attach_local_pod(pod);
                 self.waiters.extend(waiter);
             }
-            Request::Detach(uid) => self.view.detach(&uid),
+            GateRequest::Detach(uid) => self.view.detach_local_pod(&uid),
         }
     }
 
     /// Takes all waiting notifications, so that a burst costs one pass.
-    fn take_routes(&mut self) {
-        while let Some(Ok(())) = self.routes.as_mut().and_then(|it| it.changed().now_or_never()) {}
-        self.table.note_routes();
+    fn drain_route_notices(&mut self) {
+        while let Some(Ok(())) =
+            self.route_notices.as_mut().and_then(|notices| notices.changed().now_or_never())
+        {
+        }
+        self.table.mark_routes_changed();
     }
 
-    async fn take_notice(&mut self, touched: Touched) -> io::Result<()> {
+    async fn handle_table_notice(&mut self, touched: Touched) -> io::Result<()> {
         // A delayed pass replaces the whole table anyway.
         if !touched.own || self.not_before.is_some() {
             return Ok(());
         }
         // A new socket drops the remaining notifications of the same transaction.
-        let old = self.notices.replace(TableNotices::subscribe(table::NAME)?);
+        let old = self.table_notices.replace(TableNotices::subscribe(table::TABLE_NAME)?);
         // Any large transaction, ours included, overflows the socket, which then reports
         // all tables.
         let is_certain = !old.is_some_and(|old| old.has_overflowed());
         if is_certain || table::has_rules().await != self.view.has_policies() {
-            self.table.distrust();
+            self.table.force_full_reload();
             warn!("another program changed rules of NetworkPolicies, loading them again");
-            let at = self.next_repair.max(Instant::now());
-            self.next_repair = skiff_clock::after(at, REPAIR_PAUSE);
-            self.not_before = Some(at);
+            let repair_at = self.next_repair.max(Instant::now());
+            self.next_repair = skiff_clock::after(repair_at, MIN_REPAIR_INTERVAL);
+            self.not_before = Some(repair_at);
         }
         Ok(())
     }
 
     /// Publishes the first failure of a series, and its end.
-    fn report(&mut self, failure: Option<&String>) {
+    fn publish_failure_state(&mut self, failure: Option<&String>) {
         if self.view.has_policies() && failure.is_none() {
             self.kernel_failure = None;
         }
@@ -162,23 +165,25 @@ impl Enforcer {
         }
     }
 
-    async fn pass(&mut self) -> io::Result<()> {
-        if self.notices.is_none() {
-            self.notices = Some(TableNotices::subscribe(table::NAME)?);
+    async fn load_rules_and_release_pods(&mut self) -> io::Result<()> {
+        if self.table_notices.is_none() {
+            self.table_notices = Some(TableNotices::subscribe(table::TABLE_NAME)?);
         }
         if !self.view.has_policies() {
-            self.routes = None;
-        } else if self.routes.is_none() {
-            self.routes = Some(RouteNotices::subscribe(all_routes())?);
+            self.route_notices = None;
+        } else if self.route_notices.is_none() {
+            self.route_notices = Some(RouteNotices::subscribe(interest_in_all_routes())?);
         }
         let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));
         if let Err(error) = &loaded {
             warn!(error, "cannot load NetworkPolicies, will load them all again");
             self.not_before = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
-            self.table.sync_sources().await;
+            self.table.sync_allowed_sources().await;
         }
-        self.report(loaded.as_ref().err());
-        for waiter in self.waiters.extract_if(.., |one| self.watches.has_reached(one.revision)) {
+        self.publish_failure_state(loaded.as_ref().err());
+        for waiter in
+            self.waiters.extract_if(.., |waiter| self.watches.has_reached_revision(waiter.revision))
+        {
             // The pod may have stopped waiting.
             let _ = waiter.loaded_tx.send(loaded.clone().map_err(GateError));
         }
@@ -187,7 +192,7 @@ impl Enforcer {
 }
 
 /// Every route may concern a pod. None has the protocol 0, which would count as our own.
-fn all_routes() -> Interest {
+fn interest_in_all_routes() -> Interest {
     let networks = Family::ALL.map(|family| IpNet::new_assert(family.unspecified(), 0)).into();
     Interest { protocol: 0, networks, comes_and_goes: |_| true }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::{items, text};
+use crate::{items_or_empty, str_or_empty};
 
 /// The labels of an object, sorted by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -15,7 +15,7 @@ impl Labels {
     pub(crate) fn read(labels: &Value) -> Self {
         let pairs = labels.as_object().into_iter().flatten();
         let mut pairs: Box<[_]> =
-            pairs.map(|(key, value)| (key.as_str().into(), text(value).into())).collect();
+            pairs.map(|(key, value)| (key.as_str().into(), str_or_empty(value).into())).collect();
         pairs.sort();
         Self(pairs)
     }
@@ -35,17 +35,17 @@ impl LabelMap for BTreeMap<String, String> {
 
 impl LabelMap for Labels {
     fn label(&self, key: &str) -> Option<&str> {
-        let at = self.0.binary_search_by(|(known, _)| (**known).cmp(key)).ok()?;
-        Some(&self.0[at].1)
+        let index = self.0.binary_search_by(|(known, _)| (**known).cmp(key)).ok()?;
+        Some(&self.0[index].1)
     }
 }
 
 /// Requirements that must all hold. Without any it selects everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Selector(Box<[Requirement]>);
+pub struct Selector(Box<[LabelRequirement]>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Requirement {
+struct LabelRequirement {
     key: Box<str>,
     /// Empty for `Exists` and `DoesNotExist`.
     values: Box<[Box<str>]>,
@@ -56,20 +56,29 @@ impl Selector {
     /// Reads a label selector. An absent one selects everything.
     pub fn read(selector: &Value) -> Self {
         let labels = Labels::read(&selector["matchLabels"]).0.into_iter();
-        let labels =
-            labels.map(|(key, value)| Requirement { key, values: [value].into(), negated: false });
-        let expressions = items(&selector["matchExpressions"]).iter().map(|one| Requirement {
-            key: text(&one["key"]).into(),
-            values: items(&one["values"]).iter().map(|value| text(value).into()).collect(),
-            negated: matches!(text(&one["operator"]), "NotIn" | "DoesNotExist"),
+        let labels = labels.map(|(key, value)| LabelRequirement {
+            key,
+            values: [value].into(),
+            negated: false,
+        });
+        let expressions = items_or_empty(&selector["matchExpressions"]).iter().map(|expression| {
+            LabelRequirement {
+                key: str_or_empty(&expression["key"]).into(),
+                values: items_or_empty(&expression["values"])
+                    .iter()
+                    .map(|value| str_or_empty(value).into())
+                    .collect(),
+                negated: matches!(str_or_empty(&expression["operator"]), "NotIn" | "DoesNotExist"),
+            }
         });
         Self(labels.chain(expressions).collect())
     }
 
     /// Whether all requirements hold.
     pub fn matches(&self, labels: &impl LabelMap) -> bool {
-        self.0.iter().all(|Requirement { key, values, negated }| {
-            let is_listed = |value| values.is_empty() || values.iter().any(|one| &**one == value);
+        self.0.iter().all(|LabelRequirement { key, values, negated }| {
+            let is_listed =
+                |value| values.is_empty() || values.iter().any(|listed| &**listed == value);
             labels.label(key).is_some_and(is_listed) != *negated
         })
     }

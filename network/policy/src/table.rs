@@ -6,29 +6,29 @@ use std::net::IpAddr;
 
 use skiff_hostnet::nft::{self, NftError};
 
-use crate::rules::source::Sources;
-use crate::rules::{Groups, Node, Ruleset, TABLE, cache, plan_ruleset};
+use crate::rules::source::AllowedSources;
+use crate::rules::{Node, PodGroupCache, Ruleset, TABLE, cache, plan_ruleset};
 use crate::view::View;
 
-pub(crate) const NAME: &str = "skiff-policy";
+pub(crate) const TABLE_NAME: &str = "skiff-policy";
 /// The `add` allows the `delete` where there is no table.
-const DELETE: &str = "add table inet skiff-policy\ndelete table inet skiff-policy\n";
-const BASE: &str = include_str!("rules/base.nft");
+const DELETE_TABLE_SCRIPT: &str = "add table inet skiff-policy\ndelete table inet skiff-policy\n";
+const BASE_TABLE_SCRIPT: &str = include_str!("rules/base.nft");
 
 /// The policy table in the network namespace of the calling thread.
 #[derive(Debug)]
 pub struct Table {
     node: Node,
-    groups: Groups,
-    observed: Observed,
+    groups: PodGroupCache,
+    observed: ObservedTable,
     /// The sources in the loaded table.
-    sources: Sources,
+    sources: AllowedSources,
     /// Whether the routes may have changed since then.
-    is_rerouted: bool,
+    routes_changed: bool,
 }
 
 #[derive(Debug, Default)]
-enum Observed {
+enum ObservedTable {
     /// Left by an earlier agent, or changed by another program.
     #[default]
     Unknown,
@@ -39,8 +39,13 @@ enum Observed {
 impl Table {
     /// Changes nothing yet: the rules of an earlier agent apply until the first sync.
     pub fn new(node: Node) -> Self {
-        let (groups, sources) = Default::default();
-        Self { node, groups, observed: Observed::Unknown, sources, is_rerouted: false }
+        Self {
+            node,
+            groups: PodGroupCache::default(),
+            observed: ObservedTable::Unknown,
+            sources: AllowedSources::default(),
+            routes_changed: false,
+        }
     }
 
     /// Brings the kernel up to date with `view`. After an error the earlier rules stay,
@@ -48,49 +53,55 @@ impl Table {
     pub async fn sync(&mut self, view: &mut View) -> Result<(), NftError> {
         let changes = std::mem::take(&mut view.changes);
         if !view.has_policies() {
-            self.groups = Groups::default();
-            if !matches!(std::mem::take(&mut self.observed), Observed::Absent) {
+            self.groups = PodGroupCache::default();
+            if !matches!(std::mem::take(&mut self.observed), ObservedTable::Absent) {
                 teardown().await?;
             }
-            self.observed = Observed::Absent;
+            self.observed = ObservedTable::Absent;
             return Ok(());
         }
-        let is_local =
+        let local_pods_changed =
             changes.all_pods || changes.pods.iter().any(|pod| *pod.node == *self.node.name);
-        let is_affected = self.groups.invalidate(view, &changes) || changes.policies || is_local;
-        self.is_rerouted |= is_local;
+        let is_affected = self.groups.invalidate_affected_groups(view, &changes)
+            || changes.policies
+            || local_pods_changed;
+        self.routes_changed |= local_pods_changed;
         let (mut script, desired) = match std::mem::take(&mut self.observed) {
-            Observed::Loaded(observed) if !is_affected => (String::new(), observed),
-            Observed::Loaded(observed) => {
+            ObservedTable::Loaded(observed) if !is_affected => (String::new(), observed),
+            ObservedTable::Loaded(observed) => {
                 let desired = plan_ruleset(view, &self.node, &mut self.groups);
-                let cache = match only_adds_members(&desired, &observed) {
+                let cache = match only_adds_set_members(&desired, &observed) {
                     true => String::new(),
-                    false => cache::plan_delete() + &cache::plan_add(),
+                    false => cache::plan_delete_cache() + &cache::plan_add_cache(),
                 };
-                (plan_script(cache, &desired, &observed), desired)
+                (plan_ruleset_changes(cache, &desired, &observed), desired)
             }
             _ => {
-                (self.sources, self.is_rerouted) = (Sources::default(), true);
+                self.sources = AllowedSources::default();
+                self.routes_changed = true;
                 let desired = plan_ruleset(view, &self.node, &mut self.groups);
-                (plan_script(plan_base(), &desired, &Ruleset::default()), desired)
+                (plan_ruleset_changes(plan_base_table(), &desired, &Ruleset::default()), desired)
             }
         };
-        if self.is_rerouted {
-            let sources = Sources::observe().await?;
-            script += &sources.plan_script(&self.sources);
+        if self.routes_changed {
+            let sources = AllowedSources::observe().await?;
+            script += &sources.plan_changes_from(&self.sources);
             self.sources = sources;
         }
         nft::apply_script(&script).await?;
-        (self.observed, self.is_rerouted) = (Observed::Loaded(desired), false);
+        self.observed = ObservedTable::Loaded(desired);
+        self.routes_changed = false;
         Ok(())
     }
 
     /// Updates only the sources, in whatever table is there. While the policies cannot be
     /// loaded, its source check would otherwise cut new pods off.
-    pub(crate) async fn sync_sources(&mut self) {
-        if std::mem::take(&mut self.is_rerouted) && !matches!(self.observed, Observed::Absent) {
-            self.distrust();
-            if let Ok(sources) = Sources::observe().await {
+    pub(crate) async fn sync_allowed_sources(&mut self) {
+        if std::mem::take(&mut self.routes_changed)
+            && !matches!(self.observed, ObservedTable::Absent)
+        {
+            self.force_full_reload();
+            if let Ok(sources) = AllowedSources::observe().await {
                 // This fails if there is no table, or one of a release without the sets.
                 let _ = nft::apply_script(&sources.plan_replacement()).await;
             }
@@ -98,51 +109,51 @@ impl Table {
     }
 
     /// Asks whether the kernel has all that the table needs.
-    pub(crate) async fn try_kernel(&self) -> Result<(), NftError> {
-        nft::check_script(&plan_base()).await
+    pub(crate) async fn check_kernel_support(&self) -> Result<(), NftError> {
+        nft::check_script(&plan_base_table()).await
     }
 
     /// Makes the next sync read the routes to the pods again.
-    pub(crate) fn note_routes(&mut self) {
-        self.is_rerouted = true;
+    pub(crate) fn mark_routes_changed(&mut self) {
+        self.routes_changed = true;
     }
 
     /// Makes the next sync replace the whole table.
-    pub(crate) fn distrust(&mut self) {
-        self.observed = Observed::Unknown;
+    pub(crate) fn force_full_reload(&mut self) {
+        self.observed = ObservedTable::Unknown;
     }
 }
 
 /// The commands that replace the table by one without policies and sources.
-fn plan_base() -> String {
-    [DELETE, BASE, &cache::plan_add()].concat()
+fn plan_base_table() -> String {
+    [DELETE_TABLE_SCRIPT, BASE_TABLE_SCRIPT, &cache::plan_add_cache()].concat()
 }
 
 /// Removes the table, if it exists.
 pub async fn teardown() -> Result<(), NftError> {
     let tables = nft::observe(&["list", "tables", "inet"]).await?.unwrap_or_default();
-    let exists = nft::objects(&tables).any(|object| object["table"]["name"] == NAME);
-    if exists { nft::apply_script(DELETE).await } else { Ok(()) }
+    let exists = nft::objects(&tables).any(|object| object["table"]["name"] == TABLE_NAME);
+    if exists { nft::apply_script(DELETE_TABLE_SCRIPT).await } else { Ok(()) }
 }
 
 /// Whether the table was neither deleted nor flushed.
 pub(crate) async fn has_rules() -> bool {
-    let chain = nft::observe(&["list", "chain", "inet", NAME, "deny"]).await;
+    let chain = nft::observe(&["list", "chain", "inet", TABLE_NAME, "deny"]).await;
     chain.iter().flatten().flat_map(nft::objects).any(|object| object["rule"].is_object())
 }
 
 /// Whether all that was allowed stays allowed, because groups of pods only grow.
-fn only_adds_members(desired: &Ruleset, observed: &Ruleset) -> bool {
+fn only_adds_set_members(desired: &Ruleset, observed: &Ruleset) -> bool {
     desired.chains == observed.chains
         && desired.pods == observed.pods
-        && changed(&observed.sets, &desired.sets).all(|(name, old)| {
+        && new_or_changed_entries(&observed.sets, &desired.sets).all(|(name, old)| {
             desired.sets.get(name).is_some_and(|new| new.elements.is_superset(&old.elements))
         })
 }
 
 /// Appends the commands that turn `observed` into `desired`. Objects are added before
 /// anything refers to them, and deleted after the last reference.
-fn plan_script(mut script: String, desired: &Ruleset, observed: &Ruleset) -> String {
+fn plan_ruleset_changes(mut script: String, desired: &Ruleset, observed: &Ruleset) -> String {
     macro_rules! command {
         ($($words:tt)+) => {{
             // Writing to a string cannot fail.
@@ -150,17 +161,17 @@ fn plan_script(mut script: String, desired: &Ruleset, observed: &Ruleset) -> Str
         }};
     }
     let empty = BTreeSet::new();
-    for (name, set) in changed(&desired.sets, &observed.sets) {
+    for (name, set) in new_or_changed_entries(&desired.sets, &observed.sets) {
         let old = observed.sets.get(name).map_or(&empty, |old| &old.elements);
         command!("add set {TABLE} {name} {{ type {}; }}", set.type_);
         for (verb, from, without) in [("add", &set.elements, old), ("delete", old, &set.elements)] {
-            let elements: Vec<_> = from.difference(without).map(element).collect();
+            let elements: Vec<_> = from.difference(without).map(format_set_element).collect();
             if !elements.is_empty() {
                 command!("{verb} element {TABLE} {name} {{ {} }}", elements.join(", "));
             }
         }
     }
-    let chains: Vec<_> = changed(&desired.chains, &observed.chains).collect();
+    let chains: Vec<_> = new_or_changed_entries(&desired.chains, &observed.chains).collect();
     for (name, _) in &chains {
         let verb = if observed.chains.contains_key(*name) { "flush" } else { "add" };
         command!("{verb} chain {TABLE} {name}");
@@ -168,33 +179,34 @@ fn plan_script(mut script: String, desired: &Ruleset, observed: &Ruleset) -> Str
     for (name, rules) in chains {
         rules.lines().for_each(|rule| command!("add rule {TABLE} {name} {rule}"));
     }
-    for ((direction, interface), chain) in changed(&desired.pods, &observed.pods) {
+    for ((direction, interface), chain) in new_or_changed_entries(&desired.pods, &observed.pods) {
         command!("add element {TABLE} {direction}-pods {{ \"{interface}\" : goto {chain} }}");
     }
-    for (direction, interface) in removed(&desired.pods, &observed.pods) {
+    for (direction, interface) in removed_keys(&desired.pods, &observed.pods) {
         command!("delete element {TABLE} {direction}-pods {{ \"{interface}\" }}");
     }
-    let chains: Vec<_> = removed(&desired.chains, &observed.chains).collect();
+    let chains: Vec<_> = removed_keys(&desired.chains, &observed.chains).collect();
     chains.iter().for_each(|name| command!("flush chain {TABLE} {name}"));
     chains.iter().for_each(|name| command!("delete chain {TABLE} {name}"));
-    removed(&desired.sets, &observed.sets).for_each(|name| command!("delete set {TABLE} {name}"));
+    removed_keys(&desired.sets, &observed.sets)
+        .for_each(|name| command!("delete set {TABLE} {name}"));
     script
 }
 
-fn changed<'a, K: Ord, V: Eq>(
+fn new_or_changed_entries<'a, K: Ord, V: Eq>(
     desired: &'a BTreeMap<K, V>,
     observed: &BTreeMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
     desired.iter().filter(|(key, value)| observed.get(key) != Some(value))
 }
 
-fn removed<'a, K: Ord, V>(
+fn removed_keys<'a, K: Ord, V>(
     desired: &BTreeMap<K, V>,
     observed: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {
     observed.keys().filter(|key| !desired.contains_key(key))
 }
 
-fn element((address, port): &(IpAddr, Option<u16>)) -> String {
+fn format_set_element((address, port): &(IpAddr, Option<u16>)) -> String {
     port.map_or_else(|| address.to_string(), |port| format!("{address} . {port}"))
 }

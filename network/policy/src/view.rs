@@ -9,12 +9,12 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use crate::name::Name;
-use crate::pod::{Pod, addresses, is_gateway};
-use crate::policy::{Group, Policy, selects_pod};
+use crate::pod::{Pod, is_gateway, read_pod_ips};
+use crate::policy::{PodGroup, Policy, selects_pod};
 use crate::selector::Labels;
 
 /// Most changes that are recorded one by one. Beyond it, everything is planned again.
-const RECORDED: usize = 256;
+const MAX_RECORDED_POD_CHANGES: usize = 256;
 
 /// The kinds in a view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,12 +37,12 @@ pub struct View {
     attached: BTreeMap<Box<str>, Pod>,
     /// The gateway's pods, with the addresses of their nodes.
     gateways: HashMap<Name, Box<[IpAddr]>>,
-    pub(crate) changes: Changes,
+    pub(crate) changes: ViewChanges,
 }
 
 /// Changes since the last plan.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct ViewChanges {
     pub(crate) policies: bool,
     /// The old and the new state of each changed pod.
     pub(crate) pods: Vec<Pod>,
@@ -50,9 +50,9 @@ pub(crate) struct Changes {
     pub(crate) all_pods: bool,
 }
 
-impl Changes {
-    fn record(&mut self, old: Option<Pod>, new: Option<Pod>) {
-        self.all_pods |= self.pods.len() >= RECORDED;
+impl ViewChanges {
+    fn record_pod_change(&mut self, old: Option<Pod>, new: Option<Pod>) {
+        self.all_pods |= self.pods.len() >= MAX_RECORDED_POD_CHANGES;
         if !self.all_pods && old != new {
             self.pods.extend(old.into_iter().chain(new));
         }
@@ -75,15 +75,15 @@ impl View {
             }
             Kind::Pod if is_gateway(object) => {
                 self.remove(kind, &name);
-                self.gateways.insert(name, addresses(object));
+                self.gateways.insert(name, read_pod_ips(object));
                 self.changes.policies = true;
             }
             Kind::Pod => {
                 let Some(pod) = Pod::read(object) else { return self.remove(kind, &name) };
                 let attached = self.attached.get(&pod.uid).cloned();
-                self.changes.record(self.pods.insert(name, pod.clone()), Some(pod));
+                self.changes.record_pod_change(self.pods.insert(name, pod.clone()), Some(pod));
                 if let Some(attached) = attached {
-                    self.attach(attached);
+                    self.attach_local_pod(attached);
                 }
             }
         }
@@ -98,13 +98,13 @@ impl View {
             }
             Kind::Pod => {
                 self.changes.policies |= self.gateways.remove(name).is_some();
-                self.changes.record(self.pods.remove(name), None);
+                self.changes.record_pod_change(self.pods.remove(name), None);
             }
         }
     }
 
     /// Removes the objects that are missing in a new list.
-    pub(crate) fn retain(&mut self, kind: Kind, listed: &BTreeSet<Name>) {
+    pub(crate) fn remove_unlisted(&mut self, kind: Kind, listed: &BTreeSet<Name>) {
         let unscoped = |name: &str| Name { name: name.into(), ..Name::default() };
         match kind {
             Kind::Policy => self.policies.retain(|name, _| listed.contains(name)),
@@ -121,15 +121,16 @@ impl View {
     }
 
     /// Adds a pod of this node. Its labels follow the API's.
-    pub(crate) fn attach(&mut self, mut pod: Pod) {
+    pub(crate) fn attach_local_pod(&mut self, mut pod: Pod) {
         if let Some(known) = self.pods.get(&pod.name).filter(|known| known.uid == pod.uid) {
             pod.labels = known.labels.clone();
         }
-        self.changes.record(self.attached.insert(pod.uid.clone(), pod.clone()), Some(pod));
+        self.changes
+            .record_pod_change(self.attached.insert(pod.uid.clone(), pod.clone()), Some(pod));
     }
 
-    pub(crate) fn detach(&mut self, uid: &str) {
-        self.changes.record(self.attached.remove(uid), None);
+    pub(crate) fn detach_local_pod(&mut self, uid: &str) {
+        self.changes.record_pod_change(self.attached.remove(uid), None);
     }
 
     pub(crate) fn has_policies(&self) -> bool {
@@ -157,20 +158,22 @@ impl View {
     }
 
     /// The policies that select a pod, in the order of their names.
-    pub(crate) fn selecting(&self, pod: &Pod) -> Vec<(&Name, &Policy)> {
+    pub(crate) fn policies_selecting(&self, pod: &Pod) -> Vec<(&Name, &Policy)> {
         let first = Name { namespace: pod.name.namespace.clone(), ..Name::default() };
         let policies = self.policies.range(first..);
         let policies = policies.take_while(|(name, _)| name.namespace == pod.name.namespace);
         policies.filter(|(_, policy)| policy.pods.matches(&pod.labels)).collect()
     }
 
-    pub(crate) fn is_member(&self, group: &Group, pod: &Pod) -> bool {
+    pub(crate) fn is_group_member(&self, group: &PodGroup, pod: &Pod) -> bool {
         let namespace = &pod.name.namespace;
         match group {
-            Group::Selected(pairs) => {
+            PodGroup::Selected(pairs) => {
                 selects_pod(pairs, namespace, || self.namespaces.get(namespace), &pod.labels)
             }
-            Group::WithPort(protocol, name) => pod.ports(*protocol, name).next().is_some(),
+            PodGroup::WithPort(protocol, name) => {
+                pod.port_numbers_for_name(*protocol, name).next().is_some()
+            }
         }
     }
 }
@@ -189,12 +192,12 @@ mod tests {
     #[test]
     fn a_deleted_pod_keeps_its_last_labels_until_it_is_detached() {
         let mut view = View::default();
-        view.attach(Pod::read(&pod("web", "old")).unwrap());
+        view.attach_local_pod(Pod::read(&pod("web", "old")).unwrap());
         let relabelled = pod("web", "new");
         view.put(Kind::Pod, &relabelled);
         view.remove(Kind::Pod, &Name::of(&relabelled));
         assert_eq!(view.local_pods("here"), [&Pod::read(&relabelled).unwrap()]);
-        view.detach("web");
+        view.detach_local_pod("web");
         assert!(view.local_pods("here").is_empty());
     }
 

@@ -12,15 +12,15 @@ use skiff_client::{Api, Change, Delays, Reflector, watch_with};
 use tracing::warn;
 
 use crate::name::Name;
-use crate::revision;
+use crate::object_revision;
 use crate::view::{Kind, View};
 
 /// Most events in one transaction.
-const BATCH: usize = 4096;
+const MAX_EVENTS_PER_BATCH: usize = 4096;
 /// Objects in one page of a list. A page takes far more memory than its reduced form.
-const PAGE: u32 = 250;
+const LIST_PAGE_SIZE: u32 = 250;
 /// The kinds that policies select.
-const PEERS: [Kind; 2] = [Kind::Pod, Kind::Namespace];
+const PEER_KINDS: [Kind; 2] = [Kind::Pod, Kind::Namespace];
 
 type Watch = Reflector<Value, Name>;
 
@@ -32,40 +32,41 @@ pub(crate) struct Watches {
     /// Kinds that the API server is too old to serve to nodes.
     refused: HashSet<Kind>,
     /// The revision of the newest policy that was received.
-    newest_policy: u64,
+    newest_policy_revision: u64,
 }
 
 impl Watches {
     pub(crate) fn new(client: Client) -> Self {
-        let policies = watch(&client, Kind::Policy);
-        Self { client, policies, peers: None, refused: HashSet::new(), newest_policy: 0 }
+        let policies = start_watch(&client, Kind::Policy);
+        Self { client, policies, peers: None, refused: HashSet::new(), newest_policy_revision: 0 }
     }
 
     /// Waits for an event, and applies it and all that are available. Cancel-safe.
-    pub(crate) async fn update(&mut self, view: &mut View) {
-        self.take(view).await;
-        for _ in 1..BATCH {
-            let Some(()) = self.take(view).now_or_never() else { break };
+    pub(crate) async fn apply_next_batch(&mut self, view: &mut View) {
+        self.apply_next_change(view).await;
+        for _ in 1..MAX_EVENTS_PER_BATCH {
+            let Some(()) = self.apply_next_change(view).now_or_never() else { break };
         }
         if view.has_policies() {
-            self.peers.get_or_insert_with(|| PEERS.map(|kind| watch(&self.client, kind)));
+            self.peers
+                .get_or_insert_with(|| PEER_KINDS.map(|kind| start_watch(&self.client, kind)));
         } else if self.peers.take().is_some() {
-            for kind in PEERS {
-                view.retain(kind, &BTreeSet::new());
+            for kind in PEER_KINDS {
+                view.remove_unlisted(kind, &BTreeSet::new());
                 self.refused.remove(&kind);
             }
         }
     }
 
     /// Whether the view has everything that a plan needs.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub(crate) fn are_all_synced(&self) -> bool {
         self.policies.is_synced() && self.peers.iter().flatten().all(Watch::is_synced)
     }
 
     /// Whether the view has all policies up to this revision.
-    pub(crate) fn has_reached(&self, revision: u64) -> bool {
+    pub(crate) fn has_reached_revision(&self, revision: u64) -> bool {
         // A list is sorted by name, so a part of it proves nothing.
-        revision == 0 || revision <= self.newest_policy && !self.policies.is_listing()
+        revision == 0 || revision <= self.newest_policy_revision && !self.policies.is_listing()
     }
 
     pub(crate) fn is_server_too_old(&self) -> bool {
@@ -73,13 +74,13 @@ impl Watches {
     }
 
     /// Waits for one change and applies it.
-    async fn take(&mut self, view: &mut View) {
+    async fn apply_next_change(&mut self, view: &mut View) {
         let [pods, namespaces] =
             self.peers.as_mut().map_or([None, None], |peers| peers.each_mut().map(Some));
         let (kind, (change, refusal)) = tokio::select! {
-            Some(next) = next(Some(&mut self.policies)) => (Kind::Policy, next),
-            Some(next) = next(pods) => (Kind::Pod, next),
-            Some(next) = next(namespaces) => (Kind::Namespace, next),
+            Some(next) = next_change_and_refusal(Some(&mut self.policies)) => (Kind::Policy, next),
+            Some(next) = next_change_and_refusal(pods) => (Kind::Pod, next),
+            Some(next) = next_change_and_refusal(namespaces) => (Kind::Namespace, next),
         };
         if refusal.is_some() && self.refused.insert(kind) {
             warn!(
@@ -89,19 +90,20 @@ impl Watches {
         }
         match change {
             // A restored etcd may have lower revisions.
-            Change::Listing if kind == Kind::Policy => self.newest_policy = 0,
+            Change::Listing if kind == Kind::Policy => self.newest_policy_revision = 0,
             Change::Listing => {}
             Change::Put(object) => {
                 if kind == Kind::Policy {
-                    self.newest_policy = self.newest_policy.max(revision(&object));
+                    self.newest_policy_revision =
+                        self.newest_policy_revision.max(object_revision(&object));
                 }
                 view.put(kind, &object);
             }
             Change::Delete(object) => view.remove(kind, &Name::of(&object)),
             Change::Listed(names) => {
-                view.retain(kind, &names);
+                view.remove_unlisted(kind, &names);
                 self.refused.remove(&kind);
-                if names.len() > PAGE as usize {
+                if names.len() > LIST_PAGE_SIZE as usize {
                     drop(names);
                     skiff_malloc::trim();
                 }
@@ -111,7 +113,9 @@ impl Watches {
 }
 
 /// The next change of a watch, and the server's message if it refuses the first list.
-async fn next(watch: Option<&mut Watch>) -> Option<(Change<Value, Name>, Option<String>)> {
+async fn next_change_and_refusal(
+    watch: Option<&mut Watch>,
+) -> Option<(Change<Value, Name>, Option<String>)> {
     let watch = watch?;
     let change = watch.next().await;
     let refusal = match watch.list_error() {
@@ -121,7 +125,7 @@ async fn next(watch: Option<&mut Watch>) -> Option<(Change<Value, Name>, Option<
     Some((change, refusal.filter(|_| !watch.is_synced()).cloned()))
 }
 
-fn watch(client: &Client, kind: Kind) -> Watch {
+fn start_watch(client: &Client, kind: Kind) -> Watch {
     let (group, name, plural) = match kind {
         Kind::Policy => ("networking.k8s.io", "NetworkPolicy", "networkpolicies"),
         Kind::Namespace => ("", "Namespace", "namespaces"),
@@ -129,7 +133,7 @@ fn watch(client: &Client, kind: Kind) -> Watch {
     };
     let resource =
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, "v1", name), plural);
-    let config = Config::default().page_size(PAGE);
+    let config = Config::default().page_size(LIST_PAGE_SIZE);
     // The delay is short because new pods wait for the watches.
     let events = watch_with(Api::json(client.clone(), resource), config, Delays::ONE_SECOND);
     Reflector::over(plural, events).keyed(Name::of)

@@ -45,13 +45,13 @@ pub fn translated() -> Json {
 }
 
 /// `ct DIRECTION KEY`, such as `ct original proto-dst`
-pub(crate) fn ct(direction: &str, key: &str) -> Json {
+pub(crate) fn conntrack_field(direction: &str, key: &str) -> Json {
     json!({"ct": {"key": key, "dir": direction}})
 }
 
 /// `ct DIRECTION ip FIELD`
 pub fn ct_ip(direction: &str, family: Family, field: &str) -> Json {
-    ct(direction, &format!("{} {field}", family.nft()))
+    conntrack_field(direction, &format!("{} {field}", family.nft()))
 }
 
 /// `10.96.0.0/16`

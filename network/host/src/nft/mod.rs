@@ -26,14 +26,14 @@ pub use table::{Hook, Rule, Table};
 
 /// Time for which notifications may arrive after a run has ended. Not longer, because
 /// process ids are reused.
-const NOTICE_DELAY: Duration = Duration::from_secs(5);
+const PROCESS_ID_RETENTION: Duration = Duration::from_secs(5);
 
 /// Maximum length of nft's output in an error.
-const SAID_CHARS: usize = 600;
+const MAX_ERROR_CHARS: usize = 600;
 
 /// Process ids of our runs that change something, with their end time; `None` while
 /// they are running.
-static OWN_RUNS: Mutex<VecDeque<(u32, Option<Instant>)>> = Mutex::new(VecDeque::new());
+static OWN_NFT_PROCESSES: Mutex<VecDeque<(u32, Option<Instant>)>> = Mutex::new(VecDeque::new());
 
 /// Errors of nft.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +68,7 @@ pub async fn apply(commands: Vec<Json>) -> Result<(), NftError> {
     let count = commands.len();
     let payload = json!({"nftables": commands}).to_string();
     drop(commands);
-    transact(&["-j", "-f", "-"], &payload, count).await
+    run_transaction(&["-j", "-f", "-"], &payload, count).await
 }
 
 /// Like [`apply`], for commands in `nft`'s own syntax. They must contain no unchecked
@@ -80,15 +80,19 @@ pub async fn apply_script(script: &str) -> Result<(), NftError> {
     if script.is_empty() {
         return Ok(());
     }
-    transact(&["-f", "-"], script, script.lines().count()).await
+    run_transaction(&["-f", "-"], script, script.lines().count()).await
 }
 
 /// Asks the kernel whether it would accept a script, and changes nothing.
 pub async fn check_script(script: &str) -> Result<(), NftError> {
-    transact(&["--check", "-f", "-"], script, script.lines().count()).await
+    run_transaction(&["--check", "-f", "-"], script, script.lines().count()).await
 }
 
-async fn transact(arguments: &[&str], payload: &str, count: usize) -> Result<(), NftError> {
+async fn run_transaction(
+    arguments: &[&str],
+    payload: &str,
+    command_count: usize,
+) -> Result<(), NftError> {
     let mut nft = Command::new("nft")
         .args(arguments)
         .stdin(Stdio::piped())
@@ -98,7 +102,7 @@ async fn transact(arguments: &[&str], payload: &str, count: usize) -> Result<(),
         .map_err(NftError::Run)?;
     // `nft` changes nothing before it has its input, so no notification arrives
     // earlier.
-    let _run = OwnRun::begin(nft.id().unwrap_or_default());
+    let _process_record = NftProcessRecord::register(nft.id().unwrap_or_default());
     if let Some(mut stdin) = nft.stdin.take() {
         // If nft exits early, stderr has the reason.
         let _ = stdin.write_all(payload.as_bytes()).await;
@@ -106,7 +110,10 @@ async fn transact(arguments: &[&str], payload: &str, count: usize) -> Result<(),
     let output = nft.wait_with_output().await.map_err(NftError::Run)?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(NftError::Refused { commands: count, said: error_message(&output.stderr) }),
+        false => Err(NftError::Refused {
+            commands: command_count,
+            said: summarize_stderr(&output.stderr),
+        }),
     }
 }
 
@@ -120,7 +127,7 @@ pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
     if output.status.success() {
         return Ok(Some(serde_json::from_slice(&output.stdout)?));
     }
-    let message = error_message(&output.stderr);
+    let message = summarize_stderr(&output.stderr);
     if message.contains("No such file") { Ok(None) } else { Err(NftError::List { said: message }) }
 }
 
@@ -138,35 +145,41 @@ pub fn objects(listing: &Json) -> impl Iterator<Item = &Json> {
     listing["nftables"].as_array().into_iter().flatten()
 }
 
-fn error_message(stderr: &[u8]) -> String {
+fn summarize_stderr(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    words.chars().take(SAID_CHARS).collect()
+    words.chars().take(MAX_ERROR_CHARS).collect()
 }
 
 /// Whether one of our runs made a change, by the sender of its notification.
-pub(crate) fn is_own(sender: u32) -> bool {
-    let mut runs = OWN_RUNS.lock();
-    runs.retain(|(_, ended)| ended.is_none_or(|at| at.elapsed() < NOTICE_DELAY));
-    runs.iter().any(|(id, _)| *id == sender)
+pub(crate) fn is_own_process(sender: u32) -> bool {
+    let mut processes = OWN_NFT_PROCESSES.lock();
+    processes.retain(|(_, ended)| {
+        ended.is_none_or(|exited_at| exited_at.elapsed() < PROCESS_ID_RETENTION)
+    });
+    processes.iter().any(|(id, _)| *id == sender)
 }
 
-struct OwnRun(u32);
+struct NftProcessRecord(u32);
 
-impl OwnRun {
-    fn begin(id: u32) -> Self {
-        let mut runs = OWN_RUNS.lock();
-        runs.retain(|(_, ended)| ended.is_none_or(|at| at.elapsed() < NOTICE_DELAY));
-        runs.push_back((id, None));
-        Self(id)
+impl NftProcessRecord {
+    fn register(process_id: u32) -> Self {
+        let mut processes = OWN_NFT_PROCESSES.lock();
+        processes.retain(|(_, ended)| {
+            ended.is_none_or(|exited_at| exited_at.elapsed() < PROCESS_ID_RETENTION)
+        });
+        processes.push_back((process_id, None));
+        Self(process_id)
     }
 }
 
-impl Drop for OwnRun {
+impl Drop for NftProcessRecord {
     fn drop(&mut self) {
-        let mut runs = OWN_RUNS.lock();
-        if let Some(run) = runs.iter_mut().find(|(id, ended)| *id == self.0 && ended.is_none()) {
-            run.1 = Some(Instant::now());
+        let mut processes = OWN_NFT_PROCESSES.lock();
+        if let Some(process) =
+            processes.iter_mut().find(|(id, ended)| *id == self.0 && ended.is_none())
+        {
+            process.1 = Some(Instant::now());
         }
     }
 }

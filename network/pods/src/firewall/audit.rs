@@ -10,14 +10,15 @@ use skiff_hostnet::nft::objects;
 use skiff_ip::{Cidrs, Family};
 use tokio::process::Command;
 
-use super::walk::Chains;
+use super::walk::TableSimulator;
 use super::{
-    Packet, desired_accepts, has_flag, identity, iptables, kill_switches, legacy_tables, may_leave,
-    observe_tables, rules_of, sees, statements, vpn,
+    Packet, accepts_outgoing_traffic, chain_and_statements, desired_accept_rules,
+    find_kill_switches, iptables, legacy_table_names, observe_foreign_tables, rules_of,
+    table_handles_family, table_has_flag, table_of_listing, vpn,
 };
 
 /// Priority at which the proxy translates destinations.
-const TRANSLATION: i64 = -100;
+const DNAT_PRIORITY: i64 = -100;
 
 /// All rules of the host that are not Skiff's.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ pub struct Firewall {
 struct ForeignTable {
     listing: Value,
     /// The same table as `iptables-nft` shows it, or null.
-    saved: Value,
+    iptables_listing: Value,
     is_legacy: bool,
 }
 
@@ -70,26 +71,32 @@ impl Firewall {
     /// Reads the rules that see packets of a cluster with this pod range. Needs root.
     pub async fn observe(cluster: Cidrs) -> io::Result<Self> {
         let mut tables = Vec::new();
-        let mut saved = Vec::new();
+        let mut iptables_listings = Vec::new();
         for family in cluster.families() {
             // Without this program the extensions in rules stay unknown.
-            saved.extend(save(family, "nft").await.unwrap_or_default());
-            if !legacy_tables(family)?.is_empty() {
-                let legacy =
-                    |listing| ForeignTable { listing, saved: Value::Null, is_legacy: true };
-                tables.extend(save(family, "legacy").await?.into_iter().map(legacy));
+            iptables_listings.extend(read_iptables_tables(family, "nft").await.unwrap_or_default());
+            if !legacy_table_names(family)?.is_empty() {
+                let legacy = |listing| ForeignTable {
+                    listing,
+                    iptables_listing: Value::Null,
+                    is_legacy: true,
+                };
+                tables
+                    .extend(read_iptables_tables(family, "legacy").await?.into_iter().map(legacy));
             }
         }
-        let listings = observe_tables(can_drop, &["list", "table"]).await;
+        let listings = observe_foreign_tables(can_drop_packets, &["list", "table"]).await;
         for listing in listings.map_err(io::Error::other)? {
-            let own = identity(&listing);
-            let same = |other: &&Value| {
-                (identity(other).family, identity(other).name) == (own.family, own.name)
+            let table = table_of_listing(&listing);
+            let is_same_table = |other: &&Value| {
+                let other = table_of_listing(other);
+                other.family == table.family && other.name == table.name
             };
-            let saved = saved.iter().find(same).cloned().unwrap_or_default();
-            tables.push(ForeignTable { listing, saved, is_legacy: false });
+            let iptables_listing =
+                iptables_listings.iter().find(is_same_table).cloned().unwrap_or_default();
+            tables.push(ForeignTable { listing, iptables_listing, is_legacy: false });
         }
-        tables.retain(|table| !has_flag(&table.listing, "dormant"));
+        tables.retain(|table| !table_has_flag(&table.listing, "dormant"));
         Ok(Self { tables, cluster })
     }
 
@@ -99,55 +106,65 @@ impl Firewall {
     }
 
     /// Whether an obstacle is in a VPN client's table, or in a chain with a kill switch.
-    pub fn is_of_vpn(&self, by: &Obstacle) -> bool {
+    pub fn is_of_vpn(&self, obstacle: &Obstacle) -> bool {
         self.tables.iter().map(|table| &table.listing).any(|table| {
-            let has_switch =
-                kill_switches(table).keys().any(|chain| by.trail.iter().any(|it| it == chain));
-            let in_output = vpn::output_switches(table).contains(&by.chain.as_str());
-            (identity(table).family, identity(table).name) == (&by.family, &by.table)
-                && (has_switch || in_output || vpn::owns(table))
+            let has_switch = find_kill_switches(table)
+                .keys()
+                .any(|chain| obstacle.trail.iter().any(|entered| entered == chain));
+            let in_output =
+                vpn::output_chains_with_kill_switch(table).contains(&obstacle.chain.as_str());
+            (table_of_listing(table).family, table_of_listing(table).name)
+                == (&obstacle.family, &obstacle.table)
+                && (has_switch || in_output || vpn::is_vpn_client_table(table))
         })
     }
 }
 
 impl ForeignTable {
     fn obstacles(&self, packet: &Packet, cluster: Cidrs) -> Vec<Obstacle> {
-        let mut accepts = desired_accepts(&self.listing, cluster, true);
-        if self.is_legacy || has_flag(&self.listing, "owner") {
+        let mut accepts = desired_accept_rules(&self.listing, cluster, true);
+        if self.is_legacy || table_has_flag(&self.listing, "owner") {
             accepts.clear();
         }
         let accepts = accepts
             .iter()
             .flat_map(|(chain, rules)| rules.iter().map(move |rule| (*chain, rule.as_slice())));
-        let switches = kill_switches(&self.listing);
-        let place =
-            |(chain, rule)| switches.get(chain).filter(|_| may_leave(rule)).map_or(0, |at| at + 1);
-        let accepts = accepts.map(|rule| (place(rule), rule));
-        let mut rules = Vec::from_iter(accepts.chain(self.rules().into_iter().enumerate()));
-        rules.sort_by_key(|rule| rule.0);
-        let chains = Chains::new(&self.listing, rules.into_iter().map(|rule| rule.1));
+        let switches = find_kill_switches(&self.listing);
+        // Merge Skiff's accept rules into the table's rules, at the positions where the agent would
+        // put them. The sort is stable, so an accept rule comes first among equal positions.
+        let position_of = |(chain, rule)| match switches.get(chain) {
+            Some(switch_position) if accepts_outgoing_traffic(rule) => switch_position + 1,
+            _ => 0,
+        };
+        let accepts = accepts.map(|rule| (position_of(rule), rule));
+        let mut rules =
+            Vec::from_iter(accepts.chain(self.translated_rules().into_iter().enumerate()));
+        rules.sort_by_key(|(position, _)| *position);
+        let chains = TableSimulator::new(&self.listing, rules.into_iter().map(|(_, rule)| rule));
         let bases = objects(&self.listing).map(|object| &object["chain"]);
-        let table = identity(&self.listing);
-        let found = bases.filter(|base| passes(packet, table.family, base)).filter_map(|base| {
-            let fate = chains.fate(base, packet);
-            Some(Obstacle {
-                tool: self.tool(base),
-                family: table.family.to_owned(),
-                table: table.name.to_owned(),
-                chain: base["name"].as_str()?.to_owned(),
-                dropped_in: fate.dropped_in?,
-                trail: fate.trail,
-                is_certain: !fate.may_pass,
-            })
-        });
-        found.collect()
+        let table = table_of_listing(&self.listing);
+        let obstacles = bases
+            .filter(|base| packet_enters_chain(packet, table.family, base))
+            .filter_map(|base| {
+                let outcome = chains.simulate_packet(base, packet);
+                Some(Obstacle {
+                    tool: self.tool_for_chain(base),
+                    family: table.family.to_owned(),
+                    table: table.name.to_owned(),
+                    chain: base["name"].as_str()?.to_owned(),
+                    dropped_in: outcome.dropped_in?,
+                    trail: outcome.trail,
+                    is_certain: !outcome.may_pass,
+                })
+            });
+        obstacles.collect()
     }
 
     /// The rules, those with extensions of iptables in their translation.
-    fn rules(&self) -> Vec<(&str, &[Value])> {
-        let mut rules: Vec<_> = rules_of(&self.listing).filter_map(statements).collect();
-        for chain in rules.chunk_by_mut(|one, next| one.0 == next.0) {
-            let saved = rules_of(&self.saved).filter_map(statements);
+    fn translated_rules(&self) -> Vec<(&str, &[Value])> {
+        let mut rules: Vec<_> = rules_of(&self.listing).filter_map(chain_and_statements).collect();
+        for chain in rules.chunk_by_mut(|rule, next| rule.0 == next.0) {
+            let saved = rules_of(&self.iptables_listing).filter_map(chain_and_statements);
             let saved: Vec<_> = saved.filter(|rule| rule.0 == chain[0].0).collect();
             if saved.len() != chain.len() {
                 continue;
@@ -161,12 +178,14 @@ impl ForeignTable {
         rules
     }
 
-    fn tool(&self, base: &Value) -> Tool {
+    fn tool_for_chain(&self, base: &Value) -> Tool {
         if self.is_legacy {
             Tool::IptablesLegacy
-        } else if has_flag(&self.listing, "owner") {
+        } else if table_has_flag(&self.listing, "owner") {
             Tool::Owner
-        } else if objects(&self.saved).any(|object| object["chain"]["name"] == base["name"]) {
+        } else if objects(&self.iptables_listing)
+            .any(|object| object["chain"]["name"] == base["name"])
+        {
             Tool::Iptables
         } else {
             Tool::Nft
@@ -174,15 +193,15 @@ impl ForeignTable {
     }
 }
 
-fn can_drop(chain: &Value) -> bool {
+fn can_drop_packets(chain: &Value) -> bool {
     chain["type"] == "filter" || chain["type"] == "route"
 }
 
 /// Whether a packet passes the hook of a base chain.
-fn passes(packet: &Packet, table_family: &str, base: &Value) -> bool {
-    let comes = packet.input.is_some();
-    let goes = packet.output.is_some();
-    let is_at = |interface: &Option<String>| match (interface.as_deref(), &base["dev"]) {
+fn packet_enters_chain(packet: &Packet, table_family: &str, base: &Value) -> bool {
+    let is_incoming = packet.input.is_some();
+    let is_outgoing = packet.output.is_some();
+    let is_chain_device = |interface: &Option<String>| match (interface.as_deref(), &base["dev"]) {
         (None, _) => false,
         (Some(name), Value::Array(devices)) => devices.iter().any(|device| device == name),
         // Old versions of nft do not name the device.
@@ -190,29 +209,31 @@ fn passes(packet: &Packet, table_family: &str, base: &Value) -> bool {
         (Some(name), device) => device == name,
     };
     // Before its translation the packet has another destination.
-    let is_early = base["prio"].as_i64().is_some_and(|priority| priority < TRANSLATION);
+    let runs_before_dnat = base["prio"].as_i64().is_some_and(|priority| priority < DNAT_PRIORITY);
     let at_hook = match base["hook"].as_str().unwrap_or_default() {
-        "ingress" => is_at(&packet.input) && !packet.is_translated,
-        "prerouting" => comes && !(is_early && packet.is_translated),
-        "input" => !goes,
-        "forward" => comes && goes,
-        "output" => !comes,
-        "postrouting" => goes,
-        "egress" => is_at(&packet.output) && !packet.is_translated,
+        "ingress" => is_chain_device(&packet.input) && !packet.is_translated,
+        "prerouting" => is_incoming && !(runs_before_dnat && packet.is_translated),
+        "input" => !is_outgoing,
+        "forward" => is_incoming && is_outgoing,
+        "output" => !is_incoming,
+        "postrouting" => is_outgoing,
+        "egress" => is_chain_device(&packet.output) && !packet.is_translated,
         _ => false,
     };
-    at_hook && can_drop(base) && (table_family == "netdev" || sees(table_family, packet.family()))
+    at_hook
+        && can_drop_packets(base)
+        && (table_family == "netdev" || table_handles_family(table_family, packet.family()))
 }
 
 /// The tables of one back end of iptables.
-async fn save(family: Family, back_end: &str) -> io::Result<Vec<Value>> {
+async fn read_iptables_tables(family: Family, back_end: &str) -> io::Result<Vec<Value>> {
     let program = format!("{}tables-{back_end}-save", family.nft());
     let failed = |why: &str| io::Error::other(format!("{program}: {}", why.trim()));
     let output = Command::new(&program).output().await.map_err(|err| failed(&err.to_string()))?;
     if !output.status.success() {
         return Err(failed(&String::from_utf8_lossy(&output.stderr)));
     }
-    Ok(iptables::listings(&String::from_utf8_lossy(&output.stdout), family))
+    Ok(iptables::translate_to_nft_listings(&String::from_utf8_lossy(&output.stdout), family))
 }
 
 #[cfg(test)]
@@ -247,7 +268,7 @@ mod tests {
             ("ACCEPT", "INPUT -m set --match-set bad src -j a;a -j DROP", unknown),
         ];
         for (policy, rules, expected) in cases {
-            assert_eq!(is_stopped(&packet, policy, rules), expected, "{rules}");
+            assert_eq!(drop_certainty(&packet, policy, rules), expected, "{rules}");
         }
 
         let address = "[fd99::1]:135".parse().unwrap();
@@ -258,16 +279,16 @@ mod tests {
             ("INPUT -m state --state NEW,ESTABLISHED -j ACCEPT", closed),
         ];
         for (rules, expected) in cases {
-            assert_eq!(is_stopped(&packet, "DROP", rules), expected, "{rules}");
+            assert_eq!(drop_certainty(&packet, "DROP", rules), expected, "{rules}");
         }
     }
 
     /// Whether the drop is certain; `None` if the packet passes.
-    fn is_stopped(packet: &Packet, policy: &str, rules: &str) -> Option<bool> {
+    fn drop_certainty(packet: &Packet, policy: &str, rules: &str) -> Option<bool> {
         let saved = format!("*filter\n:INPUT {policy} [0:0];{rules}\nCOMMIT").replace(';', "\n-A ");
-        let listing = iptables::listings(&saved, packet.family()).remove(0);
-        let table = ForeignTable { listing, saved: Value::Null, is_legacy: true };
-        let found = table.obstacles(packet, "10.244.0.0/16".parse().unwrap());
-        found.first().map(|one| one.is_certain)
+        let listing = iptables::translate_to_nft_listings(&saved, packet.family()).remove(0);
+        let table = ForeignTable { listing, iptables_listing: Value::Null, is_legacy: true };
+        let obstacles = table.obstacles(packet, "10.244.0.0/16".parse().unwrap());
+        obstacles.first().map(|obstacle| obstacle.is_certain)
     }
 }

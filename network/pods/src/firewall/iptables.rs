@@ -8,12 +8,12 @@ use skiff_hostnet::nft::expr::{fib, goto, header, ip, jump, matches, meta, prefi
 use skiff_ip::Family;
 
 /// One listing for each table that can drop packets.
-pub(super) fn listings(saved: &str, family: Family) -> Vec<Value> {
+pub(super) fn translate_to_nft_listings(saved: &str, family: Family) -> Vec<Value> {
     let mut tables = Vec::new();
     let mut objects = Vec::new();
     let mut table = "";
     for line in saved.lines() {
-        match words(line).as_slice() {
+        match split_words(line).as_slice() {
             [name] if name.starts_with('*') => {
                 table = name.trim_start_matches('*');
                 objects = vec![json!({"table": {"family": family.nft(), "name": table}})];
@@ -25,8 +25,9 @@ pub(super) fn listings(saved: &str, family: Family) -> Vec<Value> {
                     "hook": name.to_lowercase(), "policy": policy.to_lowercase()}}));
             }
             ["-A", chain, options @ ..] => {
-                objects
-                    .push(json!({"rule": {"chain": chain, "expr": statements(options, family)}}));
+                objects.push(
+                    json!({"rule": {"chain": chain, "expr": translate_rule(options, family)}}),
+                );
             }
             ["COMMIT"] if table != "nat" => tables.push(json!({"nftables": objects})),
             _ => {}
@@ -36,7 +37,7 @@ pub(super) fn listings(saved: &str, family: Family) -> Vec<Value> {
 }
 
 /// Splits at spaces outside of quotes.
-fn words(line: &str) -> Vec<&str> {
+fn split_words(line: &str) -> Vec<&str> {
     let mut is_quoted = false;
     let mut is_escaped = false;
     let words = line.split(|letter| {
@@ -47,11 +48,11 @@ fn words(line: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
-fn statements(words: &[&str], family: Family) -> Vec<Value> {
+fn translate_rule(words: &[&str], family: Family) -> Vec<Value> {
     let mut statements = Vec::new();
     let mut is_negated = false;
     for option in words.chunk_by(|_, next| !next.starts_with(['-', '!'])) {
-        let end = match option {
+        let target = match option {
             ["!"] => {
                 is_negated = true;
                 continue;
@@ -64,26 +65,25 @@ fn statements(words: &[&str], family: Family) -> Vec<Value> {
             ["-j", chain] => jump(chain),
             ["-g", chain] => goto(chain),
             _ => {
-                let test = test(option, std::mem::take(&mut is_negated), family);
-                statements.push(test.unwrap_or_else(|| verdict("xt")));
+                let condition = translate_option(option, std::mem::take(&mut is_negated), family);
+                statements.push(condition.unwrap_or_else(|| verdict("xt")));
                 continue;
             }
         };
-        statements.push(end);
+        statements.push(target);
         break;
     }
     statements
 }
 
 /// The match for an option with its values.
-fn test(option: &[&str], is_negated: bool, family: Family) -> Option<Value> {
+fn translate_option(option: &[&str], is_negated: bool, family: Family) -> Option<Value> {
     let list = |text: &str| Value::from_iter(text.to_lowercase().split(','));
-    let range = |text: &str, between: char| {
-        let (first, last) = text.split_once(between).unwrap_or((text, text));
+    let range = |text: &str, separator: char| {
+        let (first, last) = text.split_once(separator).unwrap_or((text, text));
         json!({"range": [first, last]})
     };
-    let ports =
-        |text: &str| json!({"set": Value::from_iter(text.split(',').map(|one| range(one, ':')))});
+    let ports = |text: &str| json!({"set": Value::from_iter(text.split(',').map(|ports| range(ports, ':')))});
     let (left, right) = match option {
         ["-m", "socket"] => return None,
         ["-m" | "--comment" | "--limit" | "--limit-burst" | "--validmark" | "--loose", ..] => {

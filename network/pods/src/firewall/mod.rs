@@ -70,55 +70,61 @@ pub use packet::Packet;
 pub use saved::saved_copies;
 
 /// Comment that marks Skiff's rules in foreign tables.
-const COMMENT: &str = "skiff";
+const RULE_COMMENT: &str = "skiff";
 
 /// Docker's chain for user rules.
 const DOCKER_USER: &str = "DOCKER-USER";
 
 /// Our chain in foreign tables, which accepts the packets that the proxy has marked.
-const MARKED: &str = "skiff-marked";
+const MARKED_PACKETS_CHAIN: &str = "skiff-marked";
 
 /// firewalld drops new connections in this table while it reloads, which needs no fix.
-const RELOAD_TABLE: &str = "firewalld_policy_drop";
+const FIREWALLD_RELOAD_TABLE: &str = "firewalld_policy_drop";
 
-static LEFT_ALONE: Notify = Notify::const_new();
+static UNMANAGED_RULES_FOUND: Notify = Notify::const_new();
 
 /// Waits until the agent has left rules alone that may stop pods. [`Firewall`] tells if they do.
 pub async fn left_alone() {
-    LEFT_ALONE.notified().await;
+    UNMANAGED_RULES_FOUND.notified().await;
 }
 
 /// Adds missing accept rules. Returns whether any were missing.
-pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool, NetworkError> {
+pub(super) async fn ensure_accept_rules(
+    cluster: Cidrs,
+    transit: bool,
+) -> Result<bool, NetworkError> {
     let mut commands = Vec::new();
-    let filters = |family| legacy_tables(family).is_ok_and(|names| names.contains("filter"));
-    let mut is_left = cluster.families().any(filters);
-    let tables = observe_filters(&Vec::from_iter(cluster.families())).await?;
-    let is_reloading = tables.iter().any(|table| identity(table).name == RELOAD_TABLE);
+    let has_legacy_filter =
+        |family| legacy_table_names(family).is_ok_and(|names| names.contains("filter"));
+    let mut has_unmanaged_rules = cluster.families().any(has_legacy_filter);
+    let tables = observe_filter_tables(&Vec::from_iter(cluster.families())).await?;
+    let is_reloading =
+        tables.iter().any(|table| table_of_listing(table).name == FIREWALLD_RELOAD_TABLE);
     for table in tables {
-        let is_owned = has_flag(&table, "owner");
-        is_left |= is_owned || vpn::owns(&table) || !kill_switches(&table).is_empty();
-        is_left |= !vpn::output_switches(&table).is_empty();
+        let is_owned = table_has_flag(&table, "owner");
+        has_unmanaged_rules |=
+            is_owned || vpn::is_vpn_client_table(&table) || !find_kill_switches(&table).is_empty();
+        has_unmanaged_rules |= !vpn::output_chains_with_kill_switch(&table).is_empty();
         if !is_owned {
-            commands.extend(plan_accepts(&table, cluster, transit));
+            commands.extend(plan_accept_rules(&table, cluster, transit));
         }
     }
-    if is_left && !is_reloading {
-        LEFT_ALONE.notify_one();
+    if has_unmanaged_rules && !is_reloading {
+        UNMANAGED_RULES_FOUND.notify_one();
     }
-    let any = !commands.is_empty();
+    let has_changes = !commands.is_empty();
     nft::apply(commands).await?;
-    Ok(any)
+    Ok(has_changes)
 }
 
 /// Removes Skiff's rules from foreign tables.
-pub(super) async fn remove_accepts() -> Result<(), NetworkError> {
-    let tables = observe_filters(&Family::ALL).await?;
-    Ok(nft::apply(tables.iter().flat_map(plan_cleanup).collect()).await?)
+pub(super) async fn remove_accept_rules() -> Result<(), NetworkError> {
+    let tables = observe_filter_tables(&Family::ALL).await?;
+    Ok(nft::apply(tables.iter().flat_map(plan_remove_skiff_rules).collect()).await?)
 }
 
 /// The names of the tables of `iptables-legacy`, which nft cannot change.
-fn legacy_tables(family: Family) -> io::Result<String> {
+fn legacy_table_names(family: Family) -> io::Result<String> {
     match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.nft())) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         other => other,
@@ -126,22 +132,22 @@ fn legacy_tables(family: Family) -> io::Result<String> {
 }
 
 /// Listings of all foreign tables that filter packets of these families.
-async fn observe_filters(families: &[Family]) -> Result<Vec<Value>, NftError> {
-    let filters = |chain: &Value| {
+async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Value>, NftError> {
+    let is_filter_chain = |chain: &Value| {
         let family = chain["family"].as_str().unwrap_or_default();
-        (hook(chain).is_some() || vpn::filters_output(chain))
-            && families.iter().any(|ours| sees(family, *ours))
+        (forward_or_input_hook(chain).is_some() || vpn::filters_output(chain))
+            && families.iter().any(|ip_family| table_handles_family(family, *ip_family))
     };
     // Sets can have many elements, but may show that a table lets the host out after all.
-    let terse = observe_tables(filters, &["-t", "list", "table"]).await?;
-    match terse.iter().any(vpn::owns) {
-        true => observe_tables(filters, &["list", "table"]).await,
+    let terse = observe_foreign_tables(is_filter_chain, &["-t", "list", "table"]).await?;
+    match terse.iter().any(vpn::is_vpn_client_table) {
+        true => observe_foreign_tables(is_filter_chain, &["list", "table"]).await,
         false => Ok(terse),
     }
 }
 
 /// The output of the command `list` for each foreign table with a wanted chain.
-async fn observe_tables(
+async fn observe_foreign_tables(
     wanted: impl Fn(&Value) -> bool,
     list: &[&str],
 ) -> Result<Vec<Value>, NftError> {
@@ -167,147 +173,174 @@ async fn observe_tables(
 }
 
 /// Whether tables of this nftables family see packets of an IP family.
-fn sees(table_family: &str, family: Family) -> bool {
+fn table_handles_family(table_family: &str, family: Family) -> bool {
     table_family == "inet" || table_family == family.nft()
 }
 
-fn hook(chain: &Value) -> Option<&str> {
+fn forward_or_input_hook(chain: &Value) -> Option<&str> {
     let hook = chain["hook"].as_str().filter(|hook| matches!(*hook, "forward" | "input"))?;
     (chain["type"] == "filter").then_some(hook)
 }
 
 /// Commands that add accept rules to a table's closed chains. Empty when no chain drops
 /// packets or all rules are present.
-fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
+fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
     // Transit rules stay, because a starting agent does not know the other nodes yet.
     let is_transit = |rule: &Value| rule["expr"][0]["match"]["left"]["payload"]["field"] == "saddr";
-    let transit = transit || our_rules(table).any(|(_, rule)| is_transit(rule));
-    let desired = desired_accepts(table, cluster, transit);
+    let transit = transit || skiff_rules_with_handles(table).any(|(_, rule)| is_transit(rule));
+    let desired = desired_accept_rules(table, cluster, transit);
     let mut observed: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, rule) in our_rules(table) {
+    for (_, rule) in skiff_rules_with_handles(table) {
         *observed.entry(rule["chain"].as_str().unwrap_or_default()).or_default() += 1;
     }
-    let counts = desired.iter().map(|(chain, rules)| (*chain, rules.len())).collect();
-    let switches = kill_switches(table);
-    let is_bypassed = switches.iter().any(|(chain, at)| {
-        let ahead = rules_of(table).take(*at).filter(|rule| is_ours(rule));
-        ahead.filter_map(statements).any(|rule| rule.0 == *chain && may_leave(rule.1))
+    let desired_counts = desired.iter().map(|(chain, rules)| (*chain, rules.len())).collect();
+    let switches = find_kill_switches(table);
+    // A kill switch is bypassed if an earlier rule of Skiff accepts packets that leave the cluster.
+    let is_bypassed = switches.iter().any(|(switch_chain, position)| {
+        let earlier_rules = rules_of(table).take(*position).filter(|rule| is_skiff_rule(rule));
+        earlier_rules.filter_map(chain_and_statements).any(|(chain, statements)| {
+            chain == *switch_chain && accepts_outgoing_traffic(statements)
+        })
     });
-    if observed == counts && !is_bypassed {
+    if observed == desired_counts && !is_bypassed {
         return Vec::new();
     }
     // The JSON of nft places a rule only by index, so these rules go in before any other moves.
-    let mut first = Vec::new();
-    let mut commands = plan_cleanup(table);
-    if desired.contains_key(MARKED) {
+    let mut first_commands = Vec::new();
+    let mut commands = plan_remove_skiff_rules(table);
+    if desired.contains_key(MARKED_PACKETS_CHAIN) {
         commands.retain(|command| command["delete"]["chain"].is_null());
-        first.push(identity(table).add_chain(MARKED, None));
+        first_commands.push(table_of_listing(table).add_chain(MARKED_PACKETS_CHAIN, None));
     }
     for (chain, rules) in desired {
         for statements in rules.into_iter().rev() {
-            if let Some(at) = switches.get(chain).filter(|_| may_leave(&statements)) {
-                let index = rules_of(table).take(*at).filter(|it| it["chain"] == chain).count();
-                let rule =
-                    json!({"chain": chain, "index": index, "expr": statements, "comment": COMMENT});
-                first.push(identity(table).command("add", "rule", rule));
+            if let Some(position) =
+                switches.get(chain).filter(|_| accepts_outgoing_traffic(&statements))
+            {
+                let index =
+                    rules_of(table).take(*position).filter(|rule| rule["chain"] == chain).count();
+                let rule = json!({"chain": chain, "index": index, "expr": statements, "comment": RULE_COMMENT});
+                first_commands.push(table_of_listing(table).command("add", "rule", rule));
             } else {
-                let rule = json!({"chain": chain, "expr": statements, "comment": COMMENT});
-                commands.push(identity(table).command("insert", "rule", rule));
+                let rule = json!({"chain": chain, "expr": statements, "comment": RULE_COMMENT});
+                commands.push(table_of_listing(table).command("insert", "rule", rule));
             }
         }
     }
-    [first, commands].concat()
+    [first_commands, commands].concat()
 }
 
 /// The position of each forwarding chain's last kill switch among the table's rules.
-fn kill_switches(table: &Value) -> BTreeMap<&str, usize> {
-    let chains = objects(table).map(|object| &object["chain"]);
-    let chains = chains.filter(|it| hook(it) == Some("forward") || it["name"] == DOCKER_USER);
-    // Packets may return from Docker's chain ahead of its switch, so the jump there is one too.
-    let in_docker = rules_of(table).any(|it| it["chain"] == DOCKER_USER && vpn::is_kill_switch(it));
-    let to_docker = |rule| statements(rule).is_some_and(|it| it.1.contains(&jump(DOCKER_USER)));
-    let is_switch = |rule| vpn::is_kill_switch(rule) || in_docker && to_docker(rule);
-    let last = |name: &Value| {
+fn find_kill_switches(table: &Value) -> BTreeMap<&str, usize> {
+    let forwarding_chains = objects(table).map(|object| &object["chain"]).filter(|chain| {
+        forward_or_input_hook(chain) == Some("forward") || chain["name"] == DOCKER_USER
+    });
+    // Packets may return from Docker's chain before they reach a kill switch in it. So if that
+    // chain has a kill switch, the jump to the chain counts as a kill switch too.
+    let docker_chain_has_switch =
+        rules_of(table).any(|rule| rule["chain"] == DOCKER_USER && vpn::is_kill_switch(rule));
+    let jumps_to_docker = |rule| {
+        chain_and_statements(rule)
+            .is_some_and(|(_, statements)| statements.contains(&jump(DOCKER_USER)))
+    };
+    let is_switch =
+        |rule| vpn::is_kill_switch(rule) || docker_chain_has_switch && jumps_to_docker(rule);
+    let last_switch_in = |name: &Value| {
         let rules = rules_of(table).enumerate();
         rules.filter(|(_, rule)| rule["chain"] == *name && is_switch(rule)).last()
     };
-    chains.filter_map(|it| Some((it["name"].as_str()?, last(&it["name"])?.0))).collect()
+    forwarding_chains
+        .filter_map(|chain| {
+            let name = chain["name"].as_str()?;
+            let (position, _) = last_switch_in(&chain["name"])?;
+            Some((name, position))
+        })
+        .collect()
 }
 
 /// Whether one of our forwarding rules accepts packets that are not for pods.
-fn may_leave(statements: &[Value]) -> bool {
+fn accepts_outgoing_traffic(statements: &[Value]) -> bool {
     let mut sides = statements.iter().map(|statement| &statement["match"]["left"]);
     !sides.any(|side| side["meta"]["key"] == "oifname" || side["payload"]["field"] == "daddr")
 }
 
 /// The rules that each chain needs, as their statements.
-fn desired_accepts(
+fn desired_accept_rules(
     table: &Value,
     cluster: Cidrs,
     transit: bool,
 ) -> BTreeMap<&str, Vec<Vec<Value>>> {
-    if vpn::owns(table) {
+    if vpn::is_vpn_client_table(table) {
         return BTreeMap::new();
     }
     let chains = || objects(table).filter_map(|object| object.get("chain"));
-    let pods = |side: &str| matches(meta(side), "==", "skiff*");
-    let table_family = identity(table).family;
-    let networks = || cluster.iter().filter(|net| sees(table_family, Family::of(*net)));
+    let is_pod_interface = |side: &str| matches(meta(side), "==", "skiff*");
+    let table_family = table_of_listing(table).family;
+    let networks =
+        || cluster.iter().filter(|net| table_handles_family(table_family, Family::of(*net)));
     let within = |side, net| matches(ip(Family::of(net), side), "==", prefix(net));
-    let forward = || {
-        let passing = networks()
+    let forward_rules = || {
+        let transit_matches = networks()
             .filter(|_| transit)
             .flat_map(|net| [within("saddr", net), within("daddr", net)]);
-        [pods("iifname"), pods("oifname")]
+        [is_pod_interface("iifname"), is_pod_interface("oifname")]
             .into_iter()
-            .chain(passing)
-            .map(|only| vec![only, verdict("accept")])
-            .chain([vec![jump(MARKED)]])
+            .chain(transit_matches)
+            .map(|condition| vec![condition, verdict("accept")])
+            .chain([vec![jump(MARKED_PACKETS_CHAIN)]])
             .collect()
     };
     let to_loopback = |net| {
-        vec![pods("iifname"), within("daddr", local::loopback(Family::of(net))), verdict("accept")]
+        vec![
+            is_pod_interface("iifname"),
+            within("daddr", local::loopback(Family::of(net))),
+            verdict("accept"),
+        ]
     };
-    let input = || networks().map(to_loopback).collect();
+    let input_rules = || networks().map(to_loopback).collect();
     // An accept in Docker's chain would pass by a kill switch in `FORWARD`.
-    let switches = kill_switches(table);
+    let switches = find_kill_switches(table);
     let has_docker = chains().any(|chain| chain["name"] == DOCKER_USER);
-    let docker = has_docker && !switches.contains_key("FORWARD");
+    let use_docker_chain = has_docker && !switches.contains_key("FORWARD");
     let mut desired: BTreeMap<_, Vec<Vec<Value>>> = BTreeMap::new();
-    if docker {
-        desired.insert(DOCKER_USER, forward());
+    if use_docker_chain {
+        desired.insert(DOCKER_USER, forward_rules());
     }
-    for chain in chains().filter(|it| is_closed(table, it) || has_docker && it["name"] == "FORWARD")
+    for chain in chains()
+        .filter(|chain| drops_by_default(table, chain) || has_docker && chain["name"] == "FORWARD")
     {
         let Some(name) = chain["name"].as_str() else { continue };
-        match hook(chain) {
-            Some("forward") if !docker => desired.insert(name, forward()),
-            Some("input") => desired.insert(name, input()),
+        match forward_or_input_hook(chain) {
+            Some("forward") if !use_docker_chain => desired.insert(name, forward_rules()),
+            Some("input") => desired.insert(name, input_rules()),
             _ => None,
         };
     }
-    if desired.values().flatten().any(|rule| rule.contains(&jump(MARKED))) {
+    if desired.values().flatten().any(|rule| rule.contains(&jump(MARKED_PACKETS_CHAIN))) {
         let unmarked = matches(json!({"&": [meta("mark"), SERVICE_MARK]}), "!=", SERVICE_MARK);
-        desired.insert(MARKED, vec![vec![unmarked, verdict("return")], vec![verdict("accept")]]);
+        desired.insert(
+            MARKED_PACKETS_CHAIN,
+            vec![vec![unmarked, verdict("return")], vec![verdict("accept")]],
+        );
     }
     desired
 }
 
 /// Whether a base chain drops packets that no rule accepts.
-fn is_closed(table: &Value, chain: &Value) -> bool {
+fn drops_by_default(table: &Value, chain: &Value) -> bool {
     let last = rules_of(table).filter(|rule| rule["chain"] == chain["name"]).last();
-    chain["policy"] == "drop" || last.is_some_and(drops_the_rest)
+    chain["policy"] == "drop" || last.is_some_and(drops_all_packets)
 }
 
 /// Whether a rule drops or rejects all packets.
-fn drops_the_rest(rule: &Value) -> bool {
-    let does =
+fn drops_all_packets(rule: &Value) -> bool {
+    let is_match_or_verdict =
         |statement: &&Value| statement.get("counter").is_none() && statement.get("log").is_none();
-    let mut statements = rule["expr"].as_array().into_iter().flatten().filter(does);
-    statements.next().is_some_and(drops) && statements.next().is_none()
+    let mut statements = rule["expr"].as_array().into_iter().flatten().filter(is_match_or_verdict);
+    statements.next().is_some_and(is_drop_or_reject) && statements.next().is_none()
 }
 
-fn drops(statement: &Value) -> bool {
+fn is_drop_or_reject(statement: &Value) -> bool {
     // `iptables -j REJECT` appears as an xtables extension, which old versions of nft do not name.
     let rejects = statement.get("xt").is_some_and(|xt| xt.is_null() || xt["name"] == "REJECT");
     rejects || statement.get("drop").is_some() || statement.get("reject").is_some()
@@ -318,38 +351,45 @@ fn rules_of(table: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// A rule's chain and statements.
-fn statements(rule: &Value) -> Option<(&str, &[Value])> {
+fn chain_and_statements(rule: &Value) -> Option<(&str, &[Value])> {
     Some((rule["chain"].as_str()?, rule["expr"].as_array()?.as_slice()))
 }
 
-fn plan_cleanup(table: &Value) -> Vec<Value> {
+fn plan_remove_skiff_rules(table: &Value) -> Vec<Value> {
     let delete = |(handle, rule): (u64, &Value)| {
-        identity(table).command("delete", "rule", json!({"chain": rule["chain"], "handle": handle}))
+        table_of_listing(table).command(
+            "delete",
+            "rule",
+            json!({"chain": rule["chain"], "handle": handle}),
+        )
     };
-    let chain = objects(table).find(|object| object["chain"]["name"] == MARKED);
-    let chain = chain.map(|_| identity(table).named("delete", "chain", MARKED));
-    our_rules(table).map(delete).chain(chain).collect()
+    let chain = objects(table).find(|object| object["chain"]["name"] == MARKED_PACKETS_CHAIN);
+    let chain =
+        chain.map(|_| table_of_listing(table).named("delete", "chain", MARKED_PACKETS_CHAIN));
+    skiff_rules_with_handles(table).map(delete).chain(chain).collect()
 }
 
 /// Skiff's rules with their handles.
-fn our_rules(table: &Value) -> impl Iterator<Item = (u64, &Value)> {
-    let ours = rules_of(table).filter(|rule| is_ours(rule));
+fn skiff_rules_with_handles(table: &Value) -> impl Iterator<Item = (u64, &Value)> {
+    let ours = rules_of(table).filter(|rule| is_skiff_rule(rule));
     ours.filter_map(|rule| Some((rule["handle"].as_u64()?, rule)))
 }
 
 /// After `iptables-restore`, nft cannot read the comments of our rules.
-fn is_ours(rule: &Value) -> bool {
-    let jumps = rule["expr"].as_array().is_some_and(|all| all.contains(&jump(MARKED)));
-    rule["comment"] == COMMENT || rule["chain"] == MARKED || jumps
+fn is_skiff_rule(rule: &Value) -> bool {
+    let jumps = rule["expr"]
+        .as_array()
+        .is_some_and(|statements| statements.contains(&jump(MARKED_PACKETS_CHAIN)));
+    rule["comment"] == RULE_COMMENT || rule["chain"] == MARKED_PACKETS_CHAIN || jumps
 }
 
-fn identity(listing: &Value) -> Table<'_> {
+fn table_of_listing(listing: &Value) -> Table<'_> {
     let table = objects(listing).find_map(|object| object.get("table")).unwrap_or(&Value::Null);
     let [family, name] = ["family", "name"].map(|key| table[key].as_str().unwrap_or_default());
     Table { family, name }
 }
 
-fn has_flag(listing: &Value, flag: &str) -> bool {
+fn table_has_flag(listing: &Value, flag: &str) -> bool {
     let flags = objects(listing).find_map(|object| object.get("table")?.get("flags"));
     flags.is_some_and(|flags| flags.to_string().contains(flag))
 }
@@ -358,27 +398,27 @@ fn has_flag(listing: &Value, flag: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn listing(content: Value) -> Value {
+    fn filter_table_listing(content: Value) -> Value {
         let mut objects = vec![json!({"table": {"family": "ip", "name": "filter"}})];
         objects.extend(content.as_array().unwrap().iter().cloned());
         json!({"nftables": objects})
     }
 
-    fn cluster() -> Cidrs {
+    fn cluster_cidrs() -> Cidrs {
         "10.244.0.0/16,fd00::/56".parse().unwrap()
     }
 
-    fn base(name: &str, hook: &str, policy: &str) -> Value {
+    fn base_chain(name: &str, hook: &str, policy: &str) -> Value {
         json!({"chain": {"name": name, "type": "filter", "hook": hook, "policy": policy}})
     }
 
     #[test]
     fn accept_rules_go_into_closed_chains() {
-        let forward = |policy| base("FORWARD", "forward", policy);
-        let input = |policy| base("INPUT", "input", policy);
+        let forward = |policy| base_chain("FORWARD", "forward", policy);
+        let input = |policy| base_chain("INPUT", "input", policy);
         let docker = json!({"chain": {"name": "DOCKER-USER"}});
         let rule = |chain: &str, expr: Value| json!({"rule": {"chain": chain, "expr": expr}});
-        let ours = |chain: &str, handle: u64| json!({"rule": {"chain": chain, "handle": handle, "comment": "skiff"}});
+        let skiff_rule = |chain: &str, handle: u64| json!({"rule": {"chain": chain, "handle": handle, "comment": "skiff"}});
         let reject = json!({"xt": {"type": "target", "name": "REJECT"}});
         let not_vpn = matches(meta("oifname"), "!=", "wg0");
         let ssh = json!({"match": {"left": "dport", "right": 22}});
@@ -388,22 +428,35 @@ mod tests {
             (
                 "ufw",
                 json!([forward("drop"), input("drop")]),
-                vec!["FORWARD", "FORWARD", "FORWARD", "INPUT", MARKED, MARKED],
+                vec![
+                    "FORWARD",
+                    "FORWARD",
+                    "FORWARD",
+                    "INPUT",
+                    MARKED_PACKETS_CHAIN,
+                    MARKED_PACKETS_CHAIN,
+                ],
             ),
             (
                 "docker",
                 json!([forward("drop"), docker]),
-                vec![DOCKER_USER, DOCKER_USER, DOCKER_USER, MARKED, MARKED],
+                vec![
+                    DOCKER_USER,
+                    DOCKER_USER,
+                    DOCKER_USER,
+                    MARKED_PACKETS_CHAIN,
+                    MARKED_PACKETS_CHAIN,
+                ],
             ),
             (
                 "in place",
                 json!([
                     docker,
-                    ours("DOCKER-USER", 3),
-                    ours("DOCKER-USER", 4),
-                    ours("DOCKER-USER", 5),
-                    ours(MARKED, 6),
-                    ours(MARKED, 7)
+                    skiff_rule("DOCKER-USER", 3),
+                    skiff_rule("DOCKER-USER", 4),
+                    skiff_rule("DOCKER-USER", 5),
+                    skiff_rule(MARKED_PACKETS_CHAIN, 6),
+                    skiff_rule(MARKED_PACKETS_CHAIN, 7)
                 ]),
                 vec![],
             ),
@@ -429,7 +482,7 @@ mod tests {
             ),
         ];
         for (name, objects, chains) in cases {
-            let planned = plan_accepts(&listing(objects), cluster(), false);
+            let planned = plan_accept_rules(&filter_table_listing(objects), cluster_cidrs(), false);
             let planned: Vec<_> = planned
                 .iter()
                 .filter_map(|command| command["insert"]["rule"]["chain"].as_str())
@@ -440,16 +493,16 @@ mod tests {
 
     #[test]
     fn rules_in_the_wrong_chain_are_moved() {
-        let filter = listing(json!([
+        let filter = filter_table_listing(json!([
             {"chain": {"name": "DOCKER-USER"}},
             {"rule": {"chain": "FORWARD", "handle": 7, "comment": "skiff"}},
             {"rule": {"chain": "FORWARD", "handle": 8, "comment": "skiff"}},
             {"rule": {"chain": "FORWARD", "handle": 9}},
         ]));
-        let planned = plan_accepts(&filter, cluster(), false);
+        let planned = plan_accept_rules(&filter, cluster_cidrs(), false);
         assert_eq!(planned[1]["delete"]["rule"]["handle"], 7);
         assert_eq!(planned[2]["delete"]["rule"]["handle"], 8);
         assert_eq!(planned.len(), 8);
-        assert_eq!(plan_cleanup(&filter).len(), 2);
+        assert_eq!(plan_remove_skiff_rules(&filter).len(), 2);
     }
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use skiff_ip::Family;
 
 /// Names for numbers in rules. States and status of conntrack share one word, as in iptables.
-const SYMBOLS: [(&str, u64); 18] = [
+const NAMED_NUMBERS: [(&str, u64); 18] = [
     ("tcp", 6),
     ("udp", 17),
     ("icmpv6", 58),
@@ -52,11 +52,11 @@ pub struct Packet {
 
 /// The value of an expression for one packet.
 #[derive(Debug)]
-pub(super) enum Field<'a> {
+pub(super) enum FieldValue<'a> {
     Number(u64),
     Name(&'a str),
     Address(IpAddr),
-    Tuple(Vec<Field<'a>>),
+    Tuple(Vec<FieldValue<'a>>),
     /// A field of another protocol's header. Even `!=` does not match it.
     Absent,
 }
@@ -93,133 +93,161 @@ impl Packet {
     }
 
     /// Evaluates `LEFT OP RIGHT`.
-    pub(super) fn satisfies(&self, left: &Value, op: &str, right: &Value) -> Option<bool> {
-        let exists = right.as_bool().or((right == "0").then_some(false));
-        if let (Some(_), Some(exists)) = (left.get("fib"), exists) {
-            // The packet takes the way that the routes give.
-            return Some(exists == (op != "!="));
+    pub(super) fn evaluate_match(&self, left: &Value, op: &str, right: &Value) -> Option<bool> {
+        // `fib … exists` and `fib … missing` test whether the packet has a route. Assume that it
+        // has one, because a simulated packet follows the routing table.
+        let expects_route = right.as_bool().or((right == "0").then_some(false));
+        if let (Some(_), Some(expects_route)) = (left.get("fib"), expects_route) {
+            let is_negated = op == "!=";
+            return Some(expects_route != is_negated);
         }
-        Some(match (self.field(left)?, op) {
-            (Field::Absent, _) => false,
-            (Field::Number(bits), "in") if !right.is_object() => bits & number(right)? != 0,
-            (Field::Number(bits), "!") => bits & number(right)? == 0,
-            (Field::Number(own), "<") => own < number(right)?,
-            (Field::Number(own), "<=") => own <= number(right)?,
-            (Field::Number(own), ">") => own > number(right)?,
-            (Field::Number(own), ">=") => own >= number(right)?,
-            (field, "==" | "in") => field.is(right)?,
-            (field, "!=") => !field.is(right)?,
+        Some(match (self.evaluate_expression(left)?, op) {
+            (FieldValue::Absent, _) => false,
+            (FieldValue::Number(bits), "in") if !right.is_object() => {
+                bits & parse_number_or_flags(right)? != 0
+            }
+            (FieldValue::Number(bits), "!") => bits & parse_number_or_flags(right)? == 0,
+            (FieldValue::Number(actual), "<") => actual < parse_number_or_flags(right)?,
+            (FieldValue::Number(actual), "<=") => actual <= parse_number_or_flags(right)?,
+            (FieldValue::Number(actual), ">") => actual > parse_number_or_flags(right)?,
+            (FieldValue::Number(actual), ">=") => actual >= parse_number_or_flags(right)?,
+            (field, "==" | "in") => field.matches_value(right)?,
+            (field, "!=") => !field.matches_value(right)?,
             _ => return None,
         })
     }
 
-    pub(super) fn field(&self, expression: &Value) -> Option<Field<'_>> {
+    pub(super) fn evaluate_expression(&self, expression: &Value) -> Option<FieldValue<'_>> {
         let (kind, body) = expression.as_object()?.iter().next()?;
-        let state = symbol(match self.protocol {
+        let state = number_for_name(match self.protocol {
             "icmpv6" => "untracked",
             _ if self.is_reply => "established",
             _ => "new",
         });
-        let status = if self.is_translated { symbol("dnat") } else { 0 };
+        let status = if self.is_translated { number_for_name("dnat") } else { 0 };
         Some(match (kind.as_str(), body["key"].as_str().unwrap_or_default()) {
-            ("meta", "iifname" | "iif") => Field::Name(self.input.as_deref().unwrap_or_default()),
-            ("meta", "oifname" | "oif") => Field::Name(self.output.as_deref().unwrap_or_default()),
-            ("meta", "l4proto") => Field::Number(symbol(self.protocol)),
-            ("meta", "nfproto") => Field::Name(self.family().pick("ipv4", "ipv6")),
-            ("meta", "protocol") => Field::Name(self.family().nft()),
-            ("meta", "pkttype") => Field::Name("host"),
-            ("ct", "state") => Field::Number(state),
-            ("ct", "status") => Field::Number(status),
-            ("ct", "ctstate") => Field::Number(state | status),
-            ("payload", _) => self.header(body["protocol"].as_str()?, body["field"].as_str()?)?,
+            ("meta", "iifname" | "iif") => {
+                FieldValue::Name(self.input.as_deref().unwrap_or_default())
+            }
+            ("meta", "oifname" | "oif") => {
+                FieldValue::Name(self.output.as_deref().unwrap_or_default())
+            }
+            ("meta", "l4proto") => FieldValue::Number(number_for_name(self.protocol)),
+            ("meta", "nfproto") => FieldValue::Name(self.family().pick("ipv4", "ipv6")),
+            ("meta", "protocol") => FieldValue::Name(self.family().nft()),
+            ("meta", "pkttype") => FieldValue::Name("host"),
+            ("ct", "state") => FieldValue::Number(state),
+            ("ct", "status") => FieldValue::Number(status),
+            ("ct", "ctstate") => FieldValue::Number(state | status),
+            ("payload", _) => {
+                self.header_field(body["protocol"].as_str()?, body["field"].as_str()?)?
+            }
             ("fib", _) if body["result"] == "type" => {
                 let of_source = body["flags"].to_string().contains("saddr");
                 let side = if of_source { &self.input } else { &self.output };
                 let is_local = side.as_deref().is_none_or(|name| name == "lo");
-                Field::Name(if is_local { "local" } else { "unicast" })
+                FieldValue::Name(if is_local { "local" } else { "unicast" })
             }
             ("concat", _) => {
-                let parts = body.as_array()?.iter().map(|part| self.field(part));
-                Field::Tuple(parts.collect::<Option<_>>()?)
+                let parts = body.as_array()?.iter().map(|part| self.evaluate_expression(part));
+                FieldValue::Tuple(parts.collect::<Option<_>>()?)
             }
-            ("&", _) => match self.field(&body[0])? {
-                Field::Number(bits) => Field::Number(bits & number(&body[1])?),
-                Field::Absent => Field::Absent,
+            ("&", _) => match self.evaluate_expression(&body[0])? {
+                FieldValue::Number(bits) => {
+                    FieldValue::Number(bits & parse_number_or_flags(&body[1])?)
+                }
+                FieldValue::Absent => FieldValue::Absent,
                 _ => return None,
             },
             _ => return None,
         })
     }
 
-    fn header(&self, protocol: &str, field: &str) -> Option<Field<'_>> {
+    fn header_field(&self, protocol: &str, field: &str) -> Option<FieldValue<'_>> {
         if ["ether", "vlan"].contains(&protocol) {
             return None;
         }
         if !["th", self.protocol, self.family().nft()].contains(&protocol) {
-            return Some(Field::Absent);
+            return Some(FieldValue::Absent);
         }
         Some(match field {
-            "saddr" => Field::Address(self.source.ip()),
-            "daddr" => Field::Address(self.destination.ip()),
-            "sport" => Field::Number(self.source.port().into()),
-            "dport" | "type" => Field::Number(self.destination.port().into()),
-            "protocol" | "nexthdr" => Field::Number(symbol(self.protocol)),
-            "frag-off" | "code" => Field::Number(0),
-            "hoplimit" if self.protocol == "icmpv6" => Field::Number(255),
-            "flags" if self.is_reply => Field::Number(symbol("syn") | symbol("ack")),
-            "flags" => Field::Number(symbol("syn")),
+            "saddr" => FieldValue::Address(self.source.ip()),
+            "daddr" => FieldValue::Address(self.destination.ip()),
+            "sport" => FieldValue::Number(self.source.port().into()),
+            "dport" | "type" => FieldValue::Number(self.destination.port().into()),
+            "protocol" | "nexthdr" => FieldValue::Number(number_for_name(self.protocol)),
+            "frag-off" | "code" => FieldValue::Number(0),
+            "hoplimit" if self.protocol == "icmpv6" => FieldValue::Number(255),
+            "flags" if self.is_reply => {
+                FieldValue::Number(number_for_name("syn") | number_for_name("ack"))
+            }
+            "flags" => FieldValue::Number(number_for_name("syn")),
             _ => return None,
         })
     }
 }
 
-impl Field<'_> {
+impl FieldValue<'_> {
     /// Whether the field equals a value, or lies in a set, range or prefix.
-    pub(super) fn is(&self, value: &Value) -> Option<bool> {
+    pub(super) fn matches_value(&self, value: &Value) -> Option<bool> {
         if let Some(set) = value["set"].as_array() {
-            return any(set.iter().map(|element| self.is(element)));
+            return any_true_or_unknown(set.iter().map(|element| self.matches_value(element)));
         }
         if let Some(element) = value.get("elem") {
-            return self.is(&element["val"]);
+            return self.matches_value(&element["val"]);
         }
         let (first, last) = value.get("range").map_or((value, value), |ends| (&ends[0], &ends[1]));
         let address = |value: &Value| value.as_str()?.parse::<IpAddr>().ok();
         Some(match (self, value.get("prefix")) {
             _ if value == "*" => true,
             (Self::Absent, _) => false,
-            (Self::Number(own), _) => (number(first)?..=number(last)?).contains(own),
-            (Self::Address(own), None) => (address(first)?..=address(last)?).contains(own),
-            (Self::Address(own), Some(prefix)) => {
-                let length = prefix["len"].as_u64()?.try_into().ok()?;
-                IpNet::new(address(&prefix["addr"])?, length).ok()?.contains(own)
+            (Self::Number(actual), _) => {
+                (parse_number_or_flags(first)?..=parse_number_or_flags(last)?).contains(actual)
             }
-            (Self::Name(own), _) => {
+            (Self::Address(actual), None) => (address(first)?..=address(last)?).contains(actual),
+            (Self::Address(actual), Some(prefix)) => {
+                let length = prefix["len"].as_u64()?.try_into().ok()?;
+                IpNet::new(address(&prefix["addr"])?, length).ok()?.contains(actual)
+            }
+            (Self::Name(actual), _) => {
                 let name = value.as_str()?;
-                name.strip_suffix('*').map_or(*own == name, |start| own.starts_with(start))
+                name.strip_suffix('*').map_or(*actual == name, |start| actual.starts_with(start))
             }
             (Self::Tuple(fields), _) => {
+                // A tuple matches unless one of its fields differs.
                 let pairs = fields.iter().zip(value["concat"].as_array()?);
-                !any(pairs.map(|(field, value)| field.is(value).map(|same| !same)))?
+                let differences =
+                    pairs.map(|(field, value)| field.matches_value(value).map(|same| !same));
+                !any_true_or_unknown(differences)?
             }
         })
     }
 }
 
-fn any(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
-    let answers: Vec<_> = answers.collect();
-    let found = answers.contains(&Some(true));
-    (found || !answers.contains(&None)).then_some(found)
+/// Returns `Some(true)` if any result is true. Otherwise returns `None` if any result is unknown,
+/// and `Some(false)` if all results are false.
+fn any_true_or_unknown(results: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+    let results: Vec<_> = results.collect();
+    if results.contains(&Some(true)) {
+        Some(true)
+    } else if results.contains(&None) {
+        None
+    } else {
+        Some(false)
+    }
 }
 
 /// The number of a name; 0 for protocols and flags that our packets never have.
-fn symbol(name: &str) -> u64 {
-    SYMBOLS.iter().find(|(known, _)| *known == name).map_or(0, |(_, number)| *number)
+fn number_for_name(name: &str) -> u64 {
+    NAMED_NUMBERS.iter().find(|(known, _)| *known == name).map_or(0, |(_, number)| *number)
 }
 
-fn number(value: &Value) -> Option<u64> {
+fn parse_number_or_flags(value: &Value) -> Option<u64> {
     match value.get("|").unwrap_or(value) {
-        Value::String(name) => Some(name.parse().unwrap_or_else(|_| symbol(name))),
-        Value::Array(flags) => flags.iter().try_fold(0, |all, flag| Some(all | number(flag)?)),
+        Value::String(name) => Some(name.parse().unwrap_or_else(|_| number_for_name(name))),
+        Value::Array(flags) => {
+            flags.iter().try_fold(0, |all, flag| Some(all | parse_number_or_flags(flag)?))
+        }
         other => other.as_u64(),
     }
 }

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use skiff_hostnet::nft::Table;
 
-use super::MARKED;
+use super::MARKED_PACKETS_CHAIN;
 
 /// Only a file from `nft list ruleset` has this line.
-const OUR_TABLE: &str = " skiff-proxy {";
+const PROXY_TABLE_HEADER: &str = " skiff-proxy {";
 
-const FILES: [&str; 6] = [
+const FIREWALL_FILES: [&str; 6] = [
     "/etc/nftables.conf",
     "/etc/sysconfig/nftables.conf",
     "/etc/iptables/rules.v4",
@@ -18,30 +18,32 @@ const FILES: [&str; 6] = [
     "/etc/sysconfig/iptables",
     "/etc/sysconfig/ip6tables",
 ];
-const DIRECTORIES: [&str; 2] = ["/etc/nftables", "/etc/nftables.d"];
+const FIREWALL_DIRECTORIES: [&str; 2] = ["/etc/nftables", "/etc/nftables.d"];
 
 /// The files that would bring Skiff's rules back at the next boot.
 pub fn saved_copies() -> Vec<PathBuf> {
-    let copies = files().filter(|(_, text)| text.contains(OUR_TABLE) || text.contains(MARKED));
+    let copies = read_firewall_files().filter(|(_, text)| {
+        text.contains(PROXY_TABLE_HEADER) || text.contains(MARKED_PACKETS_CHAIN)
+    });
     copies.map(|(path, _)| path).collect()
 }
 
 /// Whether the administrator's files define a table that drops packets.
-pub(super) fn defines(table: Table<'_>) -> bool {
-    files().any(|(_, text)| is_defined_in(&text, table))
+pub(super) fn is_defined_by_administrator(table: Table<'_>) -> bool {
+    read_firewall_files().any(|(_, text)| file_defines_table(&text, table))
 }
 
-fn files() -> impl Iterator<Item = (PathBuf, String)> {
-    let included = DIRECTORIES.into_iter().flat_map(fs::read_dir).flatten().flatten();
-    let paths = included.map(|entry| entry.path()).chain(FILES.map(PathBuf::from));
+fn read_firewall_files() -> impl Iterator<Item = (PathBuf, String)> {
+    let included = FIREWALL_DIRECTORIES.into_iter().flat_map(fs::read_dir).flatten().flatten();
+    let paths = included.map(|entry| entry.path()).chain(FIREWALL_FILES.map(PathBuf::from));
     paths.filter_map(|path| fs::read_to_string(&path).ok().map(|text| (path, text)))
 }
 
-fn is_defined_in(file: &str, table: Table<'_>) -> bool {
+fn file_defines_table(file: &str, table: Table<'_>) -> bool {
     // A saved ruleset has the clients' tables too, but without Skiff's rules.
-    let is_saved = file.contains(OUR_TABLE);
+    let is_saved = file.contains(PROXY_TABLE_HEADER);
     let parts = file.split("\n}").filter(|part| !is_saved || part.contains("\"skiff*\""));
-    let names_it = |line: &str| {
+    let declares_table = |line: &str| {
         let words = line.split([' ', '\t', '{', ';']).filter(|word| !word.is_empty());
         match Vec::from_iter(words.skip_while(|word| *word != "table"))[..] {
             [_, family @ ("inet" | "ip" | "ip6"), name, ..] => {
@@ -51,7 +53,8 @@ fn is_defined_in(file: &str, table: Table<'_>) -> bool {
             _ => false,
         }
     };
-    (file.contains("drop") || file.contains("reject")) && parts.flat_map(str::lines).any(names_it)
+    (file.contains("drop") || file.contains("reject"))
+        && parts.flat_map(str::lines).any(declares_table)
 }
 
 #[cfg(test)]
@@ -62,7 +65,7 @@ mod tests {
     fn saving_the_ruleset_does_not_open_a_clients_table() {
         let written = "table inet acme {\n drop\n}\ntable mine{\n iifname \"skiff*\"\n}\n";
         let saved = format!("{written}table ip skiff-proxy {{\n}}\n");
-        let has = |file, family, name| is_defined_in(file, Table { family, name });
+        let has = |file, family, name| file_defines_table(file, Table { family, name });
         assert!(has(written, "inet", "acme") && !has(written, "ip", "acme"));
         assert!(has(&saved, "ip", "mine") && !has(&saved, "inet", "acme"));
     }

@@ -7,19 +7,19 @@ use skiff_test_netns::echo;
 use super::*;
 
 #[track_caller]
-fn eventually(what: &str, holds: impl Fn() -> bool) {
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let began = Instant::now();
-    while !holds() {
+    while !condition() {
         assert!(began.elapsed() < scaled(Duration::from_secs(60)), "{what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// Two nodes on one link, with strict reverse path filters.
-fn pair(prefix: u8) -> ([Arc<Namespace>; 2], [Config; 2]) {
+fn two_connected_nodes(prefix: u8) -> ([Arc<Namespace>; 2], [Config; 2]) {
     let nodes = [(); 2].map(|()| Arc::new(Namespace::new()));
-    let [one, two] = [1, 2].map(|host| format!("192.0.2.{host}/{prefix}"));
-    nodes[0].join(("eth0", &one), &nodes[1], ("eth0", &two));
+    let [first_address, second_address] = [1, 2].map(|host| format!("192.0.2.{host}/{prefix}"));
+    nodes[0].join(("eth0", &first_address), &nodes[1], ("eth0", &second_address));
     for node in &nodes {
         node.exec("sysctl -q -w net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1");
     }
@@ -27,7 +27,7 @@ fn pair(prefix: u8) -> ([Arc<Namespace>; 2], [Config; 2]) {
 }
 
 /// Makes the link to `node` drop packets whose `field` is not a machine's address.
-fn check_addresses(node: &Namespace, field: &str) {
+fn drop_non_node_addresses(node: &Namespace, field: &str) {
     node.nft(&format!(
         "table netdev fabric {{
             chain port {{
@@ -38,15 +38,16 @@ fn check_addresses(node: &Namespace, field: &str) {
     ));
 }
 
-fn tunnels(node: &Namespace) -> bool {
+fn uses_tunnel(node: &Namespace) -> bool {
     node.ip("route show proto 115").contains("skiffvx0")
 }
 
 /// Runs both nodes until pods and nodes reach each other through the tunnel.
-fn connect_by_tunnel(nodes: &[Arc<Namespace>; 2], configs: &[Config; 2]) {
+fn assert_connected_through_tunnel(nodes: &[Arc<Namespace>; 2], configs: &[Config; 2]) {
     let pods = [Sandbox::start(), Sandbox::start()];
-    let kept = [0, 1].map(|at| Kept::start(&nodes[at], &configs[at], configs, &pods[at]));
-    eventually("both ends use the tunnel", || nodes.iter().all(|node| tunnels(node)));
+    let networks = [0, 1]
+        .map(|index| RunningNetwork::start(&nodes[index], &configs[index], configs, &pods[index]));
+    wait_until("both ends use the tunnel", || nodes.iter().all(|node| uses_tunnel(node)));
     // TCP must not depend on path MTU discovery.
     pods[0].namespace.nft(
         "table ip deaf {
@@ -55,14 +56,14 @@ fn connect_by_tunnel(nodes: &[Arc<Namespace>; 2], configs: &[Config; 2]) {
     );
     pods[1].namespace.serve("pod", 80);
     nodes[1].serve("node", 80);
-    let far = format!("{}:80", kept[1].pod);
+    let far = format!("{}:80", networks[1].pod);
     let (greeting, mut stream) = pods[0].namespace.connect(&far).unwrap();
-    assert_eq!(greeting, format!("pod {}", kept[0].pod));
+    assert_eq!(greeting, format!("pod {}", networks[0].pod));
     let long = "x".repeat(5000);
     assert_eq!(echo(&mut stream, &long), long, "full packets");
     assert_eq!(nodes[0].call(&far).unwrap(), "pod 10.244.1.0");
     let masqueraded = Ok("node 192.0.2.1".to_owned());
-    eventually("pod to node", || pods[0].namespace.call("192.0.2.2:80") == masqueraded);
+    wait_until("pod to node", || pods[0].namespace.call("192.0.2.2:80") == masqueraded);
 }
 
 #[test]
@@ -72,17 +73,19 @@ fn a_subnet_that_checks_addresses_gets_the_tunnel_until_it_stops() {
     }
     // Only one port checks, so one node learns it from the other.
     for field in ["saddr", "daddr"] {
-        let (nodes, configs) = pair(24);
-        check_addresses(&nodes[1], field);
-        connect_by_tunnel(&nodes, &configs);
+        let (nodes, configs) = two_connected_nodes(24);
+        drop_non_node_addresses(&nodes[1], field);
+        assert_connected_through_tunnel(&nodes, &configs);
 
         let pods = [Sandbox::start(), Sandbox::start()];
-        bring_up(&nodes[0], &configs[0], &configs, &pods[0]);
-        assert!(tunnels(&nodes[0]), "a restart beside a silent peer keeps the tunnel");
+        set_up_node_with_pod(&nodes[0], &configs[0], &configs, &pods[0]);
+        assert!(uses_tunnel(&nodes[0]), "a restart beside a silent peer keeps the tunnel");
 
         nodes[1].exec("nft delete table netdev fabric");
-        let _kept = [0, 1].map(|at| Kept::start(&nodes[at], &configs[at], &configs, &pods[at]));
-        eventually("direct again", || !nodes.iter().any(|node| tunnels(node)));
+        let _networks = [0, 1].map(|index| {
+            RunningNetwork::start(&nodes[index], &configs[index], &configs, &pods[index])
+        });
+        wait_until("direct again", || !nodes.iter().any(|node| uses_tunnel(node)));
     }
 }
 
@@ -92,15 +95,15 @@ fn nodes_connect_over_a_vpn_with_its_own_routing_table() {
         return;
     }
     // Tailscale with an exit node.
-    let (nodes, configs) = pair(32);
+    let (nodes, configs) = two_connected_nodes(32);
     for node in &nodes {
         node.ip("link set eth0 mtu 1280");
         node.ip("route add default dev eth0 table 52");
         node.ip("rule add priority 5270 lookup 52");
-        check_addresses(node, "saddr");
+        drop_non_node_addresses(node, "saddr");
     }
     let rules = nodes[0].ip("rule");
-    connect_by_tunnel(&nodes, &configs);
+    assert_connected_through_tunnel(&nodes, &configs);
     nodes[0].block_on(|| async { teardown(&data_dir()).await.unwrap() });
     assert_eq!(nodes[0].ip("rule"), rules);
 }
@@ -110,11 +113,11 @@ fn nodes_with_different_prefixes_agree_on_the_tunnel() {
     if skipped(ROOT) {
         return;
     }
-    let (nodes, configs) = pair(24);
+    let (nodes, configs) = two_connected_nodes(24);
     nodes[1].ip("address add 192.0.2.2/32 dev eth0");
     nodes[1].ip("address del 192.0.2.2/24 dev eth0");
     nodes[1].ip("route add 192.0.2.0/24 dev eth0");
-    connect_by_tunnel(&nodes, &configs);
+    assert_connected_through_tunnel(&nodes, &configs);
 }
 
 #[test]
@@ -122,10 +125,10 @@ fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
     if skipped(ROOT) {
         return;
     }
-    let ([node, peer], configs) = pair(24);
+    let ([node, peer], configs) = two_connected_nodes(24);
     let pod = Sandbox::start();
     node.ip("address add 192.0.2.9/24 dev eth0");
-    bring_up(&node, &configs[0], &configs, &pod);
+    set_up_node_with_pod(&node, &configs[0], &configs, &pod);
     let port = node.enter(|| std::net::UdpSocket::bind("0.0.0.0:8472").unwrap());
     port.set_read_timeout(Some(scaled(Duration::from_secs(60)))).unwrap();
     // Ours is followed by the header of another program's VXLAN, which always passes.
@@ -158,7 +161,7 @@ fn the_host_keeps_its_routes_and_connections() {
         ("10.244.7.0/24 table 52", "10.244.7.7", "network 10.244.7.0/24 on eth0"),
     ];
     for (route, client, finding) in cases {
-        let ([node, router], configs) = pair(24);
+        let ([node, router], configs) = two_connected_nodes(24);
         node.ip("rule add priority 5270 lookup 52");
         node.ip(&format!("route add {route} via 192.0.2.2"));
         router.ip(&format!("address add {client} dev lo"));
@@ -170,7 +173,7 @@ fn the_host_keeps_its_routes_and_connections() {
         let first = used.iter().find(|used| survey::overlap(used.net(), cluster));
         assert_eq!(first.unwrap().to_string(), finding);
 
-        bring_up(&node, &configs[0], &configs, &Sandbox::start());
+        set_up_node_with_pod(&node, &configs[0], &configs, &Sandbox::start());
         assert_eq!(echo(&mut stream, route), route);
         node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
         assert_eq!(node.ip("route"), before, "{route}");
@@ -182,7 +185,7 @@ fn a_saved_copy_of_the_rules_for_marks_is_replaced_and_removed() {
     if skipped(ROOT) {
         return;
     }
-    let ([node, _peer], configs) = pair(24);
+    let ([node, _peer], configs) = two_connected_nodes(24);
     // As iptables 1.8.7 saves and restores them.
     node.nft(
         "table ip filter {
@@ -191,7 +194,7 @@ fn a_saved_copy_of_the_rules_for_marks_is_replaced_and_removed() {
             chain FORWARD { type filter hook forward priority filter; policy drop; }
         }",
     );
-    bring_up(&node, &configs[0], &configs, &Sandbox::start());
+    set_up_node_with_pod(&node, &configs[0], &configs, &Sandbox::start());
     let chain = node.exec("nft list chain ip filter skiff-marked");
     let (before, after) = chain.split_once("return").unwrap();
     assert!(before.contains("!= 0x00004000") && after.contains("accept"), "{chain}");
@@ -245,26 +248,26 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
         ("ip filter", docker("drop;", "oifname eth0 tcp dport 25 drop;"), true, true),
         ("ip filter", docker("oifname eth0 return; oifname != wg0 drop;", ""), true, true),
     ];
-    let ([node, peer], configs) = pair(24);
+    let ([node, peer], configs) = two_connected_nodes(24);
     let pod = Sandbox::start();
     let cluster = configs[0].cluster_cidr;
     peer.serve("peer", 80);
-    bring_up(&node, &configs[0], &configs[..1], &pod);
+    set_up_node_with_pod(&node, &configs[0], &configs[..1], &pod);
     for (table, content, gets_out, is_changed) in cases {
         node.nft(&format!("table {table} {{ {content} }}\n"));
         let mut packet = crate::firewall::Packet::to_the_web(false);
         packet.input = Some("skiff0".into());
-        let found = node.block_on(move || async move {
-            let firewall = crate::firewall::ensure_accepts;
+        let is_blocked_by_vpn = node.block_on(move || async move {
+            let firewall = crate::firewall::ensure_accept_rules;
             assert!(
                 firewall(cluster, true).await.unwrap() && !firewall(cluster, true).await.unwrap()
             );
             let firewall = crate::firewall::Firewall::observe(cluster).await.unwrap();
-            firewall.obstacles(&packet).first().map(|by| firewall.is_of_vpn(by))
+            firewall.obstacles(&packet).first().map(|obstacle| firewall.is_of_vpn(obstacle))
         });
         let listed = node.exec(&format!("nft list table {table}"));
         assert_eq!(listed.contains("skiff"), is_changed, "{listed}");
-        assert_eq!(found, (!gets_out).then_some(true), "{listed}");
+        assert_eq!(is_blocked_by_vpn, (!gets_out).then_some(true), "{listed}");
         if is_changed {
             assert_eq!(pod.namespace.call("192.0.2.2:80").is_ok(), gets_out, "{listed}");
         }

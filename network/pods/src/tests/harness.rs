@@ -18,17 +18,17 @@ use skiff_test_needs::scaled;
 use skiff_test_netns::Namespace;
 use tokio_util::sync::CancellationToken;
 
-use crate::nodes::NodeView;
-use crate::reconcile::Routing;
+use crate::nodes::NodeCache;
+use crate::reconcile::RoutingState;
 use crate::*;
 
 /// Deadline for a repair, which usually takes 60 ms.
-pub(super) const REPAIR: Duration = Duration::from_secs(25);
+pub(super) const REPAIR_TIMEOUT: Duration = Duration::from_secs(25);
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
+static NEXT_DATA_DIR_NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// Answers every TCP connection with the client's address.
-pub(super) fn serve(namespace: &Namespace, ip: IpAddr) {
+pub(super) fn start_test_server(namespace: &Namespace, ip: IpAddr) {
     let listener = namespace.enter(move || TcpListener::bind((ip, 8080)).unwrap());
     thread::spawn(move || {
         for stream in listener.incoming() {
@@ -40,7 +40,10 @@ pub(super) fn serve(namespace: &Namespace, ip: IpAddr) {
 }
 
 /// Connects from a namespace and returns the server's answer or the error.
-pub(super) fn call(namespace: &Namespace, ip: IpAddr) -> Result<String, std::io::ErrorKind> {
+pub(super) fn call_test_server(
+    namespace: &Namespace,
+    ip: IpAddr,
+) -> Result<String, std::io::ErrorKind> {
     namespace.enter(move || {
         let address = SocketAddr::new(ip, 8080);
         let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(3)))
@@ -52,13 +55,13 @@ pub(super) fn call(namespace: &Namespace, ip: IpAddr) -> Result<String, std::io:
 }
 
 /// All host state that teardown must restore.
-pub(super) fn dump(namespace: &Namespace) -> String {
+pub(super) fn dump_network_state(namespace: &Namespace) -> String {
     let lines = ["ip address", "ip route", "ip neighbour show nud permanent", "nft list ruleset"];
     let mut dump: String = lines.iter().map(|line| namespace.exec(line)).collect();
     dump += &namespace.exec("sysctl net.ipv4.ip_forward net.ipv4.conf.all.rp_filter");
     // Lifetimes and IPv6's duplicate detection change by themselves.
-    let still = |line: &&str| !line.contains("valid_lft") && !line.contains("inet6");
-    dump.lines().filter(still).collect::<Vec<_>>().join("\n")
+    let is_stable = |line: &&str| !line.contains("valid_lft") && !line.contains("inet6");
+    dump.lines().filter(is_stable).collect::<Vec<_>>().join("\n")
 }
 
 /// A pod's sandbox: a process in its own network namespace.
@@ -74,10 +77,10 @@ impl Sandbox {
             .args(["netns", "exec", &namespace.name, "sleep", "300"])
             .spawn()
             .unwrap();
-        let ours = fs::read_link("/proc/self/ns/net").unwrap();
-        let theirs = format!("/proc/{}/ns/net", process.id());
+        let test_namespace = fs::read_link("/proc/self/ns/net").unwrap();
+        let sandbox_namespace_path = format!("/proc/{}/ns/net", process.id());
         let deadline = Instant::now() + scaled(Duration::from_secs(5));
-        while fs::read_link(&theirs).is_ok_and(|link| link == ours) {
+        while fs::read_link(&sandbox_namespace_path).is_ok_and(|link| link == test_namespace) {
             assert!(Instant::now() < deadline, "sandbox did not start");
             thread::yield_now();
         }
@@ -107,7 +110,7 @@ pub(super) fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
 
 /// A unique data directory.
 pub(super) fn data_dir() -> PathBuf {
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    let number = NEXT_DATA_DIR_NUMBER.fetch_add(1, Ordering::Relaxed);
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tmp/network");
     dir.join(format!("{}-{number}", std::process::id()))
 }
@@ -122,7 +125,7 @@ pub(super) fn node_object(name: &str, config: &Config) -> Node {
 }
 
 /// A watch that lists these nodes.
-pub(super) fn list_of(configs: &[Config]) -> Reflector<Node> {
+pub(super) fn fake_node_watch(configs: &[Config]) -> Reflector<Node> {
     let nodes = configs.iter().enumerate();
     let nodes = nodes.map(|(number, config)| node_object(&format!("node-{number}"), config));
     let events =
@@ -131,38 +134,38 @@ pub(super) fn list_of(configs: &[Config]) -> Reflector<Node> {
 }
 
 /// A running pod network, reconciled until the end of the test.
-pub(super) struct Kept {
+pub(super) struct RunningNetwork {
     cancel: CancellationToken,
     thread: Option<thread::JoinHandle<()>>,
     /// The address of its only pod.
     pub(super) pod: IpAddr,
 }
 
-impl Kept {
+impl RunningNetwork {
     pub(super) fn start(
         node: &Arc<Namespace>,
-        own: &Config,
+        node_config: &Config,
         configs: &[Config],
         sandbox: &Sandbox,
     ) -> Self {
-        let own = own.clone();
-        let nodes = list_of(configs);
+        let node_config = node_config.clone();
+        let nodes = fake_node_watch(configs);
         let pid = sandbox.pid();
         let cancel = CancellationToken::new();
         let (pod_tx, pod_rx) = std::sync::mpsc::channel();
-        let there = Arc::clone(node);
+        let namespace = Arc::clone(node);
         let child = cancel.clone();
         let work = move || async move {
-            let network = PodNetwork::open(own).await.unwrap();
+            let network = PodNetwork::open(node_config).await.unwrap();
             pod_tx.send(network.attach("pod", pid, &[]).await.unwrap().primary()).unwrap();
-            network.keep_for(nodes, child).await.unwrap();
+            network.reconcile_until_cancelled(nodes, child).await.unwrap();
         };
-        let thread = Some(thread::spawn(move || there.block_on(work)));
+        let thread = Some(thread::spawn(move || namespace.block_on(work)));
         Self { cancel, thread, pod: pod_rx.recv().unwrap() }
     }
 }
 
-impl Drop for Kept {
+impl Drop for RunningNetwork {
     fn drop(&mut self) {
         self.cancel.cancel();
         if let Some(thread) = self.thread.take() {
@@ -174,33 +177,33 @@ impl Drop for Kept {
 
 /// Waits until the state of `node` equals `before`, and prints how long that took.
 #[track_caller]
-pub(super) fn comes_back(node: &Namespace, before: &str, what: &str) {
+pub(super) fn wait_until_state_restored(node: &Namespace, before: &str, what: &str) {
     let removed = Instant::now();
     loop {
-        let now = dump(node);
+        let now = dump_network_state(node);
         if now == before {
             break println!("{what}: back after {:?}", removed.elapsed());
         }
-        assert!(removed.elapsed() < scaled(REPAIR), "{what}:\n{now}\ninstead of\n{before}");
+        assert!(removed.elapsed() < scaled(REPAIR_TIMEOUT), "{what}:\n{now}\ninstead of\n{before}");
     }
 }
 
 /// Opens the network on `node`, attaches one pod and routes to all `configs`.
-pub(super) fn bring_up(
+pub(super) fn set_up_node_with_pod(
     node: &Namespace,
-    own: &Config,
+    node_config: &Config,
     configs: &[Config],
     sandbox: &Sandbox,
 ) -> IpAddr {
-    let own = own.clone();
+    let node_config = node_config.clone();
     let configs = configs.to_vec();
     let pid = sandbox.pid();
     node.block_on(move || async move {
-        let network = PodNetwork::open(own).await.unwrap();
-        let mut view = NodeView::default();
-        let mut nodes = list_of(&configs);
-        while !view.observe(nodes.next().await) {}
-        network.sync_routes(&view, &mut Routing::new(network.config.node_ips)).await.unwrap();
+        let network = PodNetwork::open(node_config).await.unwrap();
+        let mut view = NodeCache::default();
+        let mut nodes = fake_node_watch(&configs);
+        while !view.apply_change(nodes.next().await) {}
+        network.sync_routes(&view, &mut RoutingState::new(network.config.node_ips)).await.unwrap();
         network.attach("pod", pid, &[]).await.unwrap().primary()
     })
 }

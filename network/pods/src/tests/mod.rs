@@ -38,8 +38,8 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     );
     node.ip("route add default via 192.0.2.1");
     node.exec("sysctl -q -w net.ipv4.ip_forward=0 net.ipv4.conf.all.rp_filter=1");
-    call(&node, IpAddr::from([192, 0, 2, 1])).unwrap_err();
-    let before = dump(&node);
+    call_test_server(&node, IpAddr::from([192, 0, 2, 1])).unwrap_err();
+    let before = dump_network_state(&node);
 
     let a = Sandbox::start();
     let b = Sandbox::start();
@@ -61,14 +61,14 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     assert_eq!(a_ip, IpAddr::from([10, 244, 1, 1]));
     assert_ne!(a_ip, b_ip);
 
-    serve(&b.namespace, b_ip);
-    serve(&outside, IpAddr::from([192, 0, 2, 1]));
-    let from = |namespace: &Namespace, to| call(namespace, to).unwrap();
+    start_test_server(&b.namespace, b_ip);
+    start_test_server(&outside, IpAddr::from([192, 0, 2, 1]));
+    let from = |namespace: &Namespace, to| call_test_server(namespace, to).unwrap();
     assert_eq!(from(&a.namespace, b_ip), a_ip.to_string(), "pod to pod");
     assert_eq!(from(&node, b_ip), "192.0.2.10", "node to pod");
     assert_eq!(from(&a.namespace, [192, 0, 2, 1].into()), "192.0.2.10", "pod to outside");
     for caller in [&node, &a.namespace] {
-        let refusal = call(caller, [10, 244, 9, 9].into()).unwrap_err();
+        let refusal = call_test_server(caller, [10, 244, 9, 9].into()).unwrap_err();
         assert_ne!(refusal, std::io::ErrorKind::TimedOut, "no pod there: told before a time-out");
     }
 
@@ -87,11 +87,11 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     });
     assert_eq!(a2_ip, a_ip);
     assert!(a.namespace.ip("link").lines().all(|line| !line.contains("eth0")));
-    serve(&a2.namespace, a_ip);
+    start_test_server(&a2.namespace, a_ip);
     assert_eq!(from(&node, a_ip), "192.0.2.10");
 
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
-    assert_eq!(dump(&node), before);
+    assert_eq!(dump_network_state(&node), before);
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
 }
 
@@ -110,22 +110,22 @@ fn veth_pairs_are_deleted_in_batches() {
         links.lines().filter(|line| line.contains(": skiff")).count()
     };
     let names: Vec<String> = (0..12).map(|number| format!("pod-{number}")).collect();
-    let own = config([192, 0, 2, 10], "10.244.1.0/24");
-    let plugged = names.clone();
+    let node_config = config([192, 0, 2, 10], "10.244.1.0/24");
+    let names_to_attach = names.clone();
     node.block_on(move || async move {
-        let network = PodNetwork::open(own).await.unwrap();
-        for (name, pid) in plugged.iter().zip(pids) {
+        let network = PodNetwork::open(node_config).await.unwrap();
+        for (name, pid) in names_to_attach.iter().zip(pids) {
             network.attach(name, pid, &[]).await.unwrap();
         }
     });
     assert_eq!(pairs(), 12);
     // One veth pair is deleted by the kernel meanwhile, as when its sandbox ends.
-    node.ip(&format!("link del {}", VethPair::of("pod-3").name));
+    node.ip(&format!("link del {}", VethPair::for_pod("pod-3").name));
     node.block_on(move || async move {
         let network = PodNetwork::open(config([192, 0, 2, 10], "10.244.1.0/24")).await.unwrap();
-        let ends = names[1..].iter().map(|name| network.detach(name));
-        for end in futures::future::join_all(ends).await {
-            end.unwrap();
+        let detachments = names[1..].iter().map(|name| network.detach(name));
+        for result in futures::future::join_all(detachments).await {
+            result.unwrap();
         }
     });
     assert_eq!(pairs(), 1, "the pod that stays");
@@ -144,7 +144,7 @@ fn host_ports_lead_to_their_pods() {
     let b = Sandbox::start();
     let a_pid = a.pid();
     let b_pid = b.pid();
-    let own = || config([192, 0, 2, 10], "10.244.1.0/24");
+    let node_config = || config([192, 0, 2, 10], "10.244.1.0/24");
     // The port that `call` uses, on all addresses or on one.
     let port = |address: Option<[u8; 4]>| HostPort {
         address: address.map(Into::into),
@@ -155,32 +155,40 @@ fn host_ports_lead_to_their_pods() {
     let a_port = port(None);
     let b_port = port(Some([192, 0, 2, 10]));
     let (a_ip, b_ip) = node.block_on(move || async move {
-        let network = PodNetwork::open(own()).await.unwrap();
+        let network = PodNetwork::open(node_config()).await.unwrap();
         let a_ip = network.attach("a", a_pid, &[a_port]).await.unwrap().primary();
         (a_ip, network.attach("b", b_pid, &[]).await.unwrap().primary())
     });
-    serve(&a.namespace, a_ip);
-    let at = IpAddr::from([192, 0, 2, 10]);
-    assert_eq!(call(&outside, at).unwrap(), "192.0.2.1", "the caller's own address arrives");
-    assert_eq!(call(&node, at).unwrap(), "192.0.2.10");
-    assert_eq!(call(&b.namespace, at).unwrap(), b_ip.to_string(), "from another pod");
-    call(&outside, [192, 0, 2, 11].into()).unwrap_err();
+    start_test_server(&a.namespace, a_ip);
+    let node_ip = IpAddr::from([192, 0, 2, 10]);
+    assert_eq!(
+        call_test_server(&outside, node_ip).unwrap(),
+        "192.0.2.1",
+        "the caller's own address arrives"
+    );
+    assert_eq!(call_test_server(&node, node_ip).unwrap(), "192.0.2.10");
+    assert_eq!(
+        call_test_server(&b.namespace, node_ip).unwrap(),
+        b_ip.to_string(),
+        "from another pod"
+    );
+    call_test_server(&outside, [192, 0, 2, 11].into()).unwrap_err();
 
     // A restarted agent keeps the ports of existing pods; a port on one address takes
     // precedence over the same port on all, and a pod's ports are removed with it.
-    let (kept, now) = node.block_on(move || async move {
-        let network = PodNetwork::open(own()).await.unwrap();
-        let kept = network.stacks[0].table.lock().await.forwards.len();
+    let (ports_after_restart, ports_after_attach) = node.block_on(move || async move {
+        let network = PodNetwork::open(node_config()).await.unwrap();
+        let ports_after_restart = network.stacks[0].table.lock().await.forwards.len();
         network.attach("b", b_pid, &[b_port]).await.unwrap();
-        (kept, network.stacks[0].table.lock().await.forwards.len())
+        (ports_after_restart, network.stacks[0].table.lock().await.forwards.len())
     });
-    assert_eq!((kept, now), (1, 2));
-    call(&outside, at).expect_err("b has the port and does not listen");
+    assert_eq!((ports_after_restart, ports_after_attach), (1, 2));
+    call_test_server(&outside, node_ip).expect_err("b has the port and does not listen");
     node.block_on(move || async move {
-        let network = PodNetwork::open(own()).await.unwrap();
+        let network = PodNetwork::open(node_config()).await.unwrap();
         network.detach("b").await.unwrap();
     });
-    assert_eq!(call(&outside, at).unwrap(), "192.0.2.1");
+    assert_eq!(call_test_server(&outside, node_ip).unwrap(), "192.0.2.1");
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
     assert!(!node.exec("nft list ruleset").contains("host-ports"));
 }
@@ -190,21 +198,25 @@ fn nodes_on_one_switch_route_directly() {
     if skipped(ROOT) {
         return;
     }
-    let one = Namespace::new();
-    let two = Namespace::new();
-    one.join(("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
+    let first_node = Namespace::new();
+    let second_node = Namespace::new();
+    first_node.join(("eth0", "192.0.2.11/24"), &second_node, ("eth0", "192.0.2.12/24"));
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([192, 0, 2, 12], "10.244.2.0/24")];
     let a = Sandbox::start();
     let b = Sandbox::start();
-    let a_ip = bring_up(&one, &configs[0], &configs, &a);
-    let b_ip = bring_up(&two, &configs[1], &configs, &b);
-    serve(&b.namespace, b_ip);
-    serve(&two, [192, 0, 2, 12].into());
-    assert_eq!(call(&a.namespace, b_ip).unwrap(), a_ip.to_string(), "pod to pod");
-    assert_eq!(call(&one, b_ip).unwrap(), "192.0.2.11", "node to pod");
-    let node_two = [192, 0, 2, 12].into();
-    assert_eq!(call(&a.namespace, node_two).unwrap(), a_ip.to_string(), "pod to node, unmasked");
+    let a_ip = set_up_node_with_pod(&first_node, &configs[0], &configs, &a);
+    let b_ip = set_up_node_with_pod(&second_node, &configs[1], &configs, &b);
+    start_test_server(&b.namespace, b_ip);
+    start_test_server(&second_node, [192, 0, 2, 12].into());
+    assert_eq!(call_test_server(&a.namespace, b_ip).unwrap(), a_ip.to_string(), "pod to pod");
+    assert_eq!(call_test_server(&first_node, b_ip).unwrap(), "192.0.2.11", "node to pod");
+    let second_node_ip = [192, 0, 2, 12].into();
+    assert_eq!(
+        call_test_server(&a.namespace, second_node_ip).unwrap(),
+        a_ip.to_string(),
+        "pod to node, unmasked"
+    );
 }
 
 #[test]
@@ -212,31 +224,35 @@ fn nodes_behind_a_router_use_the_tunnel() {
     if skipped(ROOT) {
         return;
     }
-    let one = Namespace::new();
+    let first_node = Namespace::new();
     let router = Namespace::new();
-    let two = Namespace::new();
-    one.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
-    two.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
+    let second_node = Namespace::new();
+    first_node.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
+    second_node.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
     router.exec("sysctl -q -w net.ipv4.ip_forward=1");
-    one.ip("route add default via 192.0.2.1");
-    two.ip("route add default via 198.51.100.1");
-    for node in [&one, &two] {
+    first_node.ip("route add default via 192.0.2.1");
+    second_node.ip("route add default via 198.51.100.1");
+    for node in [&first_node, &second_node] {
         node.exec("sysctl -q -w net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1");
     }
-    let before = dump(&one);
+    let before = dump_network_state(&first_node);
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([198, 51, 100, 12], "10.244.2.0/24")];
     let a = Sandbox::start();
     let b = Sandbox::start();
-    let a_ip = bring_up(&one, &configs[0], &configs, &a);
-    let b_ip = bring_up(&two, &configs[1], &configs, &b);
-    serve(&b.namespace, b_ip);
-    assert_eq!(call(&a.namespace, b_ip).unwrap(), a_ip.to_string(), "pod to pod");
-    assert_eq!(call(&one, b_ip).unwrap(), "10.244.1.0", "node to pod, with the tunnel's address");
-    assert!(one.ip("link").contains("skiffvx0"));
+    let a_ip = set_up_node_with_pod(&first_node, &configs[0], &configs, &a);
+    let b_ip = set_up_node_with_pod(&second_node, &configs[1], &configs, &b);
+    start_test_server(&b.namespace, b_ip);
+    assert_eq!(call_test_server(&a.namespace, b_ip).unwrap(), a_ip.to_string(), "pod to pod");
+    assert_eq!(
+        call_test_server(&first_node, b_ip).unwrap(),
+        "10.244.1.0",
+        "node to pod, with the tunnel's address"
+    );
+    assert!(first_node.ip("link").contains("skiffvx0"));
 
-    one.block_on(|| async { teardown(&data_dir()).await.unwrap() });
-    assert_eq!(dump(&one), before);
+    first_node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
+    assert_eq!(dump_network_state(&first_node), before);
 }
 
 #[test]
@@ -257,29 +273,29 @@ fn removed_routes_and_rules_are_restored() {
     if skipped(ROOT) {
         return;
     }
-    let one = Arc::new(Namespace::new());
-    let two = Arc::new(Namespace::new());
+    let first_node = Arc::new(Namespace::new());
+    let second_node = Arc::new(Namespace::new());
     let outside = Namespace::new();
-    one.join(("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
-    one.join(("uplink", "198.51.100.11/24"), &outside, ("eth0", "198.51.100.1/24"));
-    one.ip("route add default via 198.51.100.1");
+    first_node.join(("eth0", "192.0.2.11/24"), &second_node, ("eth0", "192.0.2.12/24"));
+    first_node.join(("uplink", "198.51.100.11/24"), &outside, ("eth0", "198.51.100.1/24"));
+    first_node.ip("route add default via 198.51.100.1");
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([192, 0, 2, 12], "10.244.2.0/24")];
     let a = Sandbox::start();
     let b = Sandbox::start();
-    let near = Kept::start(&one, &configs[0], &configs, &a);
-    let far = Kept::start(&two, &configs[1], &configs, &b);
-    serve(&b.namespace, far.pod);
-    let reached = |what: &str| {
+    let near = RunningNetwork::start(&first_node, &configs[0], &configs, &a);
+    let far = RunningNetwork::start(&second_node, &configs[1], &configs, &b);
+    start_test_server(&b.namespace, far.pod);
+    let wait_until_pods_connect = |what: &str| {
         let removed = Instant::now();
-        while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
-            assert!(removed.elapsed() < scaled(REPAIR), "{what}: pods are cut off");
+        while call_test_server(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
+            assert!(removed.elapsed() < scaled(REPAIR_TIMEOUT), "{what}: pods are cut off");
         }
     };
-    reached("at first");
-    let before = dump(&one);
+    wait_until_pods_connect("at first");
+    let before = dump_network_state(&first_node);
 
-    let pair = VethPair::of("pod").name;
+    let pair = VethPair::for_pod("pod").name;
     let removals = [
         "ip route flush proto 115".to_owned(),
         "ip route flush dev eth0 proto 115".to_owned(),
@@ -290,27 +306,27 @@ fn removed_routes_and_rules_are_restored() {
         "sysctl -q -w net.ipv4.ip_forward=0".to_owned(),
     ];
     for removal in &removals {
-        one.exec(removal);
-        comes_back(&one, &before, removal);
-        reached(removal);
+        first_node.exec(removal);
+        wait_until_state_restored(&first_node, &before, removal);
+        wait_until_pods_connect(removal);
     }
 
     // While the route is missing, no packet for a pod leaves by the default route.
-    let taken = [
+    let outages = [
         ("ip link set eth0 down", "ip link set eth0 up"),
         ("ip address del 192.0.2.11/24 dev eth0", "ip address add 192.0.2.11/24 dev eth0"),
     ];
-    for (take, give) in taken {
-        one.exec(take);
-        let IpAddr::V4(lost) = far.pod else { panic!("pods have IPv4 addresses") };
-        let way = Command::new("ip")
-            .args(["-n", &one.name, "route", "get", &lost.to_string()])
+    for (break_command, repair_command) in outages {
+        first_node.exec(break_command);
+        let IpAddr::V4(unreachable_ip) = far.pod else { panic!("pods have IPv4 addresses") };
+        let route_lookup = Command::new("ip")
+            .args(["-n", &first_node.name, "route", "get", &unreachable_ip.to_string()])
             .output()
             .unwrap();
-        assert!(!way.status.success(), "{take}: {way:?}");
-        one.exec(give);
-        comes_back(&one, &before, give);
-        reached(give);
+        assert!(!route_lookup.status.success(), "{break_command}: {route_lookup:?}");
+        first_node.exec(repair_command);
+        wait_until_state_restored(&first_node, &before, repair_command);
+        wait_until_pods_connect(repair_command);
     }
 }
 
@@ -319,31 +335,31 @@ fn a_changed_tunnel_is_repaired() {
     if skipped(ROOT) {
         return;
     }
-    let one = Arc::new(Namespace::new());
+    let first_node = Arc::new(Namespace::new());
     let router = Namespace::new();
-    let two = Arc::new(Namespace::new());
-    one.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
-    two.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
+    let second_node = Arc::new(Namespace::new());
+    first_node.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
+    second_node.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
     router.exec("sysctl -q -w net.ipv4.ip_forward=1");
-    one.ip("route add default via 192.0.2.1");
-    two.ip("route add default via 198.51.100.1");
+    first_node.ip("route add default via 192.0.2.1");
+    second_node.ip("route add default via 198.51.100.1");
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([198, 51, 100, 12], "10.244.2.0/24")];
     let a = Sandbox::start();
     let b = Sandbox::start();
-    let near = Kept::start(&one, &configs[0], &configs, &a);
-    let far = Kept::start(&two, &configs[1], &configs, &b);
-    serve(&b.namespace, far.pod);
+    let near = RunningNetwork::start(&first_node, &configs[0], &configs, &a);
+    let far = RunningNetwork::start(&second_node, &configs[1], &configs, &b);
+    start_test_server(&b.namespace, far.pod);
     let removals =
         ["link show", "link set skiffvx0 down", "address flush dev skiffvx0", "link del skiffvx0"];
     for removal in removals {
         // At first the tunnel is being created.
         let removed = Instant::now();
         if removal != "link show" {
-            one.ip(removal);
+            first_node.ip(removal);
         }
-        while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
-            assert!(removed.elapsed() < scaled(REPAIR), "{removal}: pods are cut off");
+        while call_test_server(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
+            assert!(removed.elapsed() < scaled(REPAIR_TIMEOUT), "{removal}: pods are cut off");
         }
         println!("{removal}: back after {:?}", removed.elapsed());
     }
@@ -368,11 +384,12 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
     );
     node.exec("sysctl -q -w net.ipv4.conf.all.route_localnet=1");
     let a = Sandbox::start();
-    let own = config([192, 0, 2, 10], "10.244.1.0/24");
-    let kept = Kept::start(&node, &own, std::slice::from_ref(&own), &a);
-    serve(&node, [0, 0, 0, 0].into());
+    let node_config = config([192, 0, 2, 10], "10.244.1.0/24");
+    let network =
+        RunningNetwork::start(&node, &node_config, std::slice::from_ref(&node_config), &a);
+    start_test_server(&node, [0, 0, 0, 0].into());
     let service = IpAddr::from([10, 96, 0, 10]);
-    assert_eq!(call(&a.namespace, service).unwrap(), kept.pod.to_string());
+    assert_eq!(call_test_server(&a.namespace, service).unwrap(), network.pod.to_string());
 
     // The effect of `ufw enable`.
     for rule in [
@@ -384,18 +401,19 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
         node.exec(&format!("iptables {rule}"));
     }
     let enabled = Instant::now();
-    while call(&a.namespace, service).is_err() {
-        assert!(enabled.elapsed() < scaled(REPAIR), "{}", node.exec("iptables -S"));
+    while call_test_server(&a.namespace, service).is_err() {
+        assert!(enabled.elapsed() < scaled(REPAIR_TIMEOUT), "{}", node.exec("iptables -S"));
     }
     println!("open after {:?}", enabled.elapsed());
-    call(&a.namespace, [192, 0, 2, 10].into()).expect_err("the host's own ports stay closed");
-    call(&outside, [192, 0, 2, 10].into()).expect_err("to others as well");
+    call_test_server(&a.namespace, [192, 0, 2, 10].into())
+        .expect_err("the host's own ports stay closed");
+    call_test_server(&outside, [192, 0, 2, 10].into()).expect_err("to others as well");
     assert!(
         node.exec("iptables -S").contains("-A INPUT -d 127.0.0.0/8 -i skiff+"),
         "it can be read"
     );
 
-    drop(kept);
+    drop(network);
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
     assert!(!node.exec("iptables -S").contains("skiff"));
 }
@@ -411,21 +429,27 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
     let client = outside.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     client.set_read_timeout(Some(scaled(Duration::from_secs(3)))).unwrap();
     client.connect("192.0.2.10:8080").unwrap();
-    let ask = || {
+    let send_request = || {
         client.send(b"who").map_err(|err| err.kind())?;
         let mut answer = [0; 16];
         let length = client.recv(&mut answer).map_err(|err| err.kind())?;
         Ok::<_, std::io::ErrorKind>(String::from_utf8_lossy(&answer[..length]).into_owned())
     };
     // It starts before any pod exists.
-    ask().unwrap_err();
+    send_request().unwrap_err();
     for name in ["first", "second"] {
         let pod = Sandbox::start();
         let pid = pod.pid();
         let attach = move || async move {
-            let own = config([192, 0, 2, 10], "10.244.1.0/24");
+            let node_config = config([192, 0, 2, 10], "10.244.1.0/24");
             let port = HostPort { address: None, port: 8080, protocol: "udp", pod_port: 8080 };
-            PodNetwork::open(own).await.unwrap().attach(name, pid, &[port]).await.unwrap().primary()
+            PodNetwork::open(node_config)
+                .await
+                .unwrap()
+                .attach(name, pid, &[port])
+                .await
+                .unwrap()
+                .primary()
         };
         node.block_on(attach);
         let server = pod.namespace.enter(|| UdpSocket::bind("0.0.0.0:8080").unwrap());
@@ -433,11 +457,11 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
             let (_, from) = server.recv_from(&mut [0; 16]).unwrap();
             server.send_to(name.as_bytes(), from).unwrap();
         });
-        assert_eq!(ask().as_deref(), Ok(name));
+        assert_eq!(send_request().as_deref(), Ok(name));
         answering.join().unwrap();
         node.block_on(move || async move {
-            let own = config([192, 0, 2, 10], "10.244.1.0/24");
-            PodNetwork::open(own).await.unwrap().detach(name).await.unwrap();
+            let node_config = config([192, 0, 2, 10], "10.244.1.0/24");
+            PodNetwork::open(node_config).await.unwrap().detach(name).await.unwrap();
         });
     }
 }
@@ -454,14 +478,15 @@ fn accept_rules_are_restored_in_a_rebuilt_firewall() {
         }";
     node.nft(rebuild);
     let a = Sandbox::start();
-    let own = config([127, 0, 0, 1], "10.244.1.0/24");
-    let _kept = Kept::start(&node, &own, std::slice::from_ref(&own), &a);
+    let node_config = config([127, 0, 0, 1], "10.244.1.0/24");
+    let _network =
+        RunningNetwork::start(&node, &node_config, std::slice::from_ref(&node_config), &a);
     let accepts = || node.exec("nft list table ip filter").matches("comment \"skiff\"").count();
     assert_eq!(accepts(), 5);
     node.exec("nft delete table ip filter");
     node.nft(rebuild);
     let rebuilt = Instant::now();
     while accepts() != 5 {
-        assert!(rebuilt.elapsed() < scaled(REPAIR), "pods' packets are dropped");
+        assert!(rebuilt.elapsed() < scaled(REPAIR_TIMEOUT), "pods' packets are dropped");
     }
 }

@@ -25,26 +25,28 @@ use super::TABLE;
 use crate::policy::Protocol;
 
 /// Flows in each set. Further ones are judged by the rules, packet by packet.
-const SIZE: usize = 8192;
+const MAX_FLOWS_PER_SET: usize = 8192;
 
 /// The sets. The protocol is no part of their keys, since `nft` lists at most five parts.
-pub(crate) fn sets() -> impl Iterator<Item = (String, Family, Protocol)> {
+pub(crate) fn flow_sets() -> impl Iterator<Item = (String, Family, Protocol)> {
     Family::ALL.into_iter().flat_map(|family| {
-        [Protocol::Tcp, Protocol::Udp]
-            .map(|l4| (format!("cache-{}-{}", family.nft(), l4.keyword()), family, l4))
+        [Protocol::Tcp, Protocol::Udp].map(|protocol| {
+            (format!("cache-{}-{}", family.nft(), protocol.nft_keyword()), family, protocol)
+        })
     })
 }
 
 /// The commands that add an empty cache.
-pub(crate) fn plan_add() -> String {
+pub(crate) fn plan_add_cache() -> String {
     let mut script = String::new();
-    for (set, family, protocol) in sets() {
+    for (set, family, protocol) in flow_sets() {
         let ip = family.nft();
         let address = family.nft_address();
-        let l4 = protocol.keyword();
+        let l4 = protocol.nft_keyword();
         // Nothing expires. The time-out flag only allows a long interval, without which
         // the kernel would walk the set every second.
-        let (links, size) = family.pick(("ifname . ifname", SIZE), ("ifname", 2 * SIZE));
+        let (links, size) =
+            family.pick(("ifname . ifname", MAX_FLOWS_PER_SET), ("ifname", 2 * MAX_FLOWS_PER_SET));
         script += &format!(
             "add set {TABLE} {set} {{ type {links} . {address} . {address} . inet_service; \
              size {size}; flags dynamic, timeout; gc-interval 1d; }}\n"
@@ -53,15 +55,16 @@ pub(crate) fn plan_add() -> String {
             ("original", "iifname", "oifname", format!("{ip} saddr . {ip} daddr . {l4} dport")),
             ("reply", "oifname", "iifname", format!("{ip} daddr . {ip} saddr . {l4} sport")),
         ] {
-            let counted = family.pick(format!("{client} . {server}"), client.to_owned());
-            let second = (
+            let counted_key = family.pick(format!("{client} . {server}"), client.to_owned());
+            // An IPv6 flow needs a second element, for the server's interface.
+            let second_element = (
                 format!("{server} . {flow} @{set}"),
                 format!("add @{set} {{ {server} . {flow} }}"),
             );
-            let (find, add) = family.pick(Default::default(), second);
+            let (find, add) = family.pick(Default::default(), second_element);
             script += &format!(
-                "add rule {TABLE} cache-look-up ct direction {direction} {find} {counted} . {flow} @{set} accept\n\
-                 add rule {TABLE} cache-add ct direction {direction} add @{set} {{ {counted} . {flow} counter }} {add}\n"
+                "add rule {TABLE} cache-look-up ct direction {direction} {find} {counted_key} . {flow} @{set} accept\n\
+                 add rule {TABLE} cache-add ct direction {direction} add @{set} {{ {counted_key} . {flow} counter }} {add}\n"
             );
         }
     }
@@ -69,10 +72,10 @@ pub(crate) fn plan_add() -> String {
 }
 
 /// The commands that remove the cache.
-pub(crate) fn plan_delete() -> String {
+pub(crate) fn plan_delete_cache() -> String {
     let chains = ["cache-look-up", "cache-add"].map(|name| format!("flush chain {TABLE} {name}\n"));
     chains
         .into_iter()
-        .chain(sets().map(|(set, ..)| format!("delete set {TABLE} {set}\n")))
+        .chain(flow_sets().map(|(set, ..)| format!("delete set {TABLE} {set}\n")))
         .collect()
 }

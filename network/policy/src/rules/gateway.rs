@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use skiff_ip::Family;
 
 /// Matches, one of which holds for each packet of the gateways on `nodes`.
-pub(super) fn plan_matches(nodes: &BTreeSet<IpAddr>) -> Vec<String> {
+pub(super) fn plan_gateway_matches(nodes: &BTreeSet<IpAddr>) -> Vec<String> {
     let mut matches = vec!["ct state established,related ct mark & 0x8000 != 0".to_owned()];
     for family in Family::ALL {
         let ip = family.nft();

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use skiff_ip::Family;
 
-use crate::policy::Group;
-use crate::view::{Changes, View};
+use crate::policy::PodGroup;
+use crate::view::{View, ViewChanges};
 
 /// Sets by name.
-pub(crate) type Sets = BTreeMap<Arc<str>, Arc<Set>>;
+pub(crate) type SetsByName = BTreeMap<Arc<str>, Arc<AddressSet>>;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Set {
+pub(crate) struct AddressSet {
     /// The type of its elements in `nft` syntax.
     pub(crate) type_: String,
     /// Addresses, for named ports with their number.
@@ -24,80 +24,87 @@ pub(crate) struct Set {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Groups {
-    entries: HashMap<Group, Entry>,
+pub(crate) struct PodGroupCache {
+    entries: HashMap<PodGroup, CachedGroup>,
     last_id: u64,
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct CachedGroup {
     id: u64,
     /// One set for each family that has members.
-    sets: Vec<(Family, Arc<str>, Arc<Set>)>,
+    sets: Vec<(Family, Arc<str>, Arc<AddressSet>)>,
     is_current: bool,
     is_used: bool,
 }
 
-impl Groups {
+impl PodGroupCache {
     /// Marks the groups that `changes` affect. Returns whether there are any.
-    pub(crate) fn invalidate(&mut self, view: &View, changes: &Changes) -> bool {
-        let mut any = false;
+    pub(crate) fn invalidate_affected_groups(
+        &mut self,
+        view: &View,
+        changes: &ViewChanges,
+    ) -> bool {
+        let mut any_affected = false;
         for (group, entry) in &mut self.entries {
-            if changes.all_pods || changes.pods.iter().any(|pod| view.is_member(group, pod)) {
-                (entry.is_current, any) = (false, true);
+            if changes.all_pods || changes.pods.iter().any(|pod| view.is_group_member(group, pod)) {
+                entry.is_current = false;
+                any_affected = true;
             }
         }
-        any
+        any_affected
     }
 
     /// The names of a group's sets.
-    pub(super) fn sets(
+    pub(super) fn set_names_for_group(
         &mut self,
         view: &View,
-        group: &Group,
+        group: &PodGroup,
     ) -> impl Iterator<Item = (Family, &str)> {
         let entry = self.entries.entry(group.clone()).or_insert_with(|| {
             self.last_id += 1;
-            Entry { id: self.last_id, ..Entry::default() }
+            CachedGroup { id: self.last_id, ..CachedGroup::default() }
         });
         if !entry.is_current {
-            entry.refresh(view, group);
+            entry.recompute_sets(view, group);
         }
         entry.is_used = true;
         entry.sets.iter().map(|(family, name, _)| (*family, &**name))
     }
 
     /// Ends a plan: returns the sets that it uses and forgets the others.
-    pub(super) fn finish(&mut self) -> Sets {
+    pub(super) fn finish_plan(&mut self) -> SetsByName {
         self.entries.retain(|_, entry| std::mem::take(&mut entry.is_used));
         let sets = self.entries.values().flat_map(|entry| &entry.sets);
         sets.map(|(_, name, set)| (Arc::clone(name), Arc::clone(set))).collect()
     }
 }
 
-impl Entry {
-    fn refresh(&mut self, view: &View, group: &Group) {
+impl CachedGroup {
+    fn recompute_sets(&mut self, view: &View, group: &PodGroup) {
         let mut by_family = BTreeMap::<Family, BTreeSet<_>>::new();
-        for pod in view.pods().filter(|pod| view.is_member(group, pod)) {
+        for pod in view.pods().filter(|pod| view.is_group_member(group, pod)) {
             for &address in &pod.addresses {
                 let elements = by_family.entry(Family::of(address)).or_default();
                 match group {
-                    Group::Selected(_) => elements.extend([(address, None)]),
-                    Group::WithPort(protocol, name) => {
-                        elements
-                            .extend(pod.ports(*protocol, name).map(|port| (address, Some(port))));
+                    PodGroup::Selected(_) => elements.extend([(address, None)]),
+                    PodGroup::WithPort(protocol, name) => {
+                        elements.extend(
+                            pod.port_numbers_for_name(*protocol, name)
+                                .map(|port| (address, Some(port))),
+                        );
                     }
                 }
             }
         }
         let (prefix, port_type) = match group {
-            Group::Selected(_) => ("pods", ""),
-            Group::WithPort(..) => ("ports", " . inet_service"),
+            PodGroup::Selected(_) => ("pods", ""),
+            PodGroup::WithPort(..) => ("ports", " . inet_service"),
         };
         let sets = by_family.into_iter().map(|(family, elements)| {
             let name = format!("{prefix}-{}-{}", self.id, family.nft());
             let type_ = format!("{}{port_type}", family.nft_address());
-            (family, name.into(), Arc::new(Set { type_, elements }))
+            (family, name.into(), Arc::new(AddressSet { type_, elements }))
         });
         self.sets = sets.collect();
         self.is_current = true;

@@ -10,36 +10,43 @@
 
 use std::collections::BTreeMap;
 
-use crate::policy::{Port, Protocol, Rule};
+use crate::policy::{PolicyPort, Protocol, Rule};
 
 /// Most ports of a policy in a look-up, which repeats them for every selected pod.
-const MOST_PORTS: usize = 8;
+const MAX_PORTS_IN_MAP: usize = 8;
 
 /// The rules for a list of chains, each with the rules of its policy.
 pub(super) fn plan_jumps(policies: &[(String, &[Rule])]) -> Vec<String> {
     let mut lines = Vec::new();
-    let mut shared = BTreeMap::new();
+    let mut chains_by_port = BTreeMap::new();
     for (chain, rules) in policies {
-        let ports = port_numbers(rules);
-        if ports.as_ref().is_none_or(|ports| ports.iter().any(|port| shared.contains_key(port))) {
-            lines.extend(look_up(&std::mem::take(&mut shared)));
+        let ports = single_port_numbers(rules);
+        if ports
+            .as_ref()
+            .is_none_or(|ports| ports.iter().any(|port| chains_by_port.contains_key(port)))
+        {
+            lines.extend(plan_port_look_ups(&std::mem::take(&mut chains_by_port)));
         }
         match ports {
-            Some(ports) => shared.extend(ports.into_iter().map(|port| (port, chain.as_str()))),
+            Some(ports) => {
+                chains_by_port.extend(ports.into_iter().map(|port| (port, chain.as_str())))
+            }
             None => lines.push(format!("jump {chain}")),
         }
     }
-    lines.extend(look_up(&shared));
+    lines.extend(plan_port_look_ups(&chains_by_port));
     lines
 }
 
 /// All ports that the rules allow, if those are a few single numbers.
-fn port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
+fn single_port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
     let mut numbers = Vec::new();
     for rule in rules {
         for (protocol, port) in rule.ports.as_ref()? {
             match port {
-                Port::Numbers(range) if range.len() == 1 && numbers.len() < MOST_PORTS => {
+                PolicyPort::Numbers(range)
+                    if range.len() == 1 && numbers.len() < MAX_PORTS_IN_MAP =>
+                {
                     numbers.push((*protocol, *range.start()));
                 }
                 _ => return None,
@@ -51,13 +58,13 @@ fn port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
 
 /// One rule for each protocol, because `nft` needs it to know the type of the port. A key with
 /// the protocol would be listed without the port, and a saved ruleset would not load.
-fn look_up(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
+fn plan_port_look_ups(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
     let entries: Vec<_> =
-        chains.iter().map(|(&(l4, port), chain)| (l4.keyword(), port, *chain)).collect();
-    let rules = entries.chunk_by(|one, next| one.0 == next.0).map(|entries| {
-        let (l4, _, first) = entries[0];
-        if entries.iter().all(|entry| entry.2 == first) {
-            return format!("meta l4proto {l4} jump {first}");
+        chains.iter().map(|(&(l4, port), chain)| (l4.nft_keyword(), port, *chain)).collect();
+    let rules = entries.chunk_by(|entry, next| entry.0 == next.0).map(|entries| {
+        let (l4, _, first_chain) = entries[0];
+        if entries.iter().all(|entry| entry.2 == first_chain) {
+            return format!("meta l4proto {l4} jump {first_chain}");
         }
         let entries = entries.iter().map(|(_, port, chain)| format!("{port} : jump {chain}"));
         let entries = entries.collect::<Vec<_>>().join(", ");
@@ -73,7 +80,10 @@ mod tests {
     #[test]
     fn a_repeated_port_or_a_range_ends_the_shared_look_up() {
         let rules = [80..=80, 81..=81, 80..=80, 80..=90].map(|range| {
-            [Rule { peers: None, ports: Some([(Protocol::Tcp, Port::Numbers(range))].into()) }]
+            [Rule {
+                peers: None,
+                ports: Some([(Protocol::Tcp, PolicyPort::Numbers(range))].into()),
+            }]
         });
         let policies: Vec<_> =
             ('a'..).zip(&rules).map(|(name, rules)| (name.into(), &rules[..])).collect();

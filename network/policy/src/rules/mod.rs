@@ -39,9 +39,9 @@ use skiff_ip::Family;
 use crate::explain::{Connection, Verdict};
 use crate::name::Name;
 use crate::pod::Pod;
-use crate::policy::{Direction, Group, Peers, Policy, Port, Protocol, Rule};
+use crate::policy::{Direction, Peers, PodGroup, Policy, PolicyPort, Protocol, Rule};
 use crate::view::View;
-pub(crate) use groups::{Groups, Sets};
+pub(crate) use groups::{PodGroupCache, SetsByName};
 
 pub(crate) const TABLE: &str = "inet skiff-policy";
 
@@ -49,7 +49,7 @@ pub(crate) const TABLE: &str = "inet skiff-policy";
 const IS_ALLOWED: &str = "meta mark & 0x8000 != 0";
 
 /// Longest object name in a rule. nftables limits comments to 128 bytes.
-const LONGEST_NAME: usize = 100;
+const MAX_NAME_LENGTH: usize = 100;
 
 /// The node whose pods are protected.
 #[derive(Debug, Clone)]
@@ -71,56 +71,56 @@ pub struct Node {
 pub(crate) struct Ruleset {
     /// The rules of each chain, one per line.
     pub(crate) chains: BTreeMap<String, String>,
-    pub(crate) sets: Sets,
+    pub(crate) sets: SetsByName,
     /// The chain of each isolated pod, by direction and interface.
     pub(crate) pods: BTreeMap<(Direction, String), String>,
 }
 
 /// The name of the counter of packets that a policy's rule has allowed.
 pub fn rule_counter(policy: &Name, direction: Direction, index: usize) -> String {
-    format!("{} {direction}[{index}]", identifier(policy))
+    format!("{} {direction}[{index}]", nft_safe_name(policy))
 }
 
 /// The name of the counter of a pod's denied packets.
 pub fn denied_counter(pod: &Name, direction: Direction) -> String {
-    format!("{} {direction} denied", identifier(pod))
+    format!("{} {direction} denied", nft_safe_name(pod))
 }
 
-pub(crate) fn plan_ruleset(view: &View, node: &Node, groups: &mut Groups) -> Ruleset {
-    let mut planner = Planner { view, node, groups, ruleset: Ruleset::default() };
+pub(crate) fn plan_ruleset(view: &View, node: &Node, groups: &mut PodGroupCache) -> Ruleset {
+    let mut planner = RulesetPlanner { view, node, groups, ruleset: Ruleset::default() };
     for pod in view.local_pods(&node.name) {
-        let policies = view.selecting(pod);
+        let policies = view.policies_selecting(pod);
         for direction in [Direction::Ingress, Direction::Egress] {
             if policies.iter().any(|(_, policy)| policy.rules(direction).is_some()) {
-                planner.add_pod(pod, direction, &policies);
+                planner.add_pod_chain(pod, direction, &policies);
             }
         }
     }
-    Ruleset { sets: planner.groups.finish(), ..planner.ruleset }
+    Ruleset { sets: planner.groups.finish_plan(), ..planner.ruleset }
 }
 
-struct Planner<'a> {
+struct RulesetPlanner<'a> {
     view: &'a View,
     node: &'a Node,
-    groups: &'a mut Groups,
+    groups: &'a mut PodGroupCache,
     ruleset: Ruleset,
 }
 
-impl Planner<'_> {
-    fn add_pod(&mut self, pod: &Pod, direction: Direction, policies: &[(&Name, &Policy)]) {
+impl RulesetPlanner<'_> {
+    fn add_pod_chain(&mut self, pod: &Pod, direction: Direction, policies: &[(&Name, &Policy)]) {
         let interface = (self.node.interface)(&pod.uid);
         let mut lines = vec!["jump clear".to_owned()];
         if direction == Direction::Egress {
             let protocols = [Protocol::Udp, Protocol::Tcp];
-            lines.extend(protocols.map(|protocol| self.dns_rule(pod, protocol, policies)));
+            lines.extend(protocols.map(|protocol| self.plan_dns_rule(pod, protocol, policies)));
         }
         let mut chains = Vec::new();
         for (name, policy) in policies {
             let Some(rules @ [_, ..]) = policy.rules(direction) else { continue };
-            let chain = format!("{direction}/{}", identifier(name));
+            let chain = format!("{direction}/{}", nft_safe_name(name));
             chains.push((chain.clone(), rules));
             if !self.ruleset.chains.contains_key(&chain) {
-                self.add_policy(chain, name, direction, rules);
+                self.add_policy_chain(chain, name, direction, rules);
             }
         }
         for jump in jumps::plan_jumps(&chains) {
@@ -128,7 +128,7 @@ impl Planner<'_> {
         }
         // A pod always reaches itself, also through a Service.
         lines.push(format!("iifname \"{interface}\" oifname \"{interface}\" return"));
-        lines.push(deny(&pod.name, direction));
+        lines.push(count_and_deny_statement(&pod.name, direction));
         let chain = format!("{direction}-pod/{interface}");
         self.ruleset.chains.insert(chain.clone(), lines.join("\n"));
         self.ruleset.pods.insert((direction, interface), chain);
@@ -136,30 +136,51 @@ impl Planner<'_> {
 
     /// Decides on cluster DNS in advance, because the proxy translates it to an address
     /// and port of the node that no policy names.
-    fn dns_rule(&self, pod: &Pod, protocol: Protocol, policies: &[(&Name, &Policy)]) -> String {
+    fn plan_dns_rule(
+        &self,
+        pod: &Pod,
+        protocol: Protocol,
+        policies: &[(&Name, &Policy)],
+    ) -> String {
         let direction = Direction::Egress;
         let peer_address = self.node.cluster_dns;
         let dns = Pod::cluster_dns();
         let query =
             Connection { pod, direction, peer_address, peer: Some(&dns), protocol, port: 53 };
         let verdict = match self.view.decide_by(policies, &query) {
-            Verdict::Allowed(policy, index) => allow(&policy, direction, index, "return"),
-            Verdict::Denied(_) | Verdict::NotIsolated => deny(&pod.name, direction),
+            Verdict::Allowed(policy, index) => {
+                count_and_allow_statement(&policy, direction, index, "return")
+            }
+            Verdict::Denied(_) | Verdict::NotIsolated => {
+                count_and_deny_statement(&pod.name, direction)
+            }
         };
         format!(
             "ct original {} daddr {peer_address} meta l4proto {} ct original proto-dst 53 {verdict}",
             Family::of(peer_address).nft(),
-            protocol.keyword(),
+            protocol.nft_keyword(),
         )
     }
 
-    fn add_policy(&mut self, chain: String, name: &Name, direction: Direction, rules: &[Rule]) {
+    fn add_policy_chain(
+        &mut self,
+        chain: String,
+        name: &Name,
+        direction: Direction,
+        rules: &[Rule],
+    ) {
         let mut lines = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
-            let any = || vec![String::new()];
-            let peers = rule.peers.as_ref().map_or_else(any, |peers| self.peers(peers, direction));
-            let ports = rule.ports.as_ref().map_or_else(any, |ports| self.ports(ports));
-            let allow = allow(name, direction, index, "goto allow");
+            let match_everything = || vec![String::new()];
+            let peers = rule
+                .peers
+                .as_ref()
+                .map_or_else(match_everything, |peers| self.plan_peer_matches(peers, direction));
+            let ports = rule
+                .ports
+                .as_ref()
+                .map_or_else(match_everything, |ports| self.plan_port_matches(ports));
+            let allow = count_and_allow_statement(name, direction, index, "goto allow");
             let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {allow}")).collect();
             // Several ports get their own chain, so that the number of rules is the sum
             // of peers and ports instead of their product. So do named ports, whose sets
@@ -178,19 +199,21 @@ impl Planner<'_> {
     }
 
     /// Matches, one of which holds for each of the peers.
-    fn peers(&mut self, peers: &Peers, direction: Direction) -> Vec<String> {
-        let tuple = if direction == Direction::Ingress { "original" } else { "reply" };
-        let peer = |family: Family| format!("ct {tuple} {} saddr", family.nft());
+    fn plan_peer_matches(&mut self, peers: &Peers, direction: Direction) -> Vec<String> {
+        let conntrack_direction =
+            if direction == Direction::Ingress { "original" } else { "reply" };
+        let peer = |family: Family| format!("ct {conntrack_direction} {} saddr", family.nft());
         let mut matches = Vec::new();
         if let Some(group) = &peers.pods {
-            let sets = self.groups.sets(self.view, group);
+            let sets = self.groups.set_names_for_group(self.view, group);
             matches.extend(sets.map(|(family, set)| format!("{} @{set}", peer(family))));
-            if direction == Direction::Ingress && self.view.is_member(group, &Pod::gateway()) {
-                matches.extend(gateway::plan_matches(&self.view.gateway_addresses()));
+            if direction == Direction::Ingress && self.view.is_group_member(group, &Pod::gateway())
+            {
+                matches.extend(gateway::plan_gateway_matches(&self.view.gateway_addresses()));
             }
         }
         for family in Family::ALL {
-            let Some(ranges) = peers.blocks.expression(family) else { continue };
+            let Some(ranges) = peers.blocks.to_nft_expression(family) else { continue };
             let peer = peer(family);
             if direction == Direction::Ingress {
                 matches.push(format!("{peer} {ranges}"));
@@ -202,8 +225,9 @@ impl Planner<'_> {
             let loopback = loopback(family).trunc();
             let offline = family.offline();
             matches.push(format!("{peer} {ranges} {peer} != {loopback} {peer} != {offline}"));
-            let mut own = self.node.addresses.iter().filter(|own| Family::of(**own) == family);
-            if own.any(|own| peers.blocks.contains_node(*own)) {
+            let mut node_addresses =
+                self.node.addresses.iter().filter(|address| Family::of(**address) == family);
+            if node_addresses.any(|address| peers.blocks.contains_node(*address)) {
                 matches.push(format!("{peer} {{ {loopback}, {offline} }}"));
             }
         }
@@ -211,22 +235,32 @@ impl Planner<'_> {
     }
 
     /// Matches, one of which holds for each of the ports.
-    fn ports(&mut self, ports: &[(Protocol, Port)]) -> Vec<String> {
+    fn plan_port_matches(&mut self, ports: &[(Protocol, PolicyPort)]) -> Vec<String> {
         let mut matches = Vec::new();
         for (protocol, port) in ports {
-            let l4 = format!("meta l4proto {}", protocol.keyword());
+            let protocol_match = format!("meta l4proto {}", protocol.nft_keyword());
             match port {
-                Port::Numbers(numbers) => matches.push(match (*numbers.start(), *numbers.end()) {
-                    (0, u16::MAX) => l4,
-                    (first, last) if first == last => format!("{l4} ct reply proto-src {first}"),
-                    (first, last) => format!("{l4} ct reply proto-src {first}-{last}"),
-                }),
-                Port::Named(name) => {
-                    let group = Group::WithPort(*protocol, name.clone());
-                    matches.extend(self.groups.sets(self.view, &group).map(|(family, set)| {
-                        let ip = family.nft();
-                        format!("{l4} ct reply {ip} saddr . ct reply proto-src @{set}")
-                    }));
+                PolicyPort::Numbers(numbers) => {
+                    matches.push(match (*numbers.start(), *numbers.end()) {
+                        (0, u16::MAX) => protocol_match,
+                        (first, last) if first == last => {
+                            format!("{protocol_match} ct reply proto-src {first}")
+                        }
+                        (first, last) => {
+                            format!("{protocol_match} ct reply proto-src {first}-{last}")
+                        }
+                    })
+                }
+                PolicyPort::Named(name) => {
+                    let group = PodGroup::WithPort(*protocol, name.clone());
+                    matches.extend(self.groups.set_names_for_group(self.view, &group).map(
+                        |(family, set)| {
+                            let ip = family.nft();
+                            format!(
+                                "{protocol_match} ct reply {ip} saddr . ct reply proto-src @{set}"
+                            )
+                        },
+                    ));
                 }
             }
         }
@@ -234,23 +268,28 @@ impl Planner<'_> {
     }
 }
 
-fn allow(policy: &Name, direction: Direction, index: usize, verdict: &str) -> String {
+fn count_and_allow_statement(
+    policy: &Name,
+    direction: Direction,
+    index: usize,
+    verdict: &str,
+) -> String {
     format!("counter {verdict} comment \"{}\"", rule_counter(policy, direction, index))
 }
 
-fn deny(pod: &Name, direction: Direction) -> String {
+fn count_and_deny_statement(pod: &Name, direction: Direction) -> String {
     format!("counter goto deny comment \"{}\"", denied_counter(pod, direction))
 }
 
 /// An object's name for chains and comments, the only text from users in the table.
 /// Long or unusual names are cut and end with their hash.
-fn identifier(name: &Name) -> String {
+fn nft_safe_name(name: &Name) -> String {
     let is_plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '/');
     let name = name.to_string();
-    if name.len() <= LONGEST_NAME && name.chars().all(|c| is_plain(&c)) {
+    if name.len() <= MAX_NAME_LENGTH && name.chars().all(|c| is_plain(&c)) {
         return name;
     }
-    let start: String = name.chars().filter(is_plain).take(LONGEST_NAME - 33).collect();
+    let start: String = name.chars().filter(is_plain).take(MAX_NAME_LENGTH - 33).collect();
     format!("{start}_{:.32x}", Sha256::digest(&name))
 }
 
@@ -260,10 +299,11 @@ mod tests {
 
     #[test]
     fn names_stay_short_distinct_and_free_of_syntax() {
-        let of = |name: &str| identifier(&Name { namespace: "shop".into(), name: name.into() });
-        assert_eq!(of("db.v1-a"), "shop/db.v1-a");
-        assert_eq!(of(&"a".repeat(253)).len(), LONGEST_NAME);
-        assert_ne!(of(&"a".repeat(253)), of(&"a".repeat(252)));
-        assert!(of("a\"; b\n").starts_with("shop/ab_"));
+        let safe_name =
+            |name: &str| nft_safe_name(&Name { namespace: "shop".into(), name: name.into() });
+        assert_eq!(safe_name("db.v1-a"), "shop/db.v1-a");
+        assert_eq!(safe_name(&"a".repeat(253)).len(), MAX_NAME_LENGTH);
+        assert_ne!(safe_name(&"a".repeat(253)), safe_name(&"a".repeat(252)));
+        assert!(safe_name("a\"; b\n").starts_with("shop/ab_"));
     }
 }

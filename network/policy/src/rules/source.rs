@@ -23,14 +23,14 @@ use super::TABLE;
 
 /// The addresses from which the pods of this node may send.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sources {
+pub(crate) struct AllowedSources {
     /// Single addresses, with the name of their interface.
     addresses: BTreeSet<(String, IpAddr)>,
     /// A rule for each wider route.
     rules: Vec<String>,
 }
 
-impl Sources {
+impl AllowedSources {
     /// Reads the routes of the calling thread's network namespace.
     pub(crate) async fn observe() -> Result<Self, NftError> {
         let listed = route::list_all().await.map_err(|error| NftError::List {
@@ -39,18 +39,19 @@ impl Sources {
         // The first route to a destination wins: a local one, then that with the lowest metric.
         let local = listed.iter().filter(|route| route::is_local(route));
         let mut routes = BTreeMap::new();
-        let mut names = BTreeMap::new();
+        let mut pod_interfaces = BTreeMap::new();
         for route in local.chain(listed.iter().filter(|route| route::is_main(route))) {
             let link = route::output_interface(route).filter(|_| route::is_unicast(route));
-            let pod =
-                link.and_then(|link| names.entry(link).or_insert_with(|| of_pod(link)).clone());
+            let pod = link.and_then(|link| {
+                pod_interfaces.entry(link).or_insert_with(|| pod_interface_name(link)).clone()
+            });
             routes.entry(route::network(route)).or_insert(pod);
         }
-        Ok(Self::plan(&Vec::from_iter(routes)))
+        Ok(Self::from_routes(&Vec::from_iter(routes)))
     }
 
     /// `routes` are all destinations, each with its interface if that is a pod's.
-    fn plan(routes: &[(IpNet, Option<String>)]) -> Self {
+    fn from_routes(routes: &[(IpNet, Option<String>)]) -> Self {
         let mut sources = Self::default();
         for &(net, ref pod) in routes {
             let Some(link) = pod.clone().filter(|_| !route::is_link_local(net)) else { continue };
@@ -78,11 +79,11 @@ impl Sources {
             "flush set {TABLE} senders-ip\nflush set {TABLE} senders-ip6\n\
              flush chain {TABLE} routed-sources\nadd rule {TABLE} routed-sources drop\n"
         );
-        empty + &self.plan_script(&Self::default())
+        empty + &self.plan_changes_from(&Self::default())
     }
 
     /// The commands that turn `observed` into these sources.
-    pub(crate) fn plan_script(&self, observed: &Self) -> String {
+    pub(crate) fn plan_changes_from(&self, observed: &Self) -> String {
         let mut script = String::new();
         for (verb, from, without) in [("delete", observed, self), ("add", self, observed)] {
             for (link, address) in from.addresses.difference(&without.addresses) {
@@ -102,7 +103,7 @@ impl Sources {
 }
 
 /// The name of a pod's interface. One that has just been deleted has none.
-fn of_pod(link: u32) -> Option<String> {
+fn pod_interface_name(link: u32) -> Option<String> {
     interface_name(link).filter(|name| name.starts_with("skiff") && !name.starts_with("skiffvx"))
 }
 
@@ -120,14 +121,16 @@ mod tests {
             ("10.244.1.5/32", Some("b")),
             ("fe80::/64", Some("b")),
         ];
-        let sources =
-            Sources::plan(&routes.map(|(net, pod)| (net.parse().unwrap(), pod.map(String::from))));
-        let own = [("a".into(), [10, 244, 1, 4].into()), ("b".into(), [10, 244, 1, 5].into())];
-        assert_eq!(sources.addresses, own.into());
+        let sources = AllowedSources::from_routes(
+            &routes.map(|(net, pod)| (net.parse().unwrap(), pod.map(String::from))),
+        );
+        let expected_addresses =
+            [("a".into(), [10, 244, 1, 4].into()), ("b".into(), [10, 244, 1, 5].into())];
+        assert_eq!(sources.addresses, expected_addresses.into());
         assert_eq!(
             sources.rules,
             ["iifname \"a\" ip saddr 10.0.0.0/8 ip saddr != { 10.244.0.0/16 } return"]
         );
-        assert_eq!(sources.plan_script(&sources), "");
+        assert_eq!(sources.plan_changes_from(&sources), "");
     }
 }

@@ -8,7 +8,7 @@ use skiff_policy::{Direction, Kind, Name, Table, View, counters, rule_counter};
 use skiff_test_needs::{ROOT, scaled, skipped};
 
 use crate::generate::NODES;
-use crate::network::{Namespace, addresses, node};
+use crate::network::{Namespace, host_addresses, test_node};
 
 const PORT: u16 = 7;
 const SERVER: usize = 0;
@@ -23,7 +23,7 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
     for (name, family) in [(NODES[0], 0), (NODES[0], 1)] {
         let router = Namespace::router();
         let hosts = [(); 3].map(|()| Namespace::new());
-        let mut table = Table::new(node(name));
+        let mut table = Table::new(test_node(name));
         let mut view = View::default();
         for (host, namespace) in hosts.iter().enumerate() {
             router.connect(&format!("skiff{host}"), namespace, &[host]);
@@ -42,7 +42,7 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
         router.enter();
         table.sync(&mut view).await.unwrap();
 
-        let address = |host| (addresses(host)[family], PORT);
+        let address = |host| (host_addresses(host)[family], PORT);
         let bind = |namespace: usize, host| {
             hosts[namespace].enter();
             let socket = UdpSocket::bind(address(host)).unwrap();
@@ -93,6 +93,6 @@ fn pod(node: &str, host: usize, is_friend: bool) -> Value {
     json!({
         "metadata": {"namespace": "a", "name": name, "uid": name, "labels": labels},
         "spec": {"nodeName": node},
-        "status": {"podIPs": addresses(host).map(|ip| json!({"ip": ip}))},
+        "status": {"podIPs": host_addresses(host).map(|ip| json!({"ip": ip}))},
     })
 }

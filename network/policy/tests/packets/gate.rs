@@ -13,11 +13,11 @@ use skiff_policy::Gate;
 use skiff_test_needs::{ROOT, scaled, skipped};
 use tokio_util::sync::CancellationToken;
 
-use crate::network::{Namespace, addresses, node};
+use crate::network::{Namespace, host_addresses, test_node};
 
 const WATCH_LAG: Duration = Duration::from_millis(100);
-const ALLOWED: u16 = 7;
-const FORBIDDEN: u16 = 9;
+const ALLOWED_PORT: u16 = 7;
+const FORBIDDEN_PORT: u16 = 9;
 
 #[tokio::test]
 async fn no_first_packet_of_a_thousand_pods_slips_out() {
@@ -28,10 +28,10 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
     let outside = Namespace::new();
     router.connect("uplink", &outside, &[0]);
     let [allowed, forbidden] =
-        [ALLOWED, FORBIDDEN].map(|port| UdpSocket::bind(("::", port)).unwrap());
+        [ALLOWED_PORT, FORBIDDEN_PORT].map(|port| UdpSocket::bind(("::", port)).unwrap());
     allowed.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
     forbidden.set_nonblocking(true).unwrap();
-    let (server, gate) = Server::start(false);
+    let (server, gate) = FakeApiServer::start(false);
     for batch in 0..20 {
         let namespace = format!("batch-{batch}");
         let hosts = batch * 50 + 1..=batch * 50 + 50;
@@ -43,17 +43,17 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
         }));
         router.enter();
         // Each policy is created just before its pods, which overtake it.
-        server.isolate(&namespace);
+        server.add_egress_policy(&namespace);
         let pods: Vec<_> = hosts.map(|host| pod(&namespace, host)).collect();
         try_join_all(pods.iter().map(|pod| gate.before_attach(pod))).await.unwrap();
         // The main loop shares this thread, so it loads nothing from here on.
         for (host, sandbox) in sandboxes {
             sandbox.enter();
-            for (own, to) in addresses(host).into_iter().zip(addresses(0)) {
-                let socket = UdpSocket::bind((own, 0)).unwrap();
-                socket.send_to(b"x", (to, FORBIDDEN)).unwrap();
-                socket.send_to(b"x", (to, ALLOWED)).unwrap();
-                assert_eq!(allowed.recv_from(&mut [0]).unwrap().1.ip().to_canonical(), own);
+            for (from, to) in host_addresses(host).into_iter().zip(host_addresses(0)) {
+                let socket = UdpSocket::bind((from, 0)).unwrap();
+                socket.send_to(b"x", (to, FORBIDDEN_PORT)).unwrap();
+                socket.send_to(b"x", (to, ALLOWED_PORT)).unwrap();
+                assert_eq!(allowed.recv_from(&mut [0]).unwrap().1.ip().to_canonical(), from);
             }
             assert!(forbidden.recv(&mut [0]).is_err(), "a packet of pod {host} arrived");
         }
@@ -76,24 +76,24 @@ async fn a_pod_sends_only_from_the_addresses_that_are_routed_to_it() {
     let sandbox = Namespace::new();
     let outside = Namespace::new();
     router.connect("uplink", &outside, &[0]);
-    let server = UdpSocket::bind(("::", ALLOWED)).unwrap();
+    let server = UdpSocket::bind(("::", ALLOWED_PORT)).unwrap();
     server.set_read_timeout(Some(scaled(Duration::from_millis(100)))).unwrap();
     let arrives = |from: IpAddr| {
         sandbox.enter();
-        let to = addresses(0)[usize::from(from.is_ipv6())];
-        UdpSocket::bind((from, 0)).unwrap().send_to(b"x", (to, ALLOWED)).unwrap();
+        let to = host_addresses(0)[usize::from(from.is_ipv6())];
+        UdpSocket::bind((from, 0)).unwrap().send_to(b"x", (to, ALLOWED_PORT)).unwrap();
         router.enter();
         server.recv(&mut [0]).is_ok()
     };
     router.enter();
-    let (api, gate) = Server::start(false);
+    let (api, gate) = FakeApiServer::start(false);
     let pod = pod("a", 1);
-    api.isolate("a");
+    api.add_egress_policy("a");
     gate.before_attach(&pod).await.unwrap();
     router.connect("skiff1", &sandbox, &[1]);
-    assert_eq!(addresses(1).map(arrives), [false; 2], "an unknown interface");
-    gate.attached(&pod, &addresses(1)).await;
-    assert_eq!(addresses(1).map(arrives), [true; 2], "the first packets");
+    assert_eq!(host_addresses(1).map(arrives), [false; 2], "an unknown interface");
+    gate.attached(&pod, &host_addresses(1)).await;
+    assert_eq!(host_addresses(1).map(arrives), [true; 2], "the first packets");
 
     // The pod becomes a router for a network, within which one address lies elsewhere.
     let [client, other] = [[10, 8, 0, 1], [10, 8, 0, 2]].map(IpAddr::from);
@@ -121,7 +121,7 @@ async fn the_table_of_a_saved_ruleset_is_replaced() {
         String::from_utf8(output.stdout).unwrap()
     };
     let _node = Namespace::new();
-    let (server, gate) = Server::start(false);
+    let (server, gate) = FakeApiServer::start(false);
     // First without policies.
     for (host, start) in ["", "flush ruleset; table ip filter {};"].into_iter().enumerate() {
         gate.before_attach(&pod("a", host)).await.unwrap();
@@ -134,7 +134,7 @@ async fn the_table_of_a_saved_ruleset_is_replaced() {
             }
         };
         tokio::time::timeout(scaled(Duration::from_secs(30)), replaced).await.unwrap();
-        server.isolate("a");
+        server.add_egress_policy("a");
     }
 }
 
@@ -144,12 +144,12 @@ async fn pods_start_beside_an_older_master() {
         return;
     }
     let _node = Namespace::new();
-    let (server, gate) = Server::start(true);
+    let (server, gate) = FakeApiServer::start(true);
     gate.before_attach(&pod("a", 1)).await.unwrap();
     tokio::time::sleep(WATCH_LAG * 2).await;
     let paths = server.paths.lock().unwrap().clone();
     assert!(paths.iter().all(|path| path.ends_with("networkpolicies")), "no policy: {paths:?}");
-    server.isolate("a");
+    server.add_egress_policy("a");
     gate.before_attach(&pod("a", 2)).await.unwrap();
     assert!(skiff_policy::counters().await.unwrap().is_empty());
 }
@@ -161,14 +161,14 @@ fn pod(namespace: &str, host: usize) -> Pod {
 }
 
 #[derive(Default)]
-struct Server {
+struct FakeApiServer {
     is_old: bool,
     /// A policy's revision is its position, counted from 1.
     policies: Mutex<Vec<Value>>,
     paths: Mutex<Vec<String>>,
 }
 
-impl Server {
+impl FakeApiServer {
     fn start(is_old: bool) -> (Arc<Self>, Gate) {
         let server = Arc::new(Self { is_old, ..Self::default() });
         let shared = Arc::clone(&server);
@@ -176,28 +176,28 @@ impl Server {
             let server = Arc::clone(&shared);
             let uri = request.uri().clone();
             async move {
-                let (code, text) = server.answer(&uri).await;
+                let (code, text) = server.respond_to(&uri).await;
                 let response = http::Response::builder().status(code);
                 Ok::<_, Infallible>(response.body(Body::from(text.into_bytes())).unwrap())
             }
         });
         let client = kube::Client::new(service, "default");
-        let (gate, task) = skiff_policy::start(node("here"), client, CancellationToken::new());
+        let (gate, task) = skiff_policy::start(test_node("here"), client, CancellationToken::new());
         tokio::spawn(task);
         (server, gate)
     }
 
-    fn isolate(&self, namespace: &str) {
+    fn add_egress_policy(&self, namespace: &str) {
         let mut policies = self.policies.lock().unwrap();
         let revision = (policies.len() + 1).to_string();
-        let rule = json!({"ports": [{"protocol": "UDP", "port": ALLOWED}]});
+        let rule = json!({"ports": [{"protocol": "UDP", "port": ALLOWED_PORT}]});
         policies.push(json!({
             "metadata": {"namespace": namespace, "name": "only", "resourceVersion": revision},
             "spec": {"policyTypes": ["Egress"], "egress": [rule]},
         }));
     }
 
-    async fn answer(&self, uri: &http::Uri) -> (u16, String) {
+    async fn respond_to(&self, uri: &http::Uri) -> (u16, String) {
         self.paths.lock().unwrap().push(uri.path().to_owned());
         if self.is_old && uri.path().ends_with("podidentities") {
             return (403, json!({"status": "Failure", "code": 403}).to_string());
@@ -211,6 +211,10 @@ impl Server {
         };
         tokio::time::sleep(WATCH_LAG).await;
         let new = items.iter().skip(seen.parse().unwrap());
-        (200, new.map(|one| json!({"type": "ADDED", "object": one}).to_string() + "\n").collect())
+        (
+            200,
+            new.map(|object| json!({"type": "ADDED", "object": object}).to_string() + "\n")
+                .collect(),
+        )
     }
 }

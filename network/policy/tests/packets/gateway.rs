@@ -9,7 +9,7 @@ use skiff_policy::{Kind, Table, View};
 use skiff_test_needs::{ROOT, scaled, skipped};
 
 use crate::generate::NODES;
-use crate::network::{Namespace, addresses, node};
+use crate::network::{Namespace, host_addresses, test_node};
 
 #[tokio::test]
 async fn a_selector_admits_the_gateway_but_not_its_node() {
@@ -22,7 +22,7 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
     for (host, interface) in ["skiff0", "eth1", "skiffvx0", "eth3"].into_iter().enumerate() {
         router.connect(interface, &hosts[host], &[host]);
     }
-    let status = |host| json!({"podIPs": addresses(host).map(|ip| json!({"ip": ip}))});
+    let status = |host| json!({"podIPs": host_addresses(host).map(|ip| json!({"ip": ip}))});
     let labels = json!({"app.kubernetes.io/name": "skiff-gateway"});
     let gateway = |namespace: &str, host: usize| {
         let metadata = json!({"namespace": namespace, "name": "gateway", "labels": labels});
@@ -32,7 +32,7 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
     let from = json!([{"namespaceSelector": {}, "podSelector": {"matchLabels": labels}}]);
     let ingress = json!([{"from": from, "ports": [{"protocol": "UDP", "port": 7}]}]);
     let spec = json!({"nodeName": NODES[0], "policyTypes": ["Ingress"], "ingress": ingress});
-    let mut table = Table::new(node(NODES[0]));
+    let mut table = Table::new(test_node(NODES[0]));
     let mut view = View::default();
     router.enter();
     for (kind, object) in [
@@ -50,7 +50,7 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
     for family in Family::ALL {
         let bind = |host: usize, port: u16, ttl: u32| {
             hosts[host].enter();
-            let socket = UdpSocket::bind((addresses(host)[family.pick(0, 1)], port)).unwrap();
+            let socket = UdpSocket::bind((host_addresses(host)[family.pick(0, 1)], port)).unwrap();
             socket.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
             let hops = socket2::SockRef::from(&socket).set_unicast_hops_v6(ttl);
             family.pick(socket.set_ttl(ttl), hops).unwrap();

@@ -12,14 +12,14 @@ use nix::sched::{CloneFlags, setns, unshare};
 const MAC: &str = "02:00:00:00:00:01";
 
 /// The IPv4 and IPv6 address of the host with this number.
-pub(crate) fn addresses(host: usize) -> [IpAddr; 2] {
+pub(crate) fn host_addresses(host: usize) -> [IpAddr; 2] {
     let host = u16::try_from(host + 1).unwrap();
     let [high, low] = host.to_be_bytes();
     [[10, 244, high, low].into(), Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, host).into()]
 }
 
 /// A node whose pods have their host number as UID.
-pub(crate) fn node(name: &str) -> skiff_policy::Node {
+pub(crate) fn test_node(name: &str) -> skiff_policy::Node {
     skiff_policy::Node {
         name: name.to_owned(),
         addresses: vec![[192, 0, 2, 1].into()],
@@ -75,7 +75,7 @@ impl Namespace {
              link set {interface} arp off up\n"
         );
         let mut lower = "link set eth0 arp off up\n".to_owned();
-        for address in hosts.iter().flat_map(|host| addresses(*host)) {
+        for address in hosts.iter().flat_map(|host| host_addresses(*host)) {
             upper += &format!("route add {address} dev {interface}\n");
             if hosts.len() == 1 {
                 let flag = if address.is_ipv6() { "nodad" } else { "" };

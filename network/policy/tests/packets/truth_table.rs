@@ -14,9 +14,9 @@ use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Table, Verd
 use skiff_test_needs::{ROOT, scaled, search_size, skipped};
 use socket2::{Domain, Socket, Type};
 
-use crate::generate::{Generator, NAMESPACES, NODES, PODS, PORTS, PROTOCOLS};
+use crate::generate::{NAMESPACES, NODES, ObjectGenerator, POD_COUNT, PORTS, PROTOCOLS};
 use crate::model::{Cluster, Probe};
-use crate::network::{Namespace, addresses, node};
+use crate::network::{Namespace, host_addresses, test_node};
 
 #[tokio::test]
 async fn packets_follow_the_specification() {
@@ -24,31 +24,37 @@ async fn packets_follow_the_specification() {
         return;
     }
     let (routers, hosts) = build_network();
-    let mut tables = NODES.map(|name| Table::new(node(name)));
+    let mut tables = NODES.map(|name| Table::new(test_node(name)));
     let mut views = NODES.map(|_| View::default());
-    let mut random = Generator(SeedableRng::seed_from_u64(1));
+    let mut random = ObjectGenerator(SeedableRng::seed_from_u64(1));
     let mut cluster = Cluster {
-        namespaces: (0..NAMESPACES.len()).map(|index| random.namespace(index)).collect(),
-        pods: (0..PODS).map(|host| random.pod(host)).collect(),
+        namespaces: (0..NAMESPACES.len()).map(|index| random.random_namespace(index)).collect(),
+        pods: (0..POD_COUNT).map(|host| random.random_pod(host)).collect(),
         policies: Vec::new(),
     };
     let mut allowed = 0;
     let mut all = 0;
     for set in 0..search_size(20, 200) {
-        let old = std::mem::replace(&mut cluster.policies, random.policies());
+        let old = std::mem::replace(&mut cluster.policies, random.random_policies());
         for view in &mut views {
             old.iter().for_each(|policy| view.remove(Kind::Policy, &Name::of(policy)));
             cluster.policies.iter().for_each(|policy| view.put(Kind::Policy, policy));
         }
         // After every second set a change of labels follows in a transaction of its own.
         for step in 0..=set % 2 {
-            match (step, random.below(PODS + NAMESPACES.len())) {
+            match (step, random.random_below(POD_COUNT + NAMESPACES.len())) {
                 (0, _) => {}
-                (_, host @ ..PODS) => cluster.pods[host] = random.pod(host),
-                (_, index) => cluster.namespaces[index - PODS] = random.namespace(index - PODS),
+                (_, host @ ..POD_COUNT) => cluster.pods[host] = random.random_pod(host),
+                (_, index) => {
+                    cluster.namespaces[index - POD_COUNT] =
+                        random.random_namespace(index - POD_COUNT)
+                }
             }
             for ((router, table), view) in routers.iter().zip(&mut tables).zip(&mut views) {
-                cluster.namespaces.iter().for_each(|one| view.put(Kind::Namespace, one));
+                cluster
+                    .namespaces
+                    .iter()
+                    .for_each(|namespace| view.put(Kind::Namespace, namespace));
                 cluster.pods.iter().for_each(|pod| view.put(Kind::Pod, pod));
                 router.enter();
                 table.sync(view).await.unwrap();
@@ -58,12 +64,13 @@ async fn packets_follow_the_specification() {
         skiff_policy::counters().await.unwrap();
         crate::network::assert_rules_load_at_boot();
         let pods: Vec<_> = cluster.pods.iter().filter_map(Pod::read).collect();
-        for (from, family) in (0..=PODS).flat_map(|from| [(from, 0), (from, 1)]) {
-            let probes = probes(from, family);
-            let expected = cluster.allowed(&probes);
-            let decided = probes.iter().copied().filter(|one| decide(&views[0], &pods, *one));
+        for (from, family) in (0..=POD_COUNT).flat_map(|from| [(from, 0), (from, 1)]) {
+            let probes = probes_from_host(from, family);
+            let expected = cluster.allowed_probes(&probes);
+            let decided =
+                probes.iter().copied().filter(|probe| is_allowed_by_view(&views[0], &pods, *probe));
             for (who, got) in
-                [("decide", decided.collect()), ("kernel", send(&hosts, &probes, &expected))]
+                [("decide", decided.collect()), ("kernel", send_probes(&hosts, &probes, &expected))]
             {
                 assert!(
                     got == expected,
@@ -73,7 +80,8 @@ async fn packets_follow_the_specification() {
                     serde_json::json!([cluster.policies, cluster.pods, cluster.namespaces]),
                 );
             }
-            (allowed, all) = (allowed + expected.len(), all + probes.len());
+            allowed += expected.len();
+            all += probes.len();
         }
     }
     println!("{allowed} of {all} probes allowed");
@@ -84,32 +92,32 @@ async fn packets_follow_the_specification() {
 fn build_network() -> ([Namespace; 3], Vec<Host>) {
     let routers = [(); 3].map(|()| Namespace::router());
     for (index, name) in NODES.iter().enumerate() {
-        routers[2].connect(name, &routers[index], &Vec::from_iter((index..PODS).step_by(2)));
+        routers[2].connect(name, &routers[index], &Vec::from_iter((index..POD_COUNT).step_by(2)));
     }
-    let hosts = (0..=PODS).map(|host| {
+    let hosts = (0..=POD_COUNT).map(|host| {
         let namespace = Namespace::new();
-        let router = if host < PODS { host % 2 } else { 2 };
+        let router = if host < POD_COUNT { host % 2 } else { 2 };
         routers[router].connect(&format!("skiff{host}"), &namespace, &[host]);
-        Host { namespace, sockets: addresses(host).map(Sockets::open) }
+        Host { namespace, sockets: host_addresses(host).map(Sockets::open) }
     });
     let hosts = hosts.collect();
     (routers, hosts)
 }
 
-fn probes(from: usize, family: usize) -> Vec<Probe> {
+fn probes_from_host(from: usize, family: usize) -> Vec<Probe> {
     let to_host =
         |to| PROTOCOLS.map(|protocol| PORTS.map(|port| Probe { from, to, family, protocol, port }));
-    (0..=PODS).filter(|to| *to != from).flat_map(to_host).flatten().collect()
+    (0..=POD_COUNT).filter(|to| *to != from).flat_map(to_host).flatten().collect()
 }
 
-fn decide(view: &View, pods: &[Pod], probe: Probe) -> bool {
+fn is_allowed_by_view(view: &View, pods: &[Pod], probe: Probe) -> bool {
     let Probe { from, to, family, port, .. } = probe;
     let protocol = Protocol::parse(probe.protocol).unwrap();
     let sides = [(Direction::Egress, from, to), (Direction::Ingress, to, from)];
-    sides.into_iter().all(|(direction, own, other)| {
-        let Some(pod) = pods.get(own) else { return true };
+    sides.into_iter().all(|(direction, host, other)| {
+        let Some(pod) = pods.get(host) else { return true };
         let peer = pods.get(other);
-        let peer_address = addresses(other)[family];
+        let peer_address = host_addresses(other)[family];
         let connection = Connection { pod, direction, peer, peer_address, protocol, port };
         !matches!(view.decide(&connection), Verdict::Denied(_))
     })
@@ -130,11 +138,14 @@ struct Sockets {
 impl Sockets {
     fn open(address: std::net::IpAddr) -> Self {
         let bound = |type_: Type, protocol: i32, port| {
-            let at = SocketAddr::new(address, port);
-            let socket =
-                Socket::new(Domain::for_address(at), type_.nonblocking(), Some(protocol.into()))
-                    .unwrap();
-            socket.bind(&at.into()).unwrap();
+            let socket_address = SocketAddr::new(address, port);
+            let socket = Socket::new(
+                Domain::for_address(socket_address),
+                type_.nonblocking(),
+                Some(protocol.into()),
+            )
+            .unwrap();
+            socket.bind(&socket_address.into()).unwrap();
             if type_ == Type::STREAM {
                 socket.listen(64).unwrap();
             }
@@ -151,14 +162,14 @@ impl Sockets {
 
 /// Sends the probes of one client and family, and returns those that got through. The
 /// kernel delivers during the sender's call; only expected probes get more time.
-fn send(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSet<Probe> {
+fn send_probes(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSet<Probe> {
     let Probe { from, family, .. } = probes[0];
     hosts[from].namespace.enter();
     let client = &hosts[from].sockets[family];
     let mut streams = Vec::new();
     // Datagrams end with the index of their probe.
     for (index, probe) in (0_u8..).zip(probes) {
-        let to = SocketAddr::new(addresses(probe.to)[family], probe.port);
+        let to = SocketAddr::new(host_addresses(probe.to)[family], probe.port);
         match probe.protocol {
             "UDP" => drop(client.udp_client.send_to(&[index], to).unwrap()),
             "SCTP" => {
@@ -188,7 +199,7 @@ fn send(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSe
             for socket in &server.udp {
                 while let Some((index, from)) = receive(socket) {
                     // A forbidden datagram counts even if its echo is dropped.
-                    passed.extend(Some(probe(index)).filter(|one| !expected.contains(one)));
+                    passed.extend(Some(probe(index)).filter(|arrived| !expected.contains(arrived)));
                     socket.send_to(&[index], from).unwrap();
                 }
             }
@@ -197,7 +208,8 @@ fn send(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSe
             }
         }
         passed.extend(std::iter::from_fn(|| receive(&client.udp_client)).map(|echo| probe(echo.0)));
-        passed.extend(streams.iter().filter(|one| one.1.peer_addr().is_ok()).map(|one| one.0));
+        let connected = streams.iter().filter(|(_, stream)| stream.peer_addr().is_ok());
+        passed.extend(connected.map(|(probe, _)| *probe));
         if passed.is_superset(expected) || began.elapsed() > scaled(Duration::from_secs(10)) {
             return passed;
         }
