@@ -1,9 +1,12 @@
-//! Elects one node for each address, among the candidates on a link.
+//! Elects the node that announces each load balancer address. The candidates are nodes on the same
+//! Ethernet link, and the elected node is called the address's holder.
 //!
-//! As in VRRP, the holder broadcasts heartbeats, and a candidate that hears none takes
-//! over. The API server has no part in it, so an address also moves when its node was
-//! the only master. A holder keeps its address when a better candidate appears, because
-//! a move breaks open connections. Of two holders, the one with the lower rank stays.
+//! As in VRRP, the holder broadcasts heartbeats. A candidate that receives no heartbeats takes over
+//! the address. The API server is not involved, so an address also moves when its holder was the
+//! only master.
+//!
+//! A holder keeps its address when a better candidate appears, because moving an address breaks
+//! open connections. If two nodes both act as the holder, the node with the lower rank wins.
 //!
 //! An agent that starts while the API server is down knows no addresses, so it cannot take over.
 
@@ -17,14 +20,19 @@ use tokio::time::Instant;
 use crate::packets::Mac;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
-/// Silence after which a candidate takes over, plus up to 255 ms by its rank.
+/// A candidate takes over an address if it receives no heartbeat for this long. Each candidate adds
+/// up to 255 ms, depending on its rank, so that the candidates do not take over together.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of announcements after a move. Any of them can be lost.
+/// How often a node announces an address right after it takes over. The announcement is repeated
+/// because packets can be lost.
 const INITIAL_ANNOUNCEMENTS: u64 = 3;
-/// Heartbeats between later announcements. During a partition, neighbours may have
-/// learnt another holder that this one never hears of.
+/// A node regularly announces its addresses again. This is the interval in heartbeats.
+///
+/// The repetition is needed after a network partition, in which neighbours may have cached another
+/// node's MAC address without this node noticing.
 const REANNOUNCE_INTERVAL_BEATS: u64 = 10;
 
+/// This node's state in the elections for all addresses on one link.
 #[derive(Debug)]
 pub(crate) struct Election {
     own_mac: Mac,
@@ -37,18 +45,19 @@ enum Role {
     Candidate {
         takeover_at: Instant,
     },
-    /// `beats` counts heartbeats since the last move or conflict.
+    /// This node announces the address. `beats` counts the heartbeats that it has sent since it
+    /// took over the address, or since it last won a conflict with another node.
     Holder {
         beats: u64,
     },
 }
 
-/// Packets to send.
+/// The packets that this node must send after a step of the election.
 #[derive(Debug, Default)]
 pub(crate) struct PacketsToSend {
-    /// Addresses for a heartbeat to other nodes.
+    /// The addresses to list in a heartbeat, which tells the other nodes that this node has them.
     pub(crate) held: Vec<IpAddr>,
-    /// Addresses for which neighbours must update their caches.
+    /// The addresses to announce, so that neighbours update their ARP or NDP caches.
     pub(crate) announced: Vec<IpAddr>,
 }
 
@@ -71,7 +80,8 @@ impl Election {
         matches!(self.roles.get(&address), Some(Role::Holder { .. }))
     }
 
-    /// Takes another node's heartbeat.
+    /// Handles a heartbeat in which the node `from` claims `addresses`. Returns the packets that
+    /// this node must send in response.
     pub(crate) fn receive_heartbeat(
         &mut self,
         from: Mac,
@@ -86,7 +96,8 @@ impl Election {
                     *beats = 0;
                     continue;
                 }
-                // A last heartbeat makes the winner correct the neighbours' caches.
+                // This node loses the conflict. It sends one last heartbeat, so that the winner
+                // notices the conflict and corrects the neighbours' ARP and NDP caches.
                 output.held.push(address);
             }
             *role = new_candidate_role(self.own_mac, address, now);
@@ -94,7 +105,7 @@ impl Election {
         output
     }
 
-    /// The time of the next tick.
+    /// Returns the time at which `tick` must be called next, or `None` if there are no addresses.
     pub(crate) fn next_tick_time(&self) -> Option<Instant> {
         let deadline = |role: &Role| match role {
             Role::Candidate { takeover_at: takeover } => *takeover,
@@ -103,6 +114,8 @@ impl Election {
         self.roles.values().map(deadline).min()
     }
 
+    /// Takes over the addresses whose timeout has expired. Returns the heartbeat and the
+    /// announcements for all addresses that this node now has.
     pub(crate) fn tick(&mut self, now: Instant) -> PacketsToSend {
         let mut output = PacketsToSend::default();
         for (&address, role) in &mut self.roles {
@@ -127,7 +140,8 @@ fn new_candidate_role(own_mac: Mac, address: IpAddr, now: Instant) -> Role {
     Role::Candidate { takeover_at: skiff_clock::after(now, TAKEOVER_TIMEOUT.saturating_add(skew)) }
 }
 
-/// A hash, so that addresses spread over the nodes.
+/// Ranks a node in the election for `address`, where the lowest rank wins. The rank is a hash, so
+/// that different addresses go to different nodes.
 fn election_rank(node: Mac, address: IpAddr) -> [u8; 32] {
     Sha256::new().chain_update(node).chain_update(address.to_string()).finalize().into()
 }
@@ -138,8 +152,8 @@ mod tests {
 
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
-    /// Runs connected nodes for 1.5 seconds. Returns the holders, and the node that
-    /// announced last.
+    /// Simulates 1.5 seconds in which `nodes` receive each other's heartbeats. Returns the nodes
+    /// that then have the address, and the node that announced it last.
     fn simulate_election(nodes: &mut [Election], now: &mut Instant) -> (Vec<Mac>, Option<Mac>) {
         let mut announcer = None;
         for _ in 0..150 {

@@ -1,16 +1,23 @@
-//! Attracts the traffic of LoadBalancer Services to this node. The proxy forwards it.
+//! The announcer makes the traffic of LoadBalancer Services arrive at this node. The service proxy
+//! then forwards that traffic to the pods.
 //!
-//! Reads Services of type LoadBalancer, the own Node, and EndpointSlices while a Service
-//! of the pool has `externalTrafficPolicy: Local`. Writes one annotation of the Node.
+//! A LoadBalancer Service uses either the nodes' own addresses, or an address from the cluster's
+//! address pool.
 //!
-//! `view` derives this node's duties. `ports` reserves ports of the node's own addresses.
-//! For addresses of the pool, `election` picks one node, and there `speaker` answers ARP
-//! and NDP, with the sockets of `link` and the formats of `packets`.
+//! Reads the Services of type LoadBalancer and this node's Node object. Also reads EndpointSlices
+//! while a Service with a pool address has `externalTrafficPolicy: Local`. Writes one annotation of
+//! the Node.
 //!
-//! Everything ends with the process: no interface gets an address, so a killed agent
-//! leaves none behind, and the host's own servers do not listen on it.
+//! - `view` works out which ports this node must reserve, and which addresses it may announce.
+//! - `ports` reserves the ports on the node's own addresses.
+//! - `election` picks one node for each pool address.
+//! - `speaker` answers ARP and IPv6 neighbour discovery (NDP) requests on the elected node.
+//! - `link` has the sockets for these requests, and `packets` has the packet formats.
 //!
-//! Left out: assigning addresses, which a controller does, and BGP.
+//! The announcer never adds an address to an interface. So a killed agent leaves no address behind,
+//! and the host's own servers do not listen on a pool address.
+//!
+//! Left out: assigning addresses to Services, which a controller does, and BGP.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -29,8 +36,8 @@ use kube::Client;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Runs until cancelled. Starts when `proxy_ready_rx` is true, so that no traffic
-/// arrives before its rules.
+/// Runs the announcer until it is cancelled. The announcer first waits until `proxy_ready_rx` is
+/// true, so that no traffic arrives before the service proxy has loaded its rules.
 pub async fn run(
     node_name: String,
     client: Client,
@@ -38,12 +45,13 @@ pub async fn run(
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     if proxy_ready_rx.wait_for(|ready| *ready).await.is_err() {
-        // The proxy has ended and reports why.
+        // The service proxy has stopped. It reports the reason itself, so no error is returned
+        // here.
         cancel.cancelled().await;
         return Ok(());
     }
     let (duties_tx, duties_rx) = watch::channel(view::LoadBalancerDuties::default());
-    // The parts run side by side, so that a slow API server never delays a heartbeat.
+    // The three loops run concurrently, so that a slow API server never delays a heartbeat.
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
         () = view::watch_and_publish_duties(&node_name, client.clone(), duties_tx) => Ok(()),

@@ -14,19 +14,24 @@ use tracing::{debug, info};
 use crate::election::{Election, PacketsToSend};
 use crate::packets::{self, ETHERTYPE_ARP, ETHERTYPE_HEARTBEAT, Mac};
 
+/// The IPv6 multicast group that reaches all machines on the link.
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// The sockets are raw ones, which take the same calls as UDP sockets.
+/// One Ethernet interface on which this node announces addresses, with its election and sockets.
+///
+/// The sockets are raw sockets. They have the type `UdpSocket`, because they use the same system
+/// calls as UDP sockets.
 pub(crate) struct Link {
     interface_index: u32,
     mac: Mac,
     election: Election,
     heartbeats: UdpSocket,
     arp: UdpSocket,
-    /// Open only while there are IPv6 addresses.
+    /// The socket for IPv6 neighbour discovery. It is open only while this node is a candidate for
+    /// an IPv6 address.
     ndp: Option<UdpSocket>,
     multicast_groups: BTreeSet<Ipv6Addr>,
-    /// The held addresses, for the log.
+    /// The addresses that this node currently announces. They are stored only to log changes.
     held: Vec<IpAddr>,
 }
 
@@ -67,14 +72,16 @@ impl Link {
         Ok(())
     }
 
-    /// Handles one packet or timer. Cancel-safe.
+    /// Waits for one packet or for the election's timer, and handles it. This method is
+    /// cancel-safe.
     pub(crate) async fn handle_next_event(&mut self) {
         let mut heartbeat = [0; 1500];
         let mut arp = [0; 64];
         let mut ndp = [0; 64];
         let solicitation = async { Some(self.ndp.as_ref()?.recv_from(&mut ndp).await) };
         let handled = tokio::select! {
-            // After a stall, waiting heartbeats must come before an expired timer.
+            // If this process was stalled, heartbeats may be queued while the takeover timer has
+            // expired. Read the heartbeats first, so that this node does not take over wrongly.
             biased;
             read = self.heartbeats.recv(&mut heartbeat) => {
                 read.and_then(|length| self.handle_heartbeat(&heartbeat[..length]))
@@ -87,7 +94,8 @@ impl Link {
                 read.and_then(|(length, from)| self.handle_neighbour_solicitation(&ndp[..length], from))
             }
         };
-        // The link is down or its queue is full. Every packet is repeated later.
+        // An error means that the link is down or that its queue is full. A debug message is
+        // enough, because every packet is sent again later.
         handled.unwrap_or_else(
             |error| debug!(%error, interface = self.interface_index, "packet lost"),
         );
@@ -152,7 +160,8 @@ impl Link {
 fn open_packet_socket(interface: &LinkAddr, ethertype: u16) -> io::Result<UdpSocket> {
     let protocol = i32::from(ethertype.to_be()).into();
     let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
-    // The interface's address names no protocol, so the socket keeps its own.
+    // The link address `interface` specifies no protocol, so `bind` keeps the protocol with which
+    // the socket was created.
     bind(socket.as_raw_fd(), interface)?;
     UdpSocket::from_std(socket.into())
 }
@@ -160,7 +169,7 @@ fn open_packet_socket(interface: &LinkAddr, ethertype: u16) -> io::Result<UdpSoc
 fn open_ndp_socket(interface: u32, groups: &BTreeSet<Ipv6Addr>) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
     socket.bind_device_by_index_v6(interface.try_into().ok())?;
-    // Neighbours ignore advertisements with another hop limit.
+    // Neighbours ignore a neighbour advertisement unless its hop limit is 255.
     socket.set_unicast_hops_v6(255)?;
     socket.set_multicast_hops_v6(255)?;
     socket.set_multicast_loop_v6(false)?;

@@ -1,4 +1,5 @@
-//! Formats of heartbeats, ARP (RFC 826) and neighbour discovery (RFC 4861).
+//! Builds and parses the announcer's packets: heartbeats, ARP (RFC 826) and IPv6 neighbour
+//! discovery (RFC 4861).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,19 +7,23 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub(crate) type Mac = [u8; 6];
 
 pub(crate) const ETHERTYPE_ARP: u16 = 0x0806;
-/// IEEE 802's first EtherType for local use. Such frames need no port in a firewall,
-/// and reach exactly the nodes that would compete for an ARP request.
+/// The EtherType of heartbeat frames. It is the first value that IEEE 802 reserves for local use.
+///
+/// Heartbeats are plain Ethernet frames, so they need no open port in a firewall. They also reach
+/// exactly the nodes that could answer the same ARP request.
 pub(crate) const ETHERTYPE_HEARTBEAT: u16 = 0x88b5;
 
 const BROADCAST: Mac = [0xff; 6];
 const HEARTBEAT_MAGIC: &[u8] = b"skiff-lb/1";
-/// Addresses in one heartbeat, which then fits into the smallest MTU of IPv6.
+/// The maximum number of addresses in one heartbeat. With this limit, a heartbeat fits into the
+/// smallest MTU that IPv6 allows.
 const MAX_HEARTBEAT_ADDRESSES: usize = 64;
-/// Ethernet, IPv4, the lengths of their addresses, and the operation.
+/// The first eight bytes of an ARP request: the hardware type (Ethernet), the protocol type (IPv4),
+/// the lengths of both kinds of address, and the operation (1 means request).
 const ARP_REQUEST: &[u8] = &[0, 1, 8, 0, 6, 4, 0, 1];
 const ARP_REPLY: &[u8] = &[0, 1, 8, 0, 6, 4, 0, 2];
 
-/// Frames that list the held addresses, 16 bytes each.
+/// Builds the heartbeat frames that list the addresses in `held`. Each address takes 16 bytes.
 pub(crate) fn build_heartbeats(own_mac: Mac, held: &[IpAddr]) -> impl Iterator<Item = Vec<u8>> {
     held.chunks(MAX_HEARTBEAT_ADDRESSES).map(move |addresses| {
         let mut frame =
@@ -31,7 +36,10 @@ pub(crate) fn build_heartbeats(own_mac: Mac, held: &[IpAddr]) -> impl Iterator<I
     })
 }
 
-/// Sender and addresses of a heartbeat. Padding reads as `::`, which nobody holds.
+/// Parses a heartbeat frame into its sender and its addresses. Returns `None` for other frames.
+///
+/// Padding at the end of a frame is parsed as the address `::`. This is harmless, because no node
+/// announces that address.
 pub(crate) fn read_heartbeat(frame: &[u8]) -> Option<(Mac, Vec<IpAddr>)> {
     // The Ethernet header has 14 bytes, and the sender's address starts at byte 6.
     let payload = frame.get(14..)?.strip_prefix(HEARTBEAT_MAGIC)?;
@@ -41,7 +49,8 @@ pub(crate) fn read_heartbeat(frame: &[u8]) -> Option<(Mac, Vec<IpAddr>)> {
     Some((sender, addresses.collect()))
 }
 
-/// The address that an ARP request asks for, and the reply of its holder.
+/// Parses an ARP request. Returns the requested IP address, and the reply to send if this node
+/// announces that address. Returns `None` if the frame needs no reply.
 pub(crate) fn build_arp_reply(own_mac: Mac, request: &[u8]) -> Option<(Ipv4Addr, Vec<u8>)> {
     let (sender_mac, after_sender_mac) =
         request.get(14..)?.strip_prefix(ARP_REQUEST)?.split_first_chunk::<6>()?;
@@ -53,7 +62,8 @@ pub(crate) fn build_arp_reply(own_mac: Mac, request: &[u8]) -> Option<(Ipv4Addr,
         ETHERTYPE_ARP,
         &[ARP_REPLY, &own_mac, target_ip, sender_mac, sender_ip],
     );
-    // A request for the sender's own address is an announcement.
+    // A request for the sender's own address is an announcement (gratuitous ARP), which needs no
+    // reply.
     (sender_ip != target_ip).then_some(((*target_ip).into(), reply))
 }
 
@@ -67,7 +77,8 @@ pub(crate) fn gratuitous_arp(own_mac: Mac, address: Ipv4Addr) -> Vec<u8> {
     )
 }
 
-/// The address that an ICMPv6 message asks for, if it is a neighbour solicitation.
+/// Returns the address that a neighbour solicitation requests, or `None` if `message` is another
+/// kind of ICMPv6 message.
 pub(crate) fn read_solicitation(message: &[u8]) -> Option<Ipv6Addr> {
     // A solicitation has type 135 and code 0. The checksum and four reserved bytes follow.
     let after_type_and_code = message.strip_prefix(&[135, 0])?;
@@ -75,7 +86,8 @@ pub(crate) fn read_solicitation(message: &[u8]) -> Option<Ipv6Addr> {
     Some(Ipv6Addr::from(*target))
 }
 
-/// A neighbour advertisement that overrides caches. The kernel fills in the checksum.
+/// Builds a neighbour advertisement, which tells neighbours to replace their cached MAC address for
+/// `address`. The checksum is left empty, because the kernel fills it in.
 pub(crate) fn build_neighbour_advertisement(
     own_mac: Mac,
     address: Ipv6Addr,
@@ -85,7 +97,7 @@ pub(crate) fn build_neighbour_advertisement(
     [&[136, 0, 0, 0, flags, 0, 0, 0][..], &address.octets(), &[2, 1], &own_mac].concat()
 }
 
-/// The multicast group that receives solicitations for an address.
+/// Returns the IPv6 multicast group to which neighbour solicitations for `address` are sent.
 pub(crate) fn solicited_node_group(address: Ipv6Addr) -> Ipv6Addr {
     let [.., high, low] = address.segments();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | high, low)

@@ -1,8 +1,10 @@
-//! Reserves ports of the node's own addresses, and reports them in the Node.
+//! Reserves the ports that LoadBalancer Services use on the node's own addresses, and reports these
+//! ports in an annotation of the Node.
 //!
-//! The proxy's rules would silently take a port from a server on the host. Binding a
-//! socket proves that there is none, and makes a later one fail with a clear error. The
-//! socket never listens.
+//! If a server on the host used such a port, the service proxy's rules would silently take its
+//! traffic away. So the announcer binds a socket to the port. A successful bind proves that no
+//! server uses the port, and a server that starts later fails with a clear error. The socket never
+//! listens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,12 +24,15 @@ use tracing::{debug, warn};
 
 use crate::view::LoadBalancerDuties;
 
-/// Most ports on one node. Each takes a file descriptor and room in the annotation.
+/// The maximum number of reserved ports on one node. Each port needs a file descriptor, and space
+/// in the Node's annotation.
 const MAX_RESERVED_PORTS: usize = 256;
-/// Delay before a busy port is tried again. The kernel does not report freed ports.
+/// The delay before the next attempt to reserve a port that is in use. Polling is needed because
+/// the kernel does not report when a port becomes free.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Keeps reservations and annotation equal to the duties.
+/// Reserves the ports that `duties_rx` lists, and updates the Node's annotation when the
+/// reservations change. Never returns.
 pub(crate) async fn reconcile_port_reservations(
     node_name: &str,
     client: Client,
@@ -59,12 +64,13 @@ pub(crate) async fn reconcile_port_reservations(
 #[derive(Default)]
 struct Reservations {
     reserved_sockets: BTreeMap<Frontend, Option<Socket>>,
-    /// Desired ports that another program has.
+    /// The desired ports that could not be reserved, usually because another process uses them.
     busy: Vec<Frontend>,
 }
 
 impl Reservations {
-    /// Reserves the desired ports, releases others, and returns the annotation.
+    /// Reserves the desired ports and releases all other ports. Returns the text of the Node's
+    /// annotation, which lists the reserved and the unavailable ports.
     fn ensure_reserved(&mut self, desired: &BTreeSet<Frontend>) -> String {
         self.reserved_sockets.retain(|frontend, _| desired.contains(frontend));
         let missing: Vec<_> = desired
@@ -97,8 +103,8 @@ impl Reservations {
     }
 }
 
-/// A socket on the port; `None` if the kernel lacks the protocol, so that no server can
-/// use it either.
+/// Binds a socket to the frontend's address and port. Returns `None` if the kernel does not support
+/// the protocol. In that case no server can use the port, so no reservation is needed.
 fn bind_reservation_socket(frontend: &Frontend) -> io::Result<Option<Socket>> {
     let (type_, protocol) = match frontend.protocol.as_str() {
         "UDP" => (Type::DGRAM, libc::IPPROTO_UDP),
@@ -110,8 +116,8 @@ fn bind_reservation_socket(frontend: &Frontend) -> io::Result<Option<Socket>> {
             Err(err) if err.raw_os_error() == Some(libc::EPROTONOSUPPORT) => return Ok(None),
             other => other?,
         };
-    // On for the bind, so that closed connections do not count as a use; then off, so
-    // that nobody can share the port.
+    // Enable `SO_REUSEADDR` during the bind, so that recently closed connections do not block the
+    // port. Disable it afterwards, so that no other socket can share the port.
     socket.set_reuse_address(type_ == Type::STREAM)?;
     socket.bind(&frontend.socket.into())?;
     socket.set_reuse_address(false)?;

@@ -1,4 +1,5 @@
-//! Runs an election on each interface whose network contains addresses of the pool.
+//! Announces load balancer addresses on this node's interfaces. An election runs on each interface
+//! whose subnet contains an address from the address pool.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -18,7 +19,8 @@ use tracing::warn;
 use crate::link::Link;
 use crate::view::LoadBalancerDuties;
 
-/// Announces the addresses in the duties. Without any it has no socket and no timer.
+/// Takes part in the elections for the addresses in `duties_rx`, and announces the addresses that
+/// this node wins. While there are no addresses, no socket is open and no timer runs.
 pub(crate) async fn announce_addresses(
     mut duties_rx: watch::Receiver<LoadBalancerDuties>,
 ) -> io::Result<()> {
@@ -66,7 +68,8 @@ pub(crate) async fn announce_addresses(
     }
 }
 
-/// Groups addresses by the Ethernet interface in whose network they are.
+/// Groups `addresses` by the Ethernet interface whose subnet contains them. An address that is in
+/// no such subnet is logged and skipped.
 fn group_by_interface(
     addresses: &BTreeSet<IpAddr>,
 ) -> io::Result<HashMap<LinkAddr, BTreeSet<IpAddr>>> {

@@ -1,4 +1,5 @@
-//! Derives this node's duties from Services, their endpoints and the Node.
+//! Works out which ports this node must reserve and which addresses it may announce. The inputs are
+//! the LoadBalancer Services, their endpoints and this node's Node object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,17 +16,19 @@ use skiff_api::load_balancer::{
 use skiff_client::{Api, Cache, Key, Reflector};
 use tokio::sync::watch;
 
+/// The ports that this node must reserve, and the addresses that it may announce.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LoadBalancerDuties {
     /// Ports to reserve on the node's own addresses.
     pub(crate) frontends: BTreeSet<Frontend>,
-    /// The reservations that the Node's annotation shows.
+    /// The current value of the Node's annotation that lists the reserved ports.
     pub(crate) reported_ports: String,
-    /// Addresses of the pool for which this node is a candidate.
+    /// The addresses from the address pool that this node may announce if it wins their election.
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
-/// Publishes the duties whenever they change. Never returns.
+/// Watches the Services, their endpoints and the Node, and sends this node's ports and addresses to
+/// `duties_tx` whenever they change. Never returns.
 pub(crate) async fn watch_and_publish_duties(
     node_name: &str,
     client: Client,
@@ -77,6 +80,8 @@ pub(crate) async fn watch_and_publish_duties(
     }
 }
 
+/// Decides which ports `node` reserves and for which addresses it is a candidate. `local_services`
+/// are the Services that have a ready endpoint on the node.
 fn plan_duties(
     node: &Node,
     services: &BTreeMap<Key, Service>,
@@ -107,7 +112,8 @@ fn uses_address_source(service: &Service, source: &str) -> bool {
     condition(service).is_some_and(|condition| condition.reason == source)
 }
 
-/// The slice's Service, if it has a ready endpoint on this node.
+/// Returns the key of the Service that `slice` belongs to, if the slice has a ready endpoint on
+/// `node`.
 fn service_with_local_endpoint(slice: &EndpointSlice, node: &str) -> Option<Key> {
     let is_here = slice.endpoints.iter().any(|endpoint| {
         endpoint.node_name.as_deref() == Some(node)

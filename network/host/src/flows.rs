@@ -1,14 +1,16 @@
-//! Deletes conntrack entries of UDP flows to outdated endpoints, and of ended TCP connections.
+//! Deletes outdated conntrack entries: the entries of UDP flows to removed endpoints, and the
+//! entries of closed TCP connections.
 //!
-//! The kernel stores the translation of each flow. For TCP this keeps established
-//! connections working after a change of rules. But a UDP client that keeps sending
-//! from one port has no connection that could break: its packets would follow the
-//! stored translation to a removed endpoint forever, and a flow that started before
-//! there was an endpoint would never reach one. After such entries are deleted, the
-//! client's next packet is translated by the current rules.
+//! In conntrack, the kernel remembers how the addresses of each flow are translated. This keeps
+//! established TCP connections working when the rules change.
 //!
-//! This needs only two types of ctnetlink messages, which are implemented here: dump
-//! all flows of a family, and delete one.
+//! For UDP it causes a problem, because a client that keeps sending from one port has no connection
+//! that could break. Its packets would follow the stored translation to a removed endpoint forever.
+//! A flow that started before the Service had an endpoint would never reach an endpoint. After such
+//! an entry is deleted, the current rules translate the client's next packet.
+//!
+//! Only two ctnetlink requests are needed, so this module implements them itself. One lists all
+//! flows of an IP family, and the other deletes a flow.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -26,7 +28,8 @@ use crate::messages::{
 const GET_FLOW: u16 = (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | 1;
 const DELETE_FLOW: u16 = (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | 2;
 
-// Attributes of a flow, of a tuple, of its addresses and of its ports.
+// The netlink attribute types in conntrack messages. A flow contains two tuples, one for each
+// direction, and each tuple contains addresses and ports.
 const FLOW_ORIGINAL: u16 = 1;
 const FLOW_REPLY: u16 = 2;
 const TUPLE_ADDRESSES: u16 = 1;
@@ -39,19 +42,20 @@ const PORT_PROTOCOL: u16 = 1;
 const PORT_SOURCE: u16 = 2;
 const PORT_DESTINATION: u16 = 3;
 
-/// Valid destinations of UDP flows: the endpoints of each frontend. Flows to other
-/// frontends are ignored.
+/// The endpoints to which UDP flows may still go, for each frontend that should be checked. Flows
+/// to other frontends are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Judged {
-    /// Frontends with their own address.
+    /// The valid endpoints of each frontend that has a specific IP address.
     pub addresses: HashMap<SocketAddr, BTreeSet<SocketAddr>>,
-    /// Ports on all addresses of this machine.
+    /// The valid endpoints of each port that is served on all addresses of this machine.
     pub node_ports: HashMap<u16, BTreeSet<SocketAddr>>,
-    /// A network without other frontends than those in `addresses`.
+    /// An address range whose frontends are all listed in `addresses`. A translated flow to any
+    /// other address in this range is stale.
     pub network: Option<IpNet>,
 }
 
-/// One direction of a flow.
+/// The protocol, source and destination of one direction of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct FlowTuple {
     protocol: u8,
@@ -59,8 +63,10 @@ struct FlowTuple {
     destination: SocketAddr,
 }
 
-/// Deletes flows to these frontends whose endpoint is not valid. Returns their number.
-/// Does not block the runtime.
+/// Deletes the conntrack entries of UDP flows that go to an endpoint which `judged` does not list
+/// for their frontend. Returns the number of deleted entries.
+///
+/// The work is done on another thread, so it does not block the async runtime.
 pub async fn forget(family: Family, judged: Judged) -> io::Result<usize> {
     if judged == Judged::default() {
         return Ok(0);
@@ -70,8 +76,11 @@ pub async fn forget(family: Family, judged: Judged) -> io::Result<usize> {
         .map_err(io::Error::other)?
 }
 
-/// Deletes the untranslated TCP flows that have ended, judged by source and destination. Blocks,
-/// and works in the namespace of the calling thread.
+/// Deletes the conntrack entries of closed TCP connections whose destination was not translated.
+/// `has_ended` gets a connection's source and destination, and says whether it is closed. Returns
+/// the number of deleted entries.
+///
+/// This function blocks, and it works in the network namespace of the calling thread.
 pub fn forget_tcp(
     family: Family,
     has_ended: &dyn Fn(SocketAddr, SocketAddr) -> bool,
@@ -91,7 +100,8 @@ fn delete_stale_udp_flows(family: Family, judged: &Judged) -> io::Result<usize> 
     })
 }
 
-/// Deletes flows, judged by their original and reply tuples.
+/// Deletes each conntrack entry for which `has_invalid_endpoint` returns true. `has_invalid_endpoint` gets the entry's
+/// original direction and its reply direction. Returns the number of such entries.
 fn delete_matching_flows(
     family: Family,
     is_stale: &dyn Fn(FlowTuple, FlowTuple) -> bool,
@@ -125,7 +135,7 @@ fn delete_matching_flows(
         let (datagram, _) = socket.recv_from_full()?;
         for message in parse_messages(&datagram) {
             let err = parse_ack_error(message.payload);
-            // The flow may have expired meanwhile.
+            // Code 0 means success. `ENOENT` means that the flow has expired since it was listed.
             if !matches!(err.raw_os_error(), Some(0 | libc::ENOENT)) {
                 return Err(err);
             }
@@ -134,12 +144,13 @@ fn delete_matching_flows(
     Ok(stale.len())
 }
 
-/// The attribute with the original tuple, if the flow in `payload` must be deleted.
+/// Parses the flow in `payload`. If the flow is stale, returns the encoded attribute that
+/// identifies the flow in a delete request, which is the tuple of its original direction.
 fn delete_key_if_stale(
     payload: &[u8],
     is_stale: &dyn Fn(FlowTuple, FlowTuple) -> bool,
 ) -> Option<Vec<u8>> {
-    // The attributes follow a four-byte header of all netfilter messages.
+    // Skip the four-byte header with which every netfilter message starts.
     let attributes = payload.get(4..)?;
     let original = find_attribute(attributes, FLOW_ORIGINAL)?;
     let original_tuple = parse_flow_tuple(&original)?;
@@ -148,7 +159,8 @@ fn delete_key_if_stale(
     is_stale(original_tuple, reply_tuple).then(|| encode_attribute(nested, &original))
 }
 
-/// Whether a flow to `frontend`, translated to `endpoint`, has a wrong destination.
+/// Returns whether a UDP flow goes to an endpoint that is no longer valid. The client sends to
+/// `frontend`, and the kernel has translated that address to `endpoint`.
 fn has_invalid_endpoint(
     frontend: SocketAddr,
     endpoint: SocketAddr,
@@ -159,7 +171,8 @@ fn has_invalid_endpoint(
     let node_port = || judged.node_ports.get(&frontend.port()).filter(|_| is_local());
     match judged.addresses.get(&frontend).or_else(node_port) {
         Some(endpoints) => !endpoints.contains(&endpoint),
-        // The host or another machine may have an address in the network.
+        // The host or another machine may have a real address inside `judged.network`. So keep
+        // flows that are not translated, and flows to this machine.
         None if frontend == endpoint || is_local() => false,
         None => judged.network.is_some_and(|network| network.contains(&frontend.ip())),
     }
@@ -185,13 +198,14 @@ fn parse_flow_tuple(bytes: &[u8]) -> Option<FlowTuple> {
     })
 }
 
-/// A request with the netfilter header.
+/// Encodes a conntrack request, which consists of the netfilter header followed by `attributes`.
 fn encode_conntrack_request(family: Family, kind: u16, flags: i32, attributes: &[u8]) -> Vec<u8> {
     let header = [family.pick(libc::AF_INET, libc::AF_INET6) as u8, 0, 0, 0];
     encode_message(kind, flags as u16, 0, &[&header, attributes].concat())
 }
 
-/// The error in an acknowledgement; code 0 is success.
+/// Reads the error code from a netlink acknowledgement. For a successful request, the returned
+/// error has code 0.
 fn parse_ack_error(payload: &[u8]) -> io::Error {
     let code =
         payload.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes);

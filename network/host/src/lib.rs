@@ -1,17 +1,21 @@
-//! Host networking functions for the pod network, the proxy and NetworkPolicies.
+//! Access to the kernel's networking features, shared by the pod network, the service proxy and
+//! NetworkPolicies.
 //!
 //! - [`nft`] builds nftables rules, runs transactions and reads tables.
-//! - [`notices`] reports other programs' changes to tables, routes and links.
-//! - [`pace`] delays repairs that another program keeps undoing.
-//! - [`flows`] deletes conntrack entries of UDP flows to removed endpoints.
-//! - [`local`] lists the addresses of this machine, and [`local_sets`] gives them to rules.
+//! - [`notices`] reports when other processes change nftables tables, routes and links.
+//! - [`pace`] delays repairs that another process keeps undoing.
+//! - [`flows`] deletes the conntrack entries of UDP flows to removed endpoints.
+//! - [`local`] lists the addresses of this machine.
+//! - [`local_sets`] copies these addresses into nftables sets, so that rules can match them.
 //! - [`route`] builds and reads routes of both IP families.
 //! - [`survey`] lists the address ranges that the host uses.
-//! - [`passes`] and [`packet_counts`] tell traces about service rules and their packets.
+//! - [`passes`] records when the service proxy loaded its rules, for `skiffctl trace`.
+//! - [`packet_counts`] counts the packets of Services, also for `skiffctl trace`.
 //! - [`setting`] changes kernel settings and restores their earlier values.
 //!
-//! Everything applies to the network namespace of the calling thread. Left out: the
-//! desired tables, routes and settings, which the callers own.
+//! All functions work in the network namespace of the calling thread.
+//!
+//! Left out: deciding which tables, routes and settings should exist. The callers do that.
 
 pub mod flows;
 pub mod local;

@@ -1,4 +1,4 @@
-//! Addresses of this machine.
+//! Lists the IP addresses of this machine's interfaces.
 
 use std::io;
 use std::net::IpAddr;
@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use skiff_ip::Family;
 
-/// [`Family::private`] with the network that only the machine itself may address. Pods reach
-/// it through service addresses.
+/// Returns the address [`Family::private`] with the prefix length of its loopback network. Only
+/// this machine itself may send to that network directly. Pods reach it through Service addresses.
 pub fn loopback(family: Family) -> IpNet {
     IpNet::new_assert(family.private(), family.pick(8, 128))
 }
 
-/// All addresses, each with the name of its interface.
+/// Returns all IP addresses of this machine, each with the name of its interface.
 pub fn addresses() -> io::Result<Vec<(String, IpAddr)>> {
     let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|entry| {
         let address = entry.address?;
@@ -23,7 +23,7 @@ pub fn addresses() -> io::Result<Vec<(String, IpAddr)>> {
     Ok(addresses.collect())
 }
 
-/// The name of the interface that has this address.
+/// Returns the name of the interface that has `address`, or `None` if no interface has it.
 pub fn interface_with(address: IpAddr) -> io::Result<Option<String>> {
     Ok(addresses()?.into_iter().find(|(_, ip)| *ip == address).map(|(name, _)| name))
 }

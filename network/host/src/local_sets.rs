@@ -1,13 +1,15 @@
-//! This machine's addresses as nftables sets, in place of `fib`, which small kernels lack.
+//! Copies this machine's addresses into nftables sets, so that rules can test whether an address is
+//! local. The nftables expression `fib` could do the same, but minimal kernels do not have it.
 //!
 //! ```text
 //! set local         { type ipv4_addr; flags interval; elements = { 127.0.0.0/8, 192.0.2.10 } }
 //! set local-by-link { type ifname . ipv4_addr; elements = { "eth0" . 192.0.2.10, … } }
 //! ```
 //!
-//! The elements come from the kernel's `local` routing table. It has a route for each address,
-//! and the ranges that a cloud's load balancer adds. A table's owner follows
-//! [`crate::notices::RouteNotices`], and fills the sets again when they change.
+//! The elements come from the kernel's `local` routing table. That table has a route for each
+//! address of the machine, and for the ranges that a cloud's load balancer adds. The component that
+//! owns an nftables table must listen to [`crate::notices::RouteNotices`], and refill the sets when
+//! the routes change.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,12 +26,14 @@ use crate::route;
 const LOCAL_SET: &str = "local";
 const LOCAL_BY_LINK_SET: &str = "local-by-link";
 
-/// `ip FIELD OP @local`
+/// Builds the match `ip FIELD OP @local`, which tests whether the packet's source or destination is
+/// an address of this machine.
 pub fn is_local(family: Family, field: &str, op: &str) -> Json {
     matches(ip(family, field), op, format!("@{LOCAL_SET}"))
 }
 
-/// `oifname . ip saddr != @local-by-link`
+/// Builds the match `oifname . ip saddr != @local-by-link`. It matches a packet whose source
+/// address does not belong to the interface through which the packet leaves.
 pub fn source_is_off_link(family: Family) -> Json {
     matches(
         json!({"concat": [meta("oifname"), ip(family, "saddr")]}),
@@ -38,21 +42,22 @@ pub fn source_is_off_link(family: Family) -> Json {
     )
 }
 
-/// The elements of both sets, for one IP family.
+/// The elements of the nftables sets `local` and `local-by-link`, for one IP family.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalSets {
     networks: Vec<IpNet>,
-    /// Addresses with the name of their interface.
+    /// The local addresses, each with the name of its interface.
     on_link: BTreeSet<(String, IpAddr)>,
 }
 
 impl LocalSets {
-    /// Picks the local destinations from the routes of one family.
+    /// Collects this machine's addresses from `routes`, which must all belong to one IP family.
     pub fn of(routes: &[RouteMessage]) -> Self {
         let mut sets = Self::default();
         for route in routes.iter().filter(|route| route::is_local(route)) {
             let net = route::network(route);
-            // Every container of the host brings one, and none is ever forwarded.
+            // Skip link-local addresses. Every container on the host adds such an address, and
+            // packets with these addresses are never forwarded.
             if route::is_link_local(net) {
                 continue;
             }
@@ -60,11 +65,11 @@ impl LocalSets {
             let link = route::output_interface(route).and_then(nft::interface_name);
             sets.on_link.extend(link.map(|link| (link, net.addr())));
         }
-        // The intervals of a set must not overlap.
+        // Merge the networks, because the intervals in an nftables set must not overlap.
         Self { networks: IpNet::aggregate(&sets.networks), ..sets }
     }
 
-    /// Commands that add missing sets to a table, empty.
+    /// Returns the commands that create both sets in `table`, without elements, unless they exist.
     pub fn plan_add(table: Table<'_>, family: Family) -> [Json; 2] {
         let address = family.nft_address();
         [
@@ -74,7 +79,7 @@ impl LocalSets {
         .map(|fields| table.command("add", "set", fields))
     }
 
-    /// Commands that put these elements into empty sets.
+    /// Returns the commands that add this machine's addresses to both sets, which must be empty.
     pub fn plan_fill(&self, table: Table<'_>) -> Vec<Json> {
         let on_link = |(link, ip): &(String, IpAddr)| json!({"concat": [link, ip.to_string()]});
         let sets = [
@@ -85,7 +90,8 @@ impl LocalSets {
         filled.map(|(name, elements)| table.elements("add", name, elements)).collect()
     }
 
-    /// Commands that replace the elements. The table of an earlier release gets the sets.
+    /// Returns the commands that replace the elements of both sets. The commands also create the
+    /// sets if they are missing, as they are in a table from an earlier Skiff release.
     pub fn plan_refill(&self, table: Table<'_>, family: Family) -> Vec<Json> {
         let mut commands = Vec::from(Self::plan_add(table, family));
         commands
@@ -112,7 +118,8 @@ mod tests {
             route("127.0.0.1/32", RouteType::Local, 255),
             route("192.0.2.255/32", RouteType::Broadcast, 255),
             route("192.0.2.0/24", RouteType::Unicast, 254),
-            // A transparent proxy takes only marked packets.
+            // A transparent proxy adds local routes to a separate table. Such a route applies only
+            // to marked packets, so it does not count as an address of this machine.
             route("10.0.0.0/8", RouteType::Local, 100),
             route("fe80::1/128", RouteType::Local, 255),
         ]);

@@ -7,12 +7,12 @@ use rtnetlink::packet_core::NlasIterator;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NetlinkMessage<'a> {
     pub(crate) kind: u16,
-    /// The port of the socket whose request caused the message.
+    /// The netlink port ID of the socket whose request caused this message.
     pub(crate) sender: u32,
     pub(crate) payload: &'a [u8],
 }
 
-/// The messages in a datagram, without truncated ones.
+/// Splits a datagram into its netlink messages. Stops at a message that is truncated.
 pub(crate) fn parse_messages(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkMessage<'_>> {
     std::iter::from_fn(move || {
         let header = datagram.first_chunk::<16>()?;
@@ -32,7 +32,7 @@ pub(crate) fn parse_messages(mut datagram: &[u8]) -> impl Iterator<Item = Netlin
     })
 }
 
-/// The value of the first attribute of this type.
+/// Returns the value of the first netlink attribute in `bytes` that has the type `kind`.
 pub(crate) fn find_attribute(bytes: &[u8], kind: u16) -> Option<Vec<u8>> {
     NlasIterator::new(bytes)
         .filter_map(Result::ok)
@@ -40,7 +40,7 @@ pub(crate) fn find_attribute(bytes: &[u8], kind: u16) -> Option<Vec<u8>> {
         .map(|attribute| attribute.value().to_vec())
 }
 
-/// The IPv4 or IPv6 address in the first attribute of this type.
+/// Returns the IPv4 or IPv6 address in the first netlink attribute that has the type `kind`.
 pub(crate) fn find_address_attribute(bytes: &[u8], kind: u16) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(find_attribute(bytes, kind)?).map(IpAddr::from);
     v4.or_else(|value| <[u8; 16]>::try_from(value).map(IpAddr::from)).ok()
@@ -53,7 +53,7 @@ pub(crate) fn encode_message(kind: u16, flags: u16, sender: u32, payload: &[u8])
     bytes.extend(length.to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
     bytes.extend(flags.to_ne_bytes());
-    // The sequence number is unused, since there is one request at a time.
+    // The sequence number is always 0, because only one request is in progress at a time.
     bytes.extend([0; 4]);
     bytes.extend(sender.to_ne_bytes());
     bytes.extend(payload);

@@ -1,8 +1,8 @@
-//! Reports changes by other programs to tables, routes, addresses and links.
+//! Reports when other processes change nftables tables, routes, addresses and links.
 //!
-//! The kernel sends such changes to netlink multicast groups, so there is no cost
-//! without changes. If the socket's buffer overflows, notifications are lost; the
-//! socket reports that, and it counts as a change of everything.
+//! The kernel sends a notification about each change to a netlink multicast group, so listening
+//! costs nothing while nothing changes. If the socket's buffer overflows, notifications are lost.
+//! The socket reports the overflow, and this module then assumes that everything has changed.
 
 use std::io;
 
@@ -15,49 +15,59 @@ use crate::messages::{NetlinkMessage, find_address_attribute, find_attribute, pa
 use crate::nft;
 use crate::survey::overlap;
 
-/// The attribute with the table's name.
+/// The type of the netlink attribute that contains the name of the nftables table.
 const TABLE_NAME_ATTRIBUTE: u16 = 1;
 
-/// Limit of queued notifications about tables; only queued ones take memory. Loading
-/// 10,000 services must fit, or the overflow would cause the next load.
+/// The size of the socket's receive buffer for nftables notifications. The kernel uses memory only
+/// for notifications that are queued.
+///
+/// The notifications from loading the rules of 10,000 Services must fit. An overflow makes Skiff
+/// load the rules again, which would cause another overflow.
 const TABLE_BUFFER_BYTES: usize = 64 << 20;
 
-/// The interface index for settings of all interfaces.
+/// The special interface index with which the kernel reports a setting for all interfaces.
 const ALL_INTERFACES: i32 = -1;
 
-/// Receives notifications about nftables changes other than those by [`nft::apply`].
+/// Receives notifications about changes to nftables. Changes that this process made with
+/// [`nft::apply`] are ignored.
 pub struct TableNotices {
     socket: TokioSocket,
     own_table: &'static str,
     has_overflowed: bool,
 }
 
-/// Tables that another program changed.
+/// Says which nftables tables another process has changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// Something was removed from the table given to [`TableNotices::subscribe`], or a chain was
-    /// declared, as by a saved ruleset. Other additions, such as rules for tracing, are ignored.
+    /// True if something was removed from the table that was given to [`TableNotices::subscribe`].
+    /// Also true if a chain was declared in that table, which happens when a saved ruleset is
+    /// loaded. Other additions, such as rules for tracing, are ignored.
     pub own: bool,
-    /// Chains or rules changed in another table that filters IP packets.
+    /// True if chains or rules changed in any other table that filters IP packets.
     pub others: bool,
 }
 
 impl TableNotices {
-    /// Subscribes to changes of the tables named `own_table`, in any IP family, and of other tables.
+    /// Subscribes to changes of nftables tables. `own_table` is the name of the subscriber's table,
+    /// in any IP family. Changes of that table are reported separately from changes of other
+    /// tables.
     pub fn subscribe(own_table: &'static str) -> io::Result<Self> {
         let socket =
             open_multicast_socket(libc::NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])?;
-        // Without the privilege the default stays, and an overflow costs a reload.
+        // Enlarging the buffer fails if the process lacks the privilege. The default size is then
+        // kept, and an overflow only causes the rules to be loaded again.
         let _ = setsockopt(socket.socket_ref(), RcvBufForce, &TABLE_BUFFER_BYTES);
         Ok(Self { socket, own_table, has_overflowed: false })
     }
 
-    /// Whether notifications were ever lost, which is reported as a change of all tables.
+    /// Returns whether this socket has ever lost notifications. `changed` reports such a loss as a
+    /// change of all tables.
     pub fn has_overflowed(&self) -> bool {
         self.has_overflowed
     }
 
-    /// Waits for the next change. Cancel-safe: a notification is one datagram.
+    /// Waits until another process changes a table. This method is cancel-safe, because each
+    /// notification arrives in a single datagram.
     pub async fn changed(&mut self) -> io::Result<Touched> {
         loop {
             let Some(datagram) = receive_datagram(&mut self.socket).await? else {
@@ -72,6 +82,8 @@ impl TableNotices {
     }
 }
 
+/// Returns which tables the notifications in `datagram` report as changed. Skips a notification if
+/// `is_own_sender` says that this process caused it.
 fn find_changed_tables(
     datagram: &[u8],
     own_table: &str,
@@ -99,34 +111,36 @@ fn find_changed_tables(
                     | libc::NFT_MSG_DELSETELEM
             );
         } else {
-            // Address sets change often, for example by fail2ban.
+            // Count only changes of tables, chains and rules, which have the lowest message types.
+            // Ignore sets, because tools such as fail2ban change their address sets often.
             touched.others |= i32::from(message.kind & 0xff) <= libc::NFT_MSG_DELRULE;
         }
     }
     touched
 }
 
-/// Links, addresses and routes that matter to a subscriber.
+/// Describes which changes of links, addresses and routes a subscriber wants to be told about.
 #[derive(Debug, Clone)]
 pub struct Interest {
-    /// Protocol number of the subscriber's routes.
+    /// The routing protocol number (`proto` in `ip route`) that marks the subscriber's routes.
     pub protocol: u8,
-    /// Destination networks of its routes. If all are IPv4, changes of IPv6 are
-    /// ignored; without any, both families count.
+    /// The destination networks of the subscriber's routes. If they are all IPv4 networks, IPv6
+    /// changes are ignored. If the list is empty, changes of both IP families are reported.
     pub networks: Vec<IpNet>,
-    /// Whether an interface with this name is created and deleted regularly. Such
-    /// interfaces matter only when they are set down.
+    /// Returns whether the interface with the given name is short-lived, like the interface of a
+    /// pod. Such an interface is reported only when it is set down, not when it is created or
+    /// deleted.
     pub comes_and_goes: fn(&str) -> bool,
 }
 
-/// Receives notifications about changes that may remove routes.
+/// Receives the kernel's notifications about changes that may have removed the subscriber's routes.
 pub struct RouteNotices {
     socket: TokioSocket,
     interest: Interest,
 }
 
 impl RouteNotices {
-    /// Subscribes to relevant changes.
+    /// Subscribes to the changes of links, addresses and routes that `interest` describes.
     pub fn subscribe(interest: Interest) -> io::Result<Self> {
         let mut groups = vec![
             libc::RTNLGRP_LINK,
@@ -147,7 +161,8 @@ impl RouteNotices {
         Ok(Self { socket: open_multicast_socket(libc::NETLINK_ROUTE, &groups)?, interest })
     }
 
-    /// Waits for the next change. Cancel-safe: a notification is one datagram.
+    /// Waits for the next change that matters to the subscriber. This method is cancel-safe,
+    /// because each notification arrives in a single datagram.
     pub async fn changed(&mut self) -> io::Result<()> {
         while let Some(datagram) = receive_datagram(&mut self.socket).await? {
             if parse_messages(&datagram).any(|message| may_affect_routes(&message, &self.interest))
@@ -159,10 +174,11 @@ impl RouteNotices {
     }
 }
 
-/// Whether a route of the subscriber may be missing or in the way after this message.
+/// Returns whether the change in `message` may have removed one of the subscriber's routes, or may
+/// conflict with such a route.
 ///
-/// The kernel does not report IPv4 routes that disappear with a link or address, so
-/// changes of these count as well.
+/// When a link or an address is removed, the kernel deletes its IPv4 routes without a notification.
+/// So changes of links and addresses count as well.
 fn may_affect_routes(message: &NetlinkMessage<'_>, interest: &Interest) -> bool {
     let payload = message.payload;
     let u32_at = |offset: usize| {
@@ -183,7 +199,8 @@ fn may_affect_routes(message: &NetlinkMessage<'_>, interest: &Interest) -> bool 
             let changed_flags = u32_at(12);
             let up_flag = libc::IFF_UP as u32;
             let up_flag_changed = changed_flags & up_flag != 0;
-            // For a new interface all bits of `changed` are set.
+            // For a new interface, the kernel reports all flags as changed. A new interface does
+            // not count as one that was set down.
             let was_set_down = up_flag_changed && changed_flags != u32::MAX && flags & up_flag == 0;
             match (interest.comes_and_goes)(name) {
                 true => message.kind == libc::RTM_NEWLINK && was_set_down,
@@ -194,21 +211,24 @@ fn may_affect_routes(message: &NetlinkMessage<'_>, interest: &Interest) -> bool 
             let &[_, prefix_length, _, _, table, protocol, _, kind, ..] = payload else {
                 return false;
             };
-            // The machine has gained or lost an address; see `local_sets`.
+            // A route in the `local` table means that this machine has gained or lost an address.
+            // The sets of `local_sets` must then be refilled.
             if (table, kind) == (libc::RT_TABLE_LOCAL, libc::RTN_LOCAL) {
                 return true;
             }
             if protocol == interest.protocol {
                 return message.kind == libc::RTM_DELROUTE;
             }
-            // Another program's route into the same networks. A default route names none.
+            // The route belongs to another process. It matters if it overlaps the subscriber's
+            // networks. A default route has no destination attribute, and overlaps every network.
             let to = payload
                 .get(12..)
                 .and_then(|attributes| find_address_attribute(attributes, libc::RTA_DST));
             let to = to.and_then(|ip| IpNet::new(ip, prefix_length).ok());
             interest.networks.iter().any(|net| to.is_none_or(|to| overlap(to, *net)))
         }
-        // Forwarding was changed for all interfaces.
+        // A setting such as IP forwarding has changed. Report it only if it applies to all
+        // interfaces.
         libc::RTM_NEWNETCONF => {
             let scope = payload.get(4..).and_then(|attributes| find_attribute(attributes, 1));
             scope.is_some_and(|scope| scope == ALL_INTERFACES.to_ne_bytes())
@@ -226,7 +246,8 @@ fn open_multicast_socket(protocol: i32, groups: &[u32]) -> io::Result<TokioSocke
     Ok(socket)
 }
 
-/// The next datagram; `None` after an overflow.
+/// Receives the next datagram. Returns `None` if notifications were lost because the socket's
+/// buffer overflowed.
 async fn receive_datagram(socket: &mut TokioSocket) -> io::Result<Option<Vec<u8>>> {
     match socket.recv_from_full().await {
         Ok((datagram, _)) => Ok(Some(datagram)),

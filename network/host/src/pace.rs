@@ -1,7 +1,7 @@
-//! Back-off for repairs that another program keeps undoing.
+//! Back-off for repairs of routes and rules that another process keeps removing.
 //!
-//! Missing objects are restored at once. If they are removed again within seconds,
-//! another program removes them on purpose. Then the delays between repairs grow, and
+//! A missing route or rule is normally restored at once. If it is removed again within seconds,
+//! another process is probably removing it on purpose. The delay between repairs then grows, and
 //! one log message reports the conflict.
 
 use std::time::Duration;
@@ -9,34 +9,37 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// Number of consecutive repairs without delay, because removals come in bursts.
+/// The number of repairs in a row that are made without a delay. Several are allowed, because
+/// removals often come in bursts.
 const IMMEDIATE_REPAIRS: u32 = 4;
 
-/// First delay; doubled for each further repair.
+/// The first delay between two repairs. The delay doubles with each further repair.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 
-/// Maximum delay, after which an isolated cluster works again.
+/// The maximum delay between two repairs. When the other process stops removing routes or rules,
+/// the cluster's network works again after at most this time.
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
-/// A repair that lasts longer than this ends the back-off.
+/// The back-off is reset if no repair is needed for this time plus twice the current delay.
 const BACK_OFF_RESET_TIME: Duration = Duration::from_secs(10);
 
-/// Back-off state of one repaired object.
+/// The back-off state for the repairs of one thing, such as a route or an nftables table.
 #[derive(Debug)]
 pub struct Pace {
     description: &'static str,
-    /// Number of recent repairs that did not last, and the time of the newest.
+    /// The number of repairs in a row that followed each other closely.
     consecutive_repairs: u32,
     last_repair: Option<Instant>,
 }
 
 impl Pace {
-    /// Back-off for repairs of `description`, which the log message names.
+    /// Creates the back-off state. `description` says what is repaired, for the log message.
     pub fn new(description: &'static str) -> Self {
         Self { description, consecutive_repairs: 0, last_repair: None }
     }
 
-    /// Time at which an object that is missing at `now` may be restored.
+    /// Returns the earliest time at which the next repair may be made. The result is never before
+    /// `now`.
     pub fn next(&self, now: Instant) -> Instant {
         self.last_repair.map_or(now, |last| now.max(last + self.current_delay()))
     }

@@ -1,8 +1,11 @@
-//! Counts the packets of translated connections, while somebody reads the counts.
+//! Counts the packets of connections whose destination is translated (DNAT), such as connections to
+//! Services. Counting is active only while somebody reads the counts.
 //!
-//! The first read creates a table, which is removed a minute after the last one. It
-//! uses only conntrack, so it does not depend on the proxy's rules, and it has no
-//! verdicts. The same follows for IPv6, and for the input hook:
+//! The first read creates an nftables table, which is removed one minute after the last read. The
+//! table uses only conntrack data, so it does not depend on the service proxy's rules. It never
+//! accepts or drops a packet.
+//!
+//! The example shows IPv4 and the postrouting hook. IPv6 and the input hook have the same rules.
 //!
 //! ```text
 //! table inet skiff-trace {
@@ -24,21 +27,24 @@ use crate::nft::expr::{conntrack_field, ct_ip, has_ports, matches, meta, transla
 use crate::nft::{self, Hook, NftError, Rule, Table};
 
 const TABLE: Table<'_> = Table { family: "inet", name: "skiff-trace" };
-/// Time for which counting goes on after the last read.
+/// How long packets are still counted after the last read of the counts.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which readers share one listing.
+/// How long the counts from one run of `nft` are cached for other readers.
 const CACHE_LIFETIME: Duration = Duration::from_millis(500);
-/// Pairs of frontend and endpoint per address family. Further ones are not counted.
+/// The maximum number of frontend and endpoint pairs that are counted for each IP family. Packets
+/// of further pairs are not counted.
 const MAX_FLOWS: u32 = 4096;
-/// Time after which a silent pair is forgotten.
+/// A frontend and endpoint pair is forgotten after this many seconds without a packet.
 const FLOW_TIMEOUT_SECONDS: u32 = 600;
 
-/// The last listing. The lock also orders creation and removal of the table.
+/// The most recent packet counts, and the time at which they were read. The lock also prevents the
+/// table from being created and removed at the same time.
 static CACHED_COUNTS: Mutex<Option<(Instant, Vec<Json>)>> = Mutex::const_new(None);
 static COUNTS_WERE_READ: Notify = Notify::const_new();
 
-/// Reads `address`, `port`, `endpoint` and `packets` of each pair. Starts counting if
-/// necessary.
+/// Returns the packet count of each frontend and endpoint pair, as a JSON object with the fields
+/// `address`, `port`, `endpoint` and `packets`. If counting is not active yet, starts it and
+/// returns an empty list.
 pub async fn read() -> Result<Vec<Json>, NftError> {
     COUNTS_WERE_READ.notify_one();
     let mut cached = CACHED_COUNTS.lock().await;
@@ -55,7 +61,8 @@ pub async fn read() -> Result<Vec<Json>, NftError> {
     Ok(flows)
 }
 
-/// Removes the table whenever reads stop, also one from an earlier run. Never returns.
+/// Removes the counting table whenever nobody has read the counts for a minute. This includes a
+/// table that an earlier agent process left behind. Never returns.
 pub async fn expire() {
     loop {
         while tokio::time::timeout(IDLE_TIMEOUT, COUNTS_WERE_READ.notified()).await.is_ok() {}
@@ -66,7 +73,7 @@ pub async fn expire() {
     }
 }
 
-/// Removes the table if it exists.
+/// Stops counting packets by removing the nftables table, if it exists.
 pub async fn remove() -> Result<(), NftError> {
     let mut cached = CACHED_COUNTS.lock().await;
     *cached = None;
@@ -78,7 +85,8 @@ pub async fn remove() -> Result<(), NftError> {
 
 fn plan_counting_table() -> Vec<Json> {
     let hooks = ["postrouting", "input"];
-    // With `create`, two racing transactions cannot add the rules twice.
+    // Unlike `add`, `create` fails if the table exists. So two concurrent transactions cannot both
+    // add the rules.
     let mut commands = vec![TABLE.itself("create")];
     commands.extend(
         hooks.map(|hook| TABLE.add_chain(hook, Some(Hook { kind: "filter", hook, priority: 200 }))),
@@ -98,7 +106,8 @@ fn plan_counting_table() -> Vec<Json> {
         ];
         let rule = Rule::from(vec![
             matches(meta("nfproto"), "==", family.pick("ipv4", "ipv6")),
-            // Packets on the loopback pass both hooks.
+            // A packet on the loopback interface passes both hooks. Skip it in the postrouting
+            // hook, so that it is counted only once.
             matches(meta("oifname"), "!=", "lo"),
             translated(),
             has_ports(),

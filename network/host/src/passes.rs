@@ -1,8 +1,11 @@
-//! Recent passes of the service proxy: the revisions that the kernel has, and since when.
+//! Records when the service proxy loaded its rules into the kernel, and which revisions of Services
+//! and EndpointSlices the rules included. One such run of the proxy is called a pass.
 //!
-//! The proxy writes this journal and the agent's server reads it for traces. A process
-//! runs one node, so there is one journal. Watches deliver changes in order, so the
-//! newest revision of a kind stands for all earlier ones.
+//! The service proxy writes this journal, and the agent's server reads it for `skiffctl trace`. A
+//! process runs only one node, so the journal is a global variable.
+//!
+//! Watches deliver changes in order. So if a pass includes one revision of a kind, it also includes
+//! all earlier revisions.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -11,17 +14,17 @@ use std::time::Instant;
 use serde_json::{Value as Json, json};
 use tokio::sync::watch;
 
-/// Number of passes that are kept.
+/// The maximum number of passes in the journal. When it is full, the oldest pass is dropped.
 const MAX_RECORDED_PASSES: usize = 128;
 
 static JOURNAL: LazyLock<watch::Sender<Journal>> = LazyLock::new(watch::Sender::default);
 
-/// Revisions of the newest Service and EndpointSlice.
+/// The newest revisions of Services and of EndpointSlices that the proxy's rules include.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Revisions {
-    /// Of Services.
+    /// The revision of the most recent change to a Service.
     pub services: u64,
-    /// Of EndpointSlices.
+    /// The revision of the most recent change to an EndpointSlice.
     pub slices: u64,
 }
 
@@ -31,7 +34,7 @@ struct Journal {
     has_failed: bool,
 }
 
-/// Records that the kernel has the rules for `revisions`.
+/// Records that the service proxy has loaded the rules for `revisions` into the kernel.
 pub fn applied(revisions: Revisions) {
     JOURNAL.send_modify(|journal| {
         journal.has_failed = false;
@@ -44,21 +47,22 @@ pub fn applied(revisions: Revisions) {
     });
 }
 
-/// Records a failed pass.
+/// Records that the service proxy's latest attempt to load its rules has failed.
 pub fn failed() {
     JOURNAL.send_modify(|journal| journal.has_failed = true);
 }
 
-/// Waits until the kernel has the rules for `wanted`.
+/// Waits until the rules in the kernel include at least the revisions in `wanted`.
 pub async fn reached(wanted: Revisions) {
     let covers = |(last, _): &(Revisions, Instant)| {
         last.services >= wanted.services && last.slices >= wanted.slices
     };
-    // The sender is never dropped.
+    // Waiting fails only if the sender is dropped, which never happens to a static variable.
     let _ = JOURNAL.subscribe().wait_for(|journal| journal.passes.back().is_some_and(covers)).await;
 }
 
-/// The passes, the oldest first, and whether the last attempt failed.
+/// Returns the recorded passes as JSON, oldest first. The `bool` is true if the service proxy's
+/// latest attempt to load its rules failed.
 pub fn report() -> (Vec<Json>, bool) {
     let journal = JOURNAL.borrow();
     let passes = journal.passes.iter().map(|(revisions, applied_at)| {

@@ -1,4 +1,4 @@
-//! Builds and reads route messages in the same way for IPv4 and IPv6.
+//! Builds and reads the netlink messages that describe routes, in the same way for IPv4 and IPv6.
 
 use std::net::IpAddr;
 
@@ -11,26 +11,28 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::{Handle, RouteMessageBuilder};
 use skiff_ip::Family;
 
-/// Protocol number of the pod network's routes.
+/// The routing protocol number (`proto` in `ip route`) that marks the pod network's routes.
 pub const POD_PROTOCOL: u8 = 115;
-/// Protocol number of the proxy's routes.
+/// The routing protocol number (`proto` in `ip route`) that marks the service proxy's routes.
 pub const SERVICE_PROTOCOL: u8 = 116;
 
-/// Metric of routes for a whole range of the cluster. A route of the host to the same range has
-/// a lower one, so it can exist beside ours and wins.
+/// The metric of Skiff's routes to a whole address range of the cluster. The value is very high,
+/// and the route with the lowest metric wins. So if the host has a route to the same range, both
+/// routes can exist, and the host's route is used.
 pub const LAST_RESORT: u32 = 1_000_000;
 
-/// The routes of a family, from all tables.
+/// Lists the routes of one IP family from all routing tables.
 pub async fn list(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, rtnetlink::Error> {
     let mut routes: Vec<RouteMessage> =
         handle.route().get(every(family)).execute().try_collect().await?;
-    // A kernel that lacks the family answers with the others.
+    // If the kernel does not support the requested IP family, it returns the routes of other
+    // families. Remove those routes.
     let wanted = every(family).header.address_family;
     routes.retain(|route| route.header.address_family == wanted);
     Ok(routes)
 }
 
-/// The routes of both families, from all tables.
+/// Lists the IPv4 and IPv6 routes from all routing tables.
 pub async fn list_all() -> std::io::Result<Vec<RouteMessage>> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     tokio::spawn(connection);
@@ -41,12 +43,12 @@ pub async fn list_all() -> std::io::Result<Vec<RouteMessage>> {
     Ok(routes)
 }
 
-/// The request for all routes of a family.
+/// Builds the netlink request that lists all routes of one IP family.
 pub fn every(family: Family) -> RouteMessage {
     new_route_builder(family).build()
 }
 
-/// `NETWORK via GATEWAY proto PROTOCOL`
+/// Starts building a route to `network`, like `ip route add NETWORK via GATEWAY proto PROTOCOL`.
 pub fn to(network: IpNet, gateway: Option<IpAddr>, protocol: u8) -> RouteMessageBuilder<IpAddr> {
     let mut route = new_route_builder(Family::of(network)).protocol(RouteProtocol::Other(protocol));
     let message = route.get_mut();
@@ -56,7 +58,7 @@ pub fn to(network: IpNet, gateway: Option<IpAddr>, protocol: u8) -> RouteMessage
     route
 }
 
-/// The destination of a route; `None` for a default route.
+/// Returns the destination network of a route, or `None` for a default route.
 pub fn destination(route: &RouteMessage) -> Option<IpNet> {
     let address = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Destination(address) => to_ip_address(address),
@@ -65,14 +67,14 @@ pub fn destination(route: &RouteMessage) -> Option<IpNet> {
     IpNet::new(address, route.header.destination_prefix_length).ok()
 }
 
-/// The destination of a route; all addresses of its family for a default route.
+/// Returns the destination network of a route. For a default route, this is `0.0.0.0/0` or `::/0`.
 pub fn network(route: &RouteMessage) -> IpNet {
     let is_ipv6 = route.header.address_family == AddressFamily::Inet6;
     let family = if is_ipv6 { Family::V6 } else { Family::V4 };
     destination(route).unwrap_or(IpNet::new_assert(family.unspecified(), 0))
 }
 
-/// Whether a network is within `fe80::/10`.
+/// Returns whether `net` is an IPv6 link-local network, which means that it is in `fe80::/10`.
 pub fn is_link_local(net: IpNet) -> bool {
     matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
@@ -85,7 +87,7 @@ pub fn gateway(route: &RouteMessage) -> Option<IpAddr> {
     })
 }
 
-/// The index of a route's interface.
+/// Returns the index of the interface through which the route sends packets.
 pub fn output_interface(route: &RouteMessage) -> Option<u32> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
@@ -98,22 +100,25 @@ pub fn is_ours(route: &RouteMessage) -> bool {
     matches!(route.header.protocol, RouteProtocol::Other(POD_PROTOCOL | SERVICE_PROTOCOL))
 }
 
-/// Whether the route is in the main table.
+/// Returns whether the route is in the kernel's main routing table.
 pub fn is_main(route: &RouteMessage) -> bool {
     route.header.table == RouteHeader::RT_TABLE_MAIN
 }
 
-/// Whether the route makes its destination an address of this machine.
+/// Returns whether the route is a local route, which tells the kernel that its destination is an
+/// address of this machine.
 pub fn is_local(route: &RouteMessage) -> bool {
     route.header.table == nix::libc::RT_TABLE_LOCAL && route.header.kind == RouteType::Local
 }
 
-/// Whether the route is in the main table and leads somewhere.
+/// Returns whether the route is an ordinary (unicast) route in the main routing table, unlike an
+/// `unreachable` or `blackhole` route.
 pub fn is_unicast(route: &RouteMessage) -> bool {
     is_main(route) && route.header.kind == RouteType::Unicast
 }
 
-/// Whether the route's destination includes all of `range`, which is of its family.
+/// Returns whether the route's destination includes all of `range`. The route and `range` must
+/// belong to the same IP family.
 pub fn covers(route: &RouteMessage, range: IpNet) -> bool {
     destination(route).is_none_or(|net| net.contains(&range))
 }

@@ -1,18 +1,19 @@
 //! Changes kernel settings below `/proc/sys/net` and restores their earlier values.
 //!
-//! Earlier values are stored in the data directory. They apply only to the boot and the
-//! network namespace they come from; any other starts with the kernel's defaults.
+//! The earlier values are stored in the data directory. They are valid only until the machine
+//! reboots, and only for the network namespace in which they were read. After a reboot or in
+//! another namespace, the settings start with the kernel's defaults.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 
-/// A setting with a value, formatted as `net.ipv4.ip_forward=0`.
+/// A kernel setting (sysctl) and its value. It is displayed as in `net.ipv4.ip_forward=0`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    /// The name, as in `sysctl`.
+    /// The name of the setting as `sysctl` shows it, such as `net.ipv4.ip_forward`.
     pub name: String,
-    /// Its value.
+    /// The value of the setting, such as `0`.
     pub value: String,
 }
 
@@ -20,14 +21,14 @@ pub struct Setting {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read or set {path}")]
 pub struct SettingError {
-    /// The setting's file.
+    /// The path of the setting's file under `/proc/sys`.
     pub path: String,
     /// The kernel's error.
     pub source: io::Error,
 }
 
 impl Setting {
-    /// A setting with its desired value.
+    /// Describes a setting with its desired value. This does not change the kernel's setting yet.
     pub fn new(name: &str, value: &str) -> Self {
         Self { name: name.to_owned(), value: value.to_owned() }
     }
@@ -42,7 +43,7 @@ impl Setting {
         is_safe.then(|| Self::new(name, value))
     }
 
-    /// Reads the current value.
+    /// Reads the current value of the setting `name` from the kernel.
     pub fn observe(name: &str) -> Result<Self, SettingError> {
         let path = proc_path_of_setting(name);
         match fs::read_to_string(&path) {
@@ -51,7 +52,7 @@ impl Setting {
         }
     }
 
-    /// Changes the setting if it has another value. Returns whether it had.
+    /// Writes the setting unless the kernel already has this value. Returns whether it was changed.
     pub fn apply(&self) -> Result<bool, SettingError> {
         if Self::observe(&self.name)?.value == self.value {
             return Ok(false);
@@ -59,8 +60,8 @@ impl Setting {
         self.write().map(|()| true)
     }
 
-    /// Writes the setting, whatever its value is. One of `all` then reaches every
-    /// interface.
+    /// Writes the setting even if the kernel already has this value. This matters for a setting
+    /// under `conf.all`, because writing it updates every interface.
     pub fn write(&self) -> Result<(), SettingError> {
         let path = proc_path_of_setting(&self.name);
         fs::write(&path, &self.value).map_err(|source| SettingError { path, source })
@@ -73,14 +74,19 @@ impl std::fmt::Display for Setting {
     }
 }
 
-/// As in `sysctl`, a slash stands for a dot in the name of an interface.
+/// Returns the file under `/proc/sys` for the setting `name`. As in `sysctl`, a slash in `name`
+/// stands for a dot in an interface's name.
 fn proc_path_of_setting(name: &str) -> String {
     let parts: Vec<_> = name.split('.').map(|part| part.replace('/', ".")).collect();
     format!("/proc/sys/{}", parts.join("/"))
 }
 
-/// Stores earlier settings in `file`, with the current boot and network namespace. A full
-/// disk is no error: the nftables table has them too, and only a running node makes room.
+/// Saves the values that settings had before Skiff changed them. `file` also records the current
+/// boot ID and network namespace.
+///
+/// A full disk only causes a warning, for two reasons. The values are also stored in Skiff's
+/// nftables table, and the node must be able to start, because only a running node frees disk
+/// space.
 pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
     let mut text = format!("{}\n", boot_and_namespace_id()?);
     text.extend(former.iter().map(|setting| format!("{setting}\n")));
@@ -102,8 +108,8 @@ pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
     }
 }
 
-/// The earlier settings in `file`, unless they belong to another boot or network
-/// namespace.
+/// Reads the earlier settings that `note_former` saved in `file`. Returns `None` if the file cannot
+/// be read, or if it was written before a reboot or in another network namespace.
 pub fn noted_former(file: &Path) -> Option<Vec<Setting>> {
     let text = fs::read_to_string(file).ok()?;
     let mut lines = text.lines();

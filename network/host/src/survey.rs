@@ -1,8 +1,9 @@
-//! Address ranges that the host uses for other purposes than Skiff.
+//! Finds the address ranges that the host uses for purposes other than Skiff.
 //!
-//! Reads the routes of all tables, which include one for each address of the host. A client
-//! behind the default route has no route of its own, so connected sockets and name servers
-//! count as well.
+//! The main source is the routes of all routing tables, which include a route for each of the
+//! host's addresses. However, a machine that the host reaches through the default route does not
+//! appear in any route. So the remote addresses of connected sockets and the name servers also
+//! count as used.
 
 use std::fmt;
 use std::io;
@@ -15,23 +16,26 @@ use skiff_ip::Family;
 
 use crate::route;
 
-/// Routes with a shorter prefix are parts of a default route, such as a VPN's 0.0.0.0/1.
+/// The shortest prefix that counts as a real network. A route with a shorter prefix, such as a
+/// VPN's `0.0.0.0/1`, is treated as part of a default route.
 const MIN_PREFIX_LENGTH: u8 = 8;
 
-/// Files that list name servers. The second has those behind systemd-resolved.
+/// The files that list the host's name servers. The second file lists the servers to which
+/// systemd-resolved forwards queries.
 const RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
-/// A range that the host uses.
+/// An address range that the host uses for purposes other than Skiff.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Used {
-    /// An address or the destination of a route, with the interface if there is just one.
+    /// An address of the host, or the destination of one of its routes. The second field is the
+    /// name of the route's interface, if the route has exactly one interface.
     Network(IpNet, Option<String>),
-    /// The other end of a connection, or a name server.
+    /// The remote address of one of the host's connections, or the address of a name server.
     Peer(IpAddr),
 }
 
 impl Used {
-    /// The addresses.
+    /// Returns the used addresses as a network. For a peer, the network has a single address.
     pub fn net(&self) -> IpNet {
         match self {
             Self::Network(net, _) => *net,
@@ -55,7 +59,9 @@ pub fn overlap(first: IpNet, second: IpNet) -> bool {
     first.contains(&second) || second.contains(&first)
 }
 
-/// The host's networks, then its peers outside of Skiff's routes, in both families.
+/// Lists the IPv4 and IPv6 address ranges that the host uses. The host's networks come first,
+/// followed by the remote addresses of connections and the name servers. Addresses that one of
+/// Skiff's routes leads to are left out.
 pub async fn used() -> io::Result<Vec<Used>> {
     let routes = route::list_all().await?;
     let skiff_networks: Vec<_> = routes
@@ -63,15 +69,16 @@ pub async fn used() -> io::Result<Vec<Used>> {
         .filter(|entry| route::is_ours(entry))
         .filter_map(route::destination)
         .collect();
-    // The files of IPv6 are missing if the kernel lacks it.
+    // The files `tcp6` and `udp6` are missing if the kernel has no IPv6, so ignore read errors.
     let sockets = ["tcp", "tcp6", "udp", "udp6"].map(|file| {
         std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default()
     });
     let peers = sockets.iter().flat_map(|listing| listing.lines()).filter_map(parse_remote_address);
     let resolvers = RESOLV_CONF_FILES.map(|file| std::fs::read_to_string(file).unwrap_or_default());
     let servers = resolvers.iter().flat_map(|text| text.lines()).filter_map(parse_name_server);
-    // A network namespace, such as a lab's, shares the files but may not reach the servers.
-    // Connecting a UDP socket only looks up the route.
+    // Keep only the name servers that can be reached. A network namespace, such as that of a lab
+    // machine, shares the host's `resolv.conf` but may have no route to the servers. Connecting a
+    // UDP socket sends no packet, and only looks up the route.
     let servers = servers.filter(|ip| {
         UdpSocket::bind((Family::of(*ip).unspecified(), 0))
             .and_then(|socket| socket.connect((*ip, 53)))
@@ -82,7 +89,8 @@ pub async fn used() -> io::Result<Vec<Used>> {
     Ok(routes.iter().filter_map(network).chain(peers.map(Used::Peer)).collect())
 }
 
-/// The network of the host that a route leads to; `None` for Skiff's and for default routes.
+/// Returns the host's network that `route` leads to. Returns `None` for Skiff's own routes and for
+/// default routes.
 pub fn network(route: &RouteMessage) -> Option<Used> {
     let net = route::destination(route).filter(|net| net.prefix_len() >= MIN_PREFIX_LENGTH)?;
     if route::is_ours(route) || !matches!(route.header.kind, RouteType::Unicast | RouteType::Local)
@@ -99,8 +107,9 @@ fn parse_name_server(line: &str) -> Option<IpAddr> {
     line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
 }
 
-/// The remote address in a line of `/proc/net/tcp`, if the socket is connected. The kernel
-/// prints it as 32-bit words in the machine's byte order.
+/// Returns the remote address in a line of `/proc/net/tcp`, or `None` if the socket is not
+/// connected. The kernel prints the address as hexadecimal 32-bit words in the machine's byte
+/// order.
 fn parse_remote_address(line: &str) -> Option<IpAddr> {
     let words: Vec<_> = line.split_whitespace().collect();
     let [_, _, remote, "01", ..] = words[..] else { return None };

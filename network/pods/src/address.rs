@@ -1,35 +1,39 @@
-//! Pool of the node's pod addresses.
+//! Assigns IP addresses to the pods of one node.
 //!
-//! Tracks which pod (by a hash of its UID) has which address of one podCIDR. Pure. A
-//! released address goes to the end of the queue, so that it is unused for as long as
-//! possible: clients of the old pod then get no response rather than one from another
-//! pod.
+//! No two pods may have the same address. The pool therefore records which pod has which address of
+//! the node's podCIDR. A pod is identified by a key, which is a hash of its UID. The pool only
+//! keeps this record, and does no I/O.
 //!
-//! The pool is not stored. After a restart it adopts the addresses of existing
-//! interfaces and routes.
+//! Clients may still send packets to a pod after the pod was deleted. These clients should get no
+//! response, rather than a response from a different pod. So the free addresses form a queue, and a
+//! released address goes to the end of it, where it remains unused for as long as possible.
+//!
+//! The pool is not saved to disk. After a restart, it adopts the addresses that the agent finds on
+//! the existing interfaces and routes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// Maximum number of addresses in a pool; an IPv6 podCIDR has 2^64.
+/// The maximum number of addresses in a pool. A limit is needed because an IPv6 podCIDR has 2^64
+/// addresses.
 const MAX_POOL_SIZE: usize = 4096;
 
-/// Addresses of one podCIDR: assigned ones by key, free ones in order of assignment.
+/// The assigned and the free IP addresses of one podCIDR.
 #[derive(Debug)]
 pub(super) struct AddressPool {
+    /// The address range from which pods get their addresses.
     cidr: IpNet,
+    /// The address of each pod, by the key of the pod's veth pair.
     assigned: BTreeMap<String, IpAddr>,
+    /// The free addresses, in the order in which they will be assigned.
     free: VecDeque<IpAddr>,
 }
 
 impl AddressPool {
-    /// A pool over the host addresses of `cidr`, with `adopted` already held.
-    ///
-    /// Excludes the network address, which is the node's end of the VXLAN tunnel.
-    /// Assignment starts after the highest adopted address, since lower ones were
-    /// probably in use more recently.
+    /// Creates a pool for the addresses of `cidr`. `adopted` contains the addresses that existing
+    /// pods already have, by the key of each pod's veth pair.
     pub(super) fn new(cidr: IpNet, adopted: BTreeMap<String, IpAddr>) -> Self {
         let is_adopted = |ip: &IpAddr| adopted.values().any(|adopted_ip| adopted_ip == ip);
         let mut free: VecDeque<_> =
@@ -44,8 +48,8 @@ impl AddressPool {
         Self { cidr, assigned: adopted, free }
     }
 
-    /// The address of `key`, or the one that has been free for longest. `None` when all
-    /// are assigned.
+    /// Returns the address of the pod with this key. If the pod has no address yet, it gets the
+    /// address that has been free for the longest time. Returns `None` if no address is free.
     pub(super) fn assign(&mut self, key: &str) -> Option<IpAddr> {
         if let Some(ip) = self.assigned.get(key) {
             return Some(*ip);
@@ -55,12 +59,13 @@ impl AddressPool {
         Some(ip)
     }
 
-    /// The address of `key`, if it has one.
+    /// Returns the address of the pod with this key, or `None` if the pod has no address.
     pub(super) fn address_of(&self, key: &str) -> Option<IpAddr> {
         self.assigned.get(key).copied()
     }
 
-    /// Releases the address of `key`, if it has one.
+    /// Releases the address of the pod with this key, so that the address can be assigned again.
+    /// Does nothing if the pod has no address.
     pub(super) fn release(&mut self, key: &str) {
         let Some(ip) = self.assigned.remove(key) else { return };
 
@@ -71,6 +76,8 @@ impl AddressPool {
     }
 }
 
+/// Returns the addresses of `cidr` that pods may get. The first address of the range is excluded,
+/// because the node's end of the VXLAN tunnel has that address.
 fn assignable_addresses(cidr: IpNet) -> impl Iterator<Item = IpAddr> {
     cidr.hosts().filter(move |ip| *ip != cidr.network()).take(MAX_POOL_SIZE)
 }

@@ -1,15 +1,21 @@
-//! Routing of the cluster CIDR as a whole, beside the host's own routes.
+//! Keeps packets for pods from taking the host's other routes.
+//!
+//! This node has a route to the podCIDR of each other known node (see `routes`). Two problems
+//! remain, and this module solves them with one route and one routing rule for the whole cluster
+//! CIDR:
 //!
 //! ```text
 //! unreachable 10.244.0.0/16 proto 115 metric 1000000
 //! 115: from all to 10.244.0.0/16 lookup main suppress_prefixlength 15 proto 115    # ip rule
 //! ```
 //!
-//! The catch-all route stops packets for pods of unknown nodes, which would otherwise leave by
-//! the default route. It is left out where it would hide a network or a peer of the host.
+//! First, a packet for a pod of an unknown node would leave the machine through the default route.
+//! The *catch-all route* rejects such packets. It is not added if it would hide a network of the
+//! host, or a machine that the host communicates with.
 //!
-//! The rule is added when another routing table covers the pods, as with a Tailscale exit
-//! node. The kernel may ask that table before the main one, which has our routes.
+//! Second, another routing table may cover the addresses of pods, for example if the host uses a
+//! Tailscale exit node. The kernel may search that table before the main table, which contains the
+//! routes to pods. In this case, the *routing rule* makes the kernel search the main table first.
 
 use futures::TryStreamExt;
 use ipnet::IpNet;
@@ -27,11 +33,15 @@ use super::netlink::{
     to_network_error,
 };
 
-/// Lower than the priorities that VPNs give their rules.
+/// The priority of the routing rule for the cluster CIDR. The kernel tries rules with low numbers
+/// first, and this number is lower than the numbers that VPNs use.
 const RULE_PRIORITY: u32 = 115;
 
-/// Reconciles the route and the rule. `has_peers` tells that the host had connections with
-/// other machines in `cluster`. Returns whether the route was missing.
+/// Adds or deletes the catch-all route for `cluster_cidr`, and adds the routing rule if it is
+/// needed. Returns whether the catch-all route was missing and had to be added.
+///
+/// `has_conflicting_peers` is true if the host had connections with other machines whose addresses
+/// are inside `cluster_cidr`.
 pub(super) async fn ensure_cluster_route(
     handle: &Handle,
     cluster_cidr: IpNet,
@@ -114,7 +124,7 @@ async fn ensure_routing_rule(handle: &Handle, cluster_cidr: IpNet) -> Result<(),
     }
 }
 
-/// Removes our routing rules.
+/// Removes the routing rules (`ip rule`) that the pod network has added for this IP family.
 pub(super) async fn remove_routing_rules(
     handle: &Handle,
     family: Family,

@@ -1,8 +1,11 @@
-//! Deletes veth pairs in batches.
+//! Deletes veth pairs in batches, so that many pods can be detached quickly.
 //!
-//! A deletion blocks all other changes of interfaces for about 20 ms. Deleting a group
-//! of interfaces (`ip link set … group N`) costs that only once, so veth pairs that are
-//! queued during a deletion are deleted together in the next one.
+//! While the kernel deletes an interface, it blocks all other changes of interfaces for about 20
+//! ms. Deleting many veth pairs one after another would therefore be slow.
+//!
+//! The kernel can also delete a whole group of interfaces (`ip link set … group N`), and then the
+//! 20 ms are needed only once. So the veth pairs that are queued while one deletion runs are
+//! deleted together in the next deletion.
 
 use parking_lot::Mutex;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec};
@@ -12,18 +15,21 @@ use super::netlink::{
     Link, delete_link, delete_link_group, find_link, is_no_such_interface, to_network_error,
 };
 
-/// Interface group for deletion: "skif". Administrators use small numbers, if any.
+/// The number of the interface group into which veth pairs are moved for deletion. The bytes spell
+/// "skif". If administrators use groups at all, they choose small numbers.
 const DELETION_GROUP: u32 = 0x736b_6966;
 
-/// Queue of veth pairs to delete in one network namespace.
+/// The queue of veth pairs that wait to be deleted in one network namespace.
 #[derive(Debug, Default)]
 pub(super) struct DeleteBatch {
+    /// The veth pairs that the next batch will delete.
     waiting: Mutex<Vec<Link>>,
+    /// Held while a batch is being deleted, so that only one batch runs at a time.
     deletion_lock: tokio::sync::Mutex<()>,
 }
 
 impl DeleteBatch {
-    /// Deletes the veth pair `link`; a missing one is fine.
+    /// Deletes the veth pair that `link` belongs to. Succeeds also if the pair no longer exists.
     pub(super) async fn delete_veth_pair(
         &self,
         handle: &Handle,

@@ -1,7 +1,11 @@
-//! Tries the kernel features that a node's network needs, for the start and `skiff check`.
+//! Tests whether the kernel has the features that a node's network needs.
 //!
-//! Lists of modules are missing on some kernels and wrong after an upgrade without a reboot.
-//! So a thread uses each feature in a network namespace that ends with it.
+//! Some kernels lack modules for nftables, veth pairs or VXLAN. Skiff looks for missing modules
+//! when a node starts, and in `skiff check`.
+//!
+//! The kernel's lists of modules are not reliable: some systems have no such lists, and the lists
+//! are wrong after a kernel upgrade without a reboot. So a thread tries to use each feature. The
+//! thread works in a new network namespace, which disappears when the thread exits.
 
 use std::io;
 
@@ -55,14 +59,16 @@ const MODULE_TESTS: [ModuleTest; 8] = [
     },
 ];
 
-/// Modules without which pods run, each with the feature that needs it.
+/// The kernel modules that are not required to run pods. Each entry contains the module's name, and
+/// the feature that does not work without the module.
 pub const OPTIONAL_MODULES: [(&str, &str); 3] = [
     ("vxlan", "nodes in other networks"),
     ("nft_reject_inet", "NetworkPolicies"),
     ("nft_socket", "refusals of closed ports in the mesh"),
 ];
 
-/// Whether the kernel accepts the rules that every node needs. Runs `nft` once, and changes nothing.
+/// Returns whether the kernel accepts the nftables rules that every node needs. The check runs
+/// `nft` once, and changes nothing.
 pub async fn accepts_basic_rules() -> bool {
     let mut rules = String::new();
     for test in &MODULE_TESTS {
@@ -77,7 +83,8 @@ pub async fn accepts_basic_rules() -> bool {
     nft::check_script(&script).await.is_ok()
 }
 
-/// The modules that the kernel lacks for a cluster with this pod range. Blocks, and needs root.
+/// Returns the names of the kernel modules that are missing for a cluster whose pod address range
+/// is `cluster`. This function blocks, and needs root privileges.
 pub fn missing_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
     // Run the tests on a new thread, because `unshare` moves the calling thread into the new
     // network namespace.
@@ -89,6 +96,8 @@ pub fn missing_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
     test_thread?.join().map_err(|_| io::Error::other("the trial panicked"))?
 }
 
+/// Tries to use each kernel module in the current network namespace. Returns the names of the
+/// modules that are missing.
 async fn test_all_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
     let mut missing = Vec::new();
 

@@ -1,4 +1,8 @@
-//! Host ports: forwards a port of the node to a pod on it.
+//! Host ports: forwards a port of the node to a pod that runs on the node.
+//!
+//! Clients outside the cluster usually have no route to a pod's address. If a container specifies a
+//! `hostPort`, they can connect to that port of the node instead. A DNAT rule then rewrites the
+//! destination of the connection to the pod's address and port:
 //!
 //! ```text
 //! table ip skiff-network {
@@ -11,23 +15,24 @@
 //! }
 //! ```
 //!
-//! Only the first packet of a connection passes these chains, and a node has few host
-//! ports, so a linear list is fast enough. Rules for one address come before those for
-//! all.
+//! Only the first packet of a connection passes through these chains, and a node has few host
+//! ports. A simple list of rules is therefore fast enough. The rules for one specific address of
+//! the node come before the rules for all addresses.
 //!
-//! A rule's comment contains all its data. A restarted agent reads it back, so that
-//! ports keep working while it finds its pods.
+//! The comment of each rule contains all data of the rule. A restarted agent reads the comments, so
+//! that the host ports keep working while the agent is still finding its pods.
 //!
-//! Replies to connections from the pod itself and from the node's loopback need source
-//! NAT; the proxy's rules do that for all translated connections.
+//! A connection from the pod itself, or from the node's loopback address, also needs source NAT, so
+//! that the replies find their way back. The proxy's rules do that for all translated connections.
 //!
-//! The kernel keeps the translation of a UDP flow while packets continue. When a port's
-//! pod changes, the agent deletes these conntrack entries.
+//! The kernel remembers the translation of a UDP flow for as long as packets keep arriving. So when
+//! a host port moves to another pod, the agent deletes the conntrack entries of that port.
 //!
-//! Each IP family has these chains in its table. Left out: `::1`, whose packets cannot
-//! leave the loopback.
+//! Each IP family has these chains in its own table. Left out: the address `::1`, because its
+//! packets cannot leave the loopback interface.
 //!
-//! Nothing here asks whether a pod may have host ports. A Pod Security level refuses them.
+//! This module does not check whether a pod is allowed to have host ports. A Pod Security level can
+//! forbid them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,24 +49,24 @@ use skiff_ip::Family;
 
 use super::TABLE;
 
-/// The chain with the translations.
+/// The name of the nftables chain that contains the DNAT rules for host ports.
 const HOST_PORTS_CHAIN: &str = "host-ports";
 
-/// A host port that a pod requests.
+/// A port of the node that a pod wants to have forwarded to one of its own ports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
-    /// The node's address; `None` for all.
+    /// The node's address on which the port is open. `None` means all addresses of the node.
     pub address: Option<IpAddr>,
-    /// The node's port.
+    /// The port number on the node.
     pub port: u16,
-    /// `tcp`, `udp` or `sctp`.
+    /// The protocol of the port: `tcp`, `udp` or `sctp`.
     pub protocol: &'static str,
-    /// The pod's port.
+    /// The port number in the pod, to which connections are forwarded.
     pub pod_port: u16,
 }
 
 impl HostPort {
-    /// The host ports of a pod's containers, sidecars among them.
+    /// Returns the host ports of all containers of a pod, including its sidecar containers.
     pub fn all_of(spec: &PodSpec) -> Vec<Self> {
         // A sidecar is an init container that keeps running.
         let init_containers = spec.init_containers.iter().flatten();
@@ -76,7 +81,8 @@ impl HostPort {
         host_ports
     }
 
-    /// `None` for a port without a host port, and for an invalid address.
+    /// Reads the host port of a container's port. Returns `None` if no host port is requested, or
+    /// if the address, protocol or a port number is invalid.
     fn from_container_port(container_port: &ContainerPort) -> Option<Self> {
         let address = match container_port.host_ip.as_deref().unwrap_or_default() {
             "" | "0.0.0.0" | "::" => None,
@@ -94,19 +100,22 @@ impl HostPort {
     }
 }
 
+/// Converts a protocol name such as `TCP` to the lower-case name that nftables uses. Returns `None`
+/// for an unknown protocol.
 fn nft_protocol_name(name: &str) -> Option<&'static str> {
     ["tcp", "udp", "sctp"].into_iter().find(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// A host port with its pod.
+/// A host port, together with the pod to which the port is forwarded.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostPortForward {
-    /// The key of the pod's veth pair.
+    /// The key of the pod's veth pair, which identifies the pod.
     pub(super) key: String,
     pub(super) port: HostPort,
     pub(super) pod_ip: IpAddr,
 }
 
+/// Writes the text that is stored in the comment of the host port's nftables rule.
 impl fmt::Display for HostPortForward {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let HostPort { address, port, protocol, pod_port } = &self.port;
@@ -115,6 +124,7 @@ impl fmt::Display for HostPortForward {
     }
 }
 
+/// Parses the text that is stored in the comment of a host port's nftables rule.
 impl FromStr for HostPortForward {
     type Err = ();
 
@@ -141,10 +151,10 @@ impl FromStr for HostPortForward {
     }
 }
 
-/// All host ports of a node's pods, by the keys of their veth pairs.
+/// The forwarded host ports of each pod on the node, by the key of the pod's veth pair.
 pub(super) type HostPortsByPod = BTreeMap<String, Vec<HostPortForward>>;
 
-/// The forwards in a listing of our table.
+/// Reads the forwarded host ports from a JSON listing of the pod network's nftables table.
 pub(super) fn host_ports_in_listing(listing: &Value) -> HostPortsByPod {
     let mut forwards = HostPortsByPod::new();
     for object in objects(listing) {
@@ -159,7 +169,8 @@ pub(super) fn host_ports_in_listing(listing: &Value) -> HostPortsByPod {
     forwards
 }
 
-/// Valid destinations of UDP flows to the ports of `changed`.
+/// Returns the pods that UDP flows may still reach through each host port in `changed`. The caller
+/// deletes the conntrack entries of flows that lead anywhere else.
 pub(super) fn valid_udp_destinations<'a>(
     forwards: &HostPortsByPod,
     changed: impl Iterator<Item = &'a HostPortForward>,
@@ -197,7 +208,7 @@ fn destinations_of_port<'a>(
     }
 }
 
-/// Commands that add these chains to a table without them.
+/// Returns the nftables commands that add the chains and rules for host ports to a new table.
 pub(super) fn plan_host_port_chains(family: Family, forwards: &HostPortsByPod) -> Vec<Value> {
     let table = Table::of(family, TABLE);
     let mut commands = vec![table.add_chain(HOST_PORTS_CHAIN, None)];
@@ -220,13 +231,15 @@ pub(super) fn plan_host_port_chains(family: Family, forwards: &HostPortsByPod) -
     commands
 }
 
-/// Commands that replace the content of the chain by `forwards`.
+/// Returns the nftables commands that replace all rules of the `host-ports` chain by the rules for
+/// `forwards`.
 pub(super) fn plan_host_port_update(family: Family, forwards: &HostPortsByPod) -> Vec<Value> {
     let mut commands = vec![Table::of(family, TABLE).named("flush", "chain", HOST_PORTS_CHAIN)];
     commands.extend(plan_dnat_rules(forwards));
     commands
 }
 
+/// Returns the nftables commands that add one DNAT rule for each host port.
 fn plan_dnat_rules(forwards: &HostPortsByPod) -> impl Iterator<Item = Value> {
     let mut sorted: Vec<&HostPortForward> = forwards.values().flatten().collect();
     // The first matching rule wins, so rules for one address come before rules for all addresses.
@@ -234,7 +247,8 @@ fn plan_dnat_rules(forwards: &HostPortsByPod) -> impl Iterator<Item = Value> {
     sorted.into_iter().map(plan_dnat_rule)
 }
 
-/// `ip daddr ADDRESS tcp dport PORT dnat to POD:PORT comment "…"`
+/// Returns the command that adds the rule for one host port. In `nft` syntax, the rule is `ip daddr
+/// ADDRESS tcp dport PORT dnat to POD:PORT comment "…"`.
 fn plan_dnat_rule(forward: &HostPortForward) -> Value {
     let family = Family::of(forward.pod_ip);
     let HostPort { address, port, protocol, pod_port } = &forward.port;

@@ -1,23 +1,37 @@
-//! Pod network: an address and a veth pair for every pod, and routes between nodes.
+//! The pod network of one node: gives each pod an IP address, and connects it to all other pods.
 //!
-//! Owns these objects in the agent's network namespace: the interfaces `skiff<10 hex>`
-//! (one per pod, `veth`) and those of `tunnel`, the routes with protocol 115 (`routes`,
-//! `cluster_route`), the UDP port of `probe`, the
-//! nftables tables `skiff-network` (`rules`), and rules with the comment `skiff` in the
-//! host's own firewall (`firewall`). `reconcile` restores what other programs remove.
-//! Reads Nodes. Writes nothing to the API, and to disk only the earlier values of
-//! kernel settings.
+//! Kubernetes promises that every pod has its own IP address, and that pods can reach each other
+//! across nodes. But each pod runs in its own network namespace, and a new namespace is not
+//! connected to anything. This crate makes the connection.
 //!
-//! Objects are found again by name, so a restarted agent adopts them: an interface's
-//! name identifies the pod, its alias holds the address. Several agents on one machine
-//! each need their own network namespace.
+//! Each node owns a part of the cluster's address range, which is called its podCIDR. To connect a
+//! pod, [`PodNetwork::attach`] takes a free address from the podCIDR, and creates a veth pair
+//! between the pod and the node. The node also has a route to the podCIDR of every other node. A
+//! packet therefore travels from the pod to its node, then to the other node, and then to the other
+//! pod.
 //!
-//! Strict reverse path filtering works: packets arrive on the interface that replies
-//! leave by.
+//! The crate owns these objects in the agent's network namespace:
 //!
-//! Addresses, routes and rules exist once for each IP family of the cluster (`stack`).
+//! - one interface `skiff<10 hex digits>` for each pod (module `veth`)
+//! - the VXLAN tunnel, and an interface for additional addresses of the node (`tunnel`)
+//! - the routes with protocol number 115 (`routes` and `cluster_route`)
+//! - the UDP port on which nodes test whether they need the tunnel (`probe`)
+//! - the nftables tables `skiff-network` (`rules`)
+//! - the rules with the comment `skiff` in the host's own firewall (`firewall`)
 //!
-//! Left out: network policies, and the service range, which the proxy owns.
+//! If other software removes one of these objects, the module `reconcile` restores it. Addresses,
+//! routes and rules exist once for each IP family of the cluster (`stack`).
+//!
+//! The crate reads Nodes, and writes nothing to the API. The only data that it writes to disk are
+//! the original values of kernel settings. A restarted agent finds the existing objects by their
+//! names, and adopts them: an interface's name identifies the pod, and the interface's alias
+//! contains the pod's address. Because the names are fixed, several agents on one machine each need
+//! their own network namespace.
+//!
+//! The network works with strict reverse path filtering, because a packet arrives on the same
+//! interface through which its reply leaves.
+//!
+//! Left out: NetworkPolicies, and the address range of Services, which belongs to the proxy.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -69,7 +83,7 @@ pub use probe::PROBE_PORT;
 pub use routes::{internal_ips, pod_cidrs};
 pub use tunnel::{HOST_INTERFACE, TUNNEL_PORT};
 
-/// The name of our nftables tables.
+/// The name of the pod network's nftables table. Each IP family has a table with this name.
 const TABLE: &str = "skiff-network";
 
 /// The MTU (largest packet size, in bytes) if the node's address is on no real network interface.
@@ -81,71 +95,71 @@ const MAX_MTU: u32 = 9000;
 /// Configuration of one node's pod network.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The node's InternalIPs, that of the primary family first.
+    /// The node's InternalIP addresses. The address of the primary IP family comes first.
     pub node_ips: Ips,
-    /// The node's part of the cluster network (`spec.podCIDRs` of its Node).
+    /// The address range for the pods of this node (`spec.podCIDRs` of the Node object).
     pub pod_cidr: Cidrs,
-    /// The network of all pods.
+    /// The address range for all pods of the cluster.
     pub cluster_cidr: Cidrs,
     /// The node's data directory.
     pub data_dir: PathBuf,
 }
 
-/// Errors of the pod network.
+/// An error that occurs while the pod network is set up, changed or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// The sandbox ended. Attach a new one instead.
+    /// The pod's sandbox has exited. The caller should attach a new sandbox instead.
     #[error("the sandbox's process {pid} has no network namespace any more")]
     Sandbox {
-        /// The sandbox's process id.
+        /// The process ID of the sandbox.
         pid: u32,
-        /// Error from opening its namespace.
+        /// The error from opening the sandbox's network namespace.
         source: io::Error,
     },
-    /// All addresses of the podCIDR are assigned. Retry after a pod has ended.
+    /// All addresses of the node's podCIDR are assigned. Retry after a pod has been detached.
     #[error("every address of {pod_cidr} is in use")]
     NoAddress {
-        /// The node's podCIDR.
+        /// The address range for the pods of this node.
         pod_cidr: IpNet,
     },
     /// An interface disappeared while it was being set up.
     #[error("interface {name} vanished while it was being set up")]
     Vanished {
-        /// The interface.
+        /// The name of the interface that disappeared.
         name: String,
     },
     /// The kernel refused a change to interfaces, addresses or routes.
     #[error("cannot {action}")]
     Netlink {
-        /// The attempted change.
+        /// The change that failed, worded so that it can follow "cannot".
         action: String,
-        /// The kernel's answer.
+        /// The error that the kernel returned.
         source: rtnetlink::Error,
     },
     /// A netlink socket could not be opened.
     #[error("cannot open a netlink socket")]
     Socket {
-        /// The kernel's answer.
+        /// The error that the operating system returned.
         source: io::Error,
     },
-    /// nftables refused our rules, or `nft` is not installed.
+    /// nftables rejected the pod network's rules, or `nft` is not installed.
     #[error("cannot change the pod network's rules")]
     Firewall(#[from] NftError),
     /// A kernel setting could not be read or changed.
     #[error(transparent)]
     Setting(#[from] SettingError),
-    /// The earlier value of a kernel setting could not be stored.
+    /// The file with the original values of kernel settings could not be written or removed.
     #[error("cannot write {}", path.display())]
     Note {
-        /// The file.
+        /// The path of the file with the original settings.
         path: PathBuf,
-        /// The cause.
+        /// The error that the file system returned.
         source: io::Error,
     },
-    /// Teardown was incomplete.
+    /// Some parts of the pod network could not be removed.
     #[error("the pod network is not entirely removed: {}", failures.join("; "))]
     Teardown {
-        /// One message for each object that remains.
+        /// One error message for each object that could not be removed.
         failures: Vec<String>,
     },
 }
@@ -154,22 +168,25 @@ pub enum NetworkError {
 #[derive(Debug)]
 pub struct PodNetwork {
     config: Config,
+    /// The netlink connection through which the node's interfaces and routes are changed.
     netlink: Handle,
-    /// The MTU of the interface that carries the first InternalIP.
+    /// The MTU (largest packet size) of the pods' interfaces. It is taken from the interface that
+    /// has the node's primary InternalIP.
     mtu: u32,
-    /// The primary family first.
+    /// The addresses and rules of each IP family. The primary family comes first.
     stacks: Vec<IpFamilyStack>,
-    /// The namespaces of attached pods by UID, to connect them again. Never held across
-    /// an await.
+    /// The network namespace of each attached pod, by pod UID. The namespace is needed to create a
+    /// deleted veth pair again. The lock is never held across an `await`.
     attached_pods: Mutex<BTreeMap<String, PodNamespace>>,
-    /// Read-locked while a pod is attached or detached, write-locked to look for veth
-    /// pairs without a route.
+    /// Keeps the repair of veth pairs from running while a pod is being attached or detached.
+    /// `attach` and `detach` take the read lock, and the repair takes the write lock.
     veth_repair_lock: tokio::sync::RwLock<()>,
+    /// The queue of veth pairs that wait to be deleted.
     delete_batch: DeleteBatch,
 }
 
 impl PodNetwork {
-    /// Sets up interfaces, routes and rules, and adopts the attached pods.
+    /// Sets up the node's routes and nftables rules, and adopts the pods that are already attached.
     pub async fn open(config: Config) -> Result<Self, NetworkError> {
         let netlink = connect_netlink()?;
         let mtu = uplink_mtu(&netlink, config.node_ips.primary()).await?;
@@ -199,9 +216,11 @@ impl PodNetwork {
         })
     }
 
-    /// Assigns addresses to the pod, connects its sandbox, and forwards the node's
-    /// `ports` to it. A pod keeps its addresses; a new sandbox is connected in place of
-    /// the old one.
+    /// Connects a pod's sandbox to the network, and forwards the host ports in `ports` to the pod.
+    /// Returns the pod's IP addresses.
+    ///
+    /// If the pod was attached before, it keeps its addresses, and the new sandbox is connected in
+    /// place of the old sandbox.
     pub async fn attach(
         &self,
         pod_uid: &str,
@@ -227,7 +246,8 @@ impl PodNetwork {
         Ok(pod_ips)
     }
 
-    /// Disconnects the pod and releases its address. Safe to repeat.
+    /// Disconnects the pod from the network, and releases its IP addresses. The call is safe to
+    /// repeat.
     pub async fn detach(&self, pod_uid: &str) -> Result<(), NetworkError> {
         let pair = VethPair::for_pod(pod_uid);
         let _no_repair_guard = self.veth_repair_lock.read().await;
@@ -250,7 +270,8 @@ impl PodNetwork {
         Ok(())
     }
 
-    /// Whether the pod has an address outside the node's podCIDR.
+    /// Returns whether the pod has an address outside the node's podCIDR. This happens if the pod
+    /// was attached while the node had a different podCIDR.
     pub fn is_stray(&self, pod_uid: &str) -> bool {
         let key = VethPair::for_pod(pod_uid).key;
         self.stacks.iter().any(|stack| {
@@ -259,7 +280,7 @@ impl PodNetwork {
         })
     }
 
-    /// The addresses that the pod holds now.
+    /// Returns the IP addresses that are assigned to the pod, or `None` if the pod has none.
     pub fn addresses(&self, pod_uid: &str) -> Option<Ips> {
         self.assigned_addresses(&VethPair::for_pod(pod_uid).key)
     }
@@ -278,22 +299,26 @@ impl PodNetwork {
         self.assigned_addresses(key).ok_or(NetworkError::NoAddress { pod_cidr })
     }
 
-    /// The addresses of the pod with this key.
+    /// Returns the IP addresses of the pod whose veth pair has this key, or `None` if the pod has
+    /// none.
     fn assigned_addresses(&self, key: &str) -> Option<Ips> {
         let pod_ips = self.stacks.iter().filter_map(|stack| stack.pool.lock().address_of(key));
         Ips::first_of(pod_ips)
     }
 }
 
-/// Gives the machine [`Family::offline`], until [`teardown`]: containers may have learnt it as
-/// their host's address.
+/// Adds the fixed address that a machine uses when it has no network ([`Family::offline`]).
+///
+/// The address is kept until [`teardown`], because running containers may still use it as the
+/// address of their host.
 pub async fn add_offline_address(family: Family) -> Result<(), NetworkError> {
     tunnel::ensure_host_address(&connect_netlink()?, family.offline(), &[]).await
 }
 
-/// Removes all interfaces, routes and rules of the pod network in the current network
-/// namespace, and restores kernel settings. Running pods lose their network. Carries on
-/// past failures and returns them all.
+/// Removes all interfaces, routes and rules of the pod network from the current network namespace,
+/// and restores the original kernel settings. Running pods lose their network.
+///
+/// If a step fails, the remaining steps still run, and the returned error lists all failures.
 pub async fn teardown(data_dir: &Path) -> Result<(), NetworkError> {
     let netlink = connect_netlink()?;
     let mut failures = Vec::new();
@@ -336,24 +361,26 @@ pub async fn teardown(data_dir: &Path) -> Result<(), NetworkError> {
     Ok(())
 }
 
-/// Whether the pod with this UID is attached in the current network namespace.
+/// Returns whether the pod with this UID has a veth pair in the current network namespace.
 pub async fn is_plugged_in(pod_uid: &str) -> Result<bool, NetworkError> {
     let netlink = connect_netlink()?;
     let link = find_link(&netlink, &VethPair::for_pod(pod_uid).name).await?;
     Ok(link.is_some())
 }
 
-/// The name of the node's side of the veth pair of the pod with this UID.
+/// Returns the name of the interface on the node that leads to the pod with this UID.
 pub fn interface_name(pod_uid: &str) -> String {
     VethPair::for_pod(pod_uid).name
 }
 
+/// Returns whether the interface with this name was created by the pod network.
 fn is_pod_network_interface(name: &str) -> bool {
     let is_veth_pair = VethPair::key_in_interface_name(name).is_some();
     is_veth_pair || name == tunnel::TUNNEL_INTERFACE || name == HOST_INTERFACE
 }
 
-/// The MTU of the interface with the node's address. More than 9,000 counts as 9,000.
+/// Returns the MTU (largest packet size) of the interface that has the address `node_ip`, but at
+/// most `MAX_MTU`.
 async fn uplink_mtu(netlink: &Handle, node_ip: IpAddr) -> Result<u32, NetworkError> {
     let addresses = list_addresses(netlink).await?;
     let links = list_links(netlink).await?;

@@ -1,5 +1,11 @@
-//! Helpers for links, addresses and routes over rtnetlink. Each handle works in the
-//! network namespace in which it was created.
+//! Reads and changes the kernel's network interfaces, addresses and routes.
+//!
+//! Programs configure the Linux network by sending messages over a *netlink* socket, as the `ip`
+//! command does. These messages are detailed, so this module wraps the requests that the pod
+//! network needs in small functions. Netlink calls a network interface a *link*.
+//!
+//! A `Handle` is a netlink connection. It always acts on the network namespace in which it was
+//! opened. The agent therefore has one handle for the node, and opens another to configure a pod.
 
 use std::fs::File;
 use std::io;
@@ -23,34 +29,39 @@ use skiff_ip::Family;
 
 use super::NetworkError;
 
-/// Protocol number of all routes of the pod network (`ip route` shows `proto 115`).
+/// The protocol number that identifies the pod network's routes. `ip route` shows it as
+/// `proto 115`.
 pub(super) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(route::POD_PROTOCOL);
 
-/// The attributes of a network interface that the agent uses.
+/// A network interface, with the attributes that the agent uses. Netlink calls an interface a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Link {
+    /// The number by which the kernel identifies the interface within its network namespace.
     pub(super) index: u32,
     pub(super) name: String,
     pub(super) mac: Vec<u8>,
     pub(super) mtu: u32,
-    /// Administrative state; the peer may be down.
+    /// Whether the interface is set to "up". The other end of a veth pair may still be down.
     pub(super) up: bool,
-    /// The alias (`ip link set … alias`).
+    /// A free text that is attached to the interface (`ip link set … alias`).
     pub(super) alias: String,
-    /// Index of the peer, in the peer's namespace.
+    /// For a veth pair, the interface index of the other end, in that end's network namespace.
     pub(super) peer: Option<u32>,
-    /// Local address of a VXLAN tunnel.
+    /// For a VXLAN tunnel, the local address from which the tunnel sends its packets.
     pub(super) tunnel_local: Option<IpAddr>,
 }
 
+/// An IP address that is assigned to a network interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct InterfaceAddress {
+    /// The index of the interface that has the address.
     pub(super) link: u32,
+    /// The address with the prefix length of its subnet, such as `192.168.56.10/24`.
     pub(super) net: IpNet,
 }
 
-/// Opens a netlink connection in the calling thread's network namespace. Its task ends
-/// when the last handle is dropped.
+/// Opens a netlink connection in the calling thread's network namespace. The connection's
+/// background task exits when the last handle is dropped.
 pub(super) fn connect_netlink() -> Result<Handle, NetworkError> {
     let (connection, handle, _) =
         rtnetlink::new_connection().map_err(|source| NetworkError::Socket { source })?;
@@ -58,11 +69,12 @@ pub(super) fn connect_netlink() -> Result<Handle, NetworkError> {
     Ok(handle)
 }
 
-/// Opens a netlink connection in the network namespace of `namespace`.
+/// Opens a netlink connection in another network namespace, such as a pod's. If `setting` is given,
+/// this kernel setting is first written in that namespace.
 ///
-/// A socket stays in the namespace in which it was created, so only its creation needs
-/// a thread there. That thread then ends: in a shared pool it would keep the pod's
-/// namespace. It also applies `setting` there.
+/// A socket always belongs to the namespace in which it was created. So a new thread enters the
+/// namespace, creates the socket and exits. A thread from a shared pool is not used, because it
+/// would keep the pod's namespace alive.
 pub(super) async fn connect_netlink_in_namespace(
     namespace: File,
     setting: Option<Setting>,
@@ -102,7 +114,7 @@ fn enter_namespace(namespace: &File, setting: Option<&Setting>) -> io::Result<()
     Ok(())
 }
 
-/// The interface with this name, if it exists.
+/// Returns the network interface with this name, or `None` if there is no such interface.
 pub(super) async fn find_link(handle: &Handle, name: &str) -> Result<Option<Link>, NetworkError> {
     let mut responses = Box::pin(handle.link().get().match_name(name).execute());
     match responses.try_next().await {
@@ -112,12 +124,13 @@ pub(super) async fn find_link(handle: &Handle, name: &str) -> Result<Option<Link
     }
 }
 
+/// Returns all network interfaces in the handle's network namespace.
 pub(super) async fn list_links(handle: &Handle) -> Result<Vec<Link>, NetworkError> {
     let links = handle.link().get().execute().map_ok(link_from_message).try_collect().await;
     links.map_err(to_network_error("list interfaces"))
 }
 
-/// Deletes an interface; a missing one is fine.
+/// Deletes a network interface. Succeeds also if the interface no longer exists.
 pub(super) async fn delete_link(handle: &Handle, link: &Link) -> Result<(), NetworkError> {
     match handle.link().del(link.index).execute().await {
         Err(err) if is_no_such_interface(&err) => Ok(()),
@@ -125,7 +138,7 @@ pub(super) async fn delete_link(handle: &Handle, link: &Link) -> Result<(), Netw
     }
 }
 
-/// Deletes all interfaces of a group; an empty group is fine.
+/// Deletes all network interfaces of an interface group. Succeeds also if the group is empty.
 pub(super) async fn delete_link_group(handle: &Handle, group: u32) -> Result<(), NetworkError> {
     let members = LinkMessageBuilder::<LinkUnspec>::new().link_group(group).build();
     match LinkDelRequest::new_with_message(handle.clone(), members).execute().await {
@@ -136,6 +149,7 @@ pub(super) async fn delete_link_group(handle: &Handle, group: u32) -> Result<(),
     }
 }
 
+/// Extracts the attributes that the agent uses from the kernel's description of an interface.
 fn link_from_message(message: LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
@@ -161,6 +175,7 @@ fn link_from_message(message: LinkMessage) -> Link {
     link
 }
 
+/// Returns the local address of a VXLAN interface, or `None` for any other type of interface.
 fn vxlan_local_address(infos: Vec<LinkInfo>) -> Option<IpAddr> {
     for info in infos {
         let LinkInfo::Data(InfoData::Vxlan(attributes)) = info else { continue };
@@ -175,7 +190,7 @@ fn vxlan_local_address(infos: Vec<LinkInfo>) -> Option<IpAddr> {
     None
 }
 
-/// All addresses of this namespace.
+/// Returns the IP addresses of all interfaces in the handle's network namespace.
 pub(super) async fn list_addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, NetworkError> {
     let listing = handle.address().get().execute();
     let messages: Vec<AddressMessage> =
@@ -195,7 +210,7 @@ fn address_from_message(message: &AddressMessage) -> Option<InterfaceAddress> {
     Some(InterfaceAddress { link: message.header.index, net })
 }
 
-/// All routes of a family with our protocol number.
+/// Returns the routes of one IP family that the pod network has added to the main routing table.
 pub(super) async fn list_pod_network_routes(
     handle: &Handle,
     family: Family,
@@ -205,6 +220,7 @@ pub(super) async fn list_pod_network_routes(
     Ok(routes)
 }
 
+/// Returns the routes of one IP family from all routing tables.
 pub(super) async fn list_all_routes(
     handle: &Handle,
     family: Family,
@@ -212,8 +228,7 @@ pub(super) async fn list_all_routes(
     route::list(handle, family).await.map_err(to_network_error("list routes"))
 }
 
-/// Adds a single address to an interface. Duplicate address detection would only delay
-/// it, because the agent assigns each address once.
+/// Adds a single IP address (/32 or /128) to the interface with the index `link`.
 pub(super) async fn ensure_address(
     handle: &Handle,
     link: u32,
@@ -238,7 +253,8 @@ pub(super) async fn ensure_address(
     request.execute().await.map_err(to_network_error(&format!("add the address {ip}")))
 }
 
-/// `ip neighbour replace IP lladdr MAC dev LINK nud permanent`
+/// Tells the kernel which MAC address belongs to `ip`, so that the kernel need not ask with ARP.
+/// The equivalent command is `ip neighbour replace IP lladdr MAC dev LINK nud permanent`.
 pub(super) async fn ensure_neighbour(
     handle: &Handle,
     link: u32,
@@ -249,18 +265,19 @@ pub(super) async fn ensure_neighbour(
     request.execute().await.map_err(to_network_error(&format!("set the neighbour {ip}")))
 }
 
-/// `NETWORK via GATEWAY proto 115`
+/// Starts building a route of the pod network. `ip route` shows such a route as
+/// `NETWORK via GATEWAY proto 115`.
 pub(super) fn route_to(network: IpNet, gateway: Option<IpAddr>) -> RouteMessageBuilder<IpAddr> {
     route::to(network, gateway, route::POD_PROTOCOL)
 }
 
-/// Adds or replaces a route.
+/// Adds a route to the kernel's routing table, or replaces the existing route.
 pub(super) async fn ensure_route(handle: &Handle, route: RouteMessage) -> Result<(), NetworkError> {
     let action = format!("set the route to {}", describe_destination(&route));
     handle.route().add(route).replace().execute().await.map_err(to_network_error(&action))
 }
 
-/// Deletes a route; a missing one is fine.
+/// Deletes a route. Succeeds also if the route no longer exists.
 pub(super) async fn delete_route(handle: &Handle, route: RouteMessage) -> Result<(), NetworkError> {
     let action = format!("delete the route to {}", describe_destination(&route));
     match handle.route().del(route).execute().await {
@@ -269,6 +286,7 @@ pub(super) async fn delete_route(handle: &Handle, route: RouteMessage) -> Result
     }
 }
 
+/// Returns the destination of a route as text for an error message.
 fn describe_destination(route: &RouteMessage) -> String {
     match destination(route) {
         Some(net) => net.to_string(),
@@ -276,17 +294,19 @@ fn describe_destination(route: &RouteMessage) -> String {
     }
 }
 
-/// Converts a netlink error; `action` is the attempted change.
+/// Returns a function for `map_err` that converts a netlink error into a `NetworkError` with the
+/// message "cannot `action`".
 pub(super) fn to_network_error(action: &str) -> impl FnOnce(rtnetlink::Error) -> NetworkError {
     let action = action.to_owned();
     move |source| NetworkError::Netlink { action, source }
 }
 
-/// Whether the interface does not exist.
+/// Returns whether a netlink request failed because the interface does not exist.
 pub(super) fn is_no_such_interface(err: &rtnetlink::Error) -> bool {
     has_errno(err, nix::libc::ENODEV)
 }
 
+/// Returns whether the kernel rejected a netlink request with the error number `errno`.
 pub(super) fn has_errno(err: &rtnetlink::Error, errno: i32) -> bool {
     matches!(err, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -errno)
 }

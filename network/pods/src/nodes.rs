@@ -1,4 +1,8 @@
-//! Cache of node addresses and podCIDRs for routing.
+//! Remembers the addresses and podCIDRs of all nodes.
+//!
+//! To route packets to the pods of another node, the agent needs that node's address and podCIDR. A
+//! watch delivers them in Node objects, but a Node changes often for unrelated reasons. This cache
+//! keeps only the data that routing needs, and reports whether that data has changed.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,21 +13,23 @@ use skiff_ip::{Family, Ips};
 
 use super::routes::{Peer, internal_ips};
 
-/// A Node's data for routing.
+/// The parts of a Node object that are needed for routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct NodeRoutingData {
-    /// `None` until the node has a podCIDR and an address.
+    /// The data for a route to the node's pods. It is `None` until the node has both a podCIDR and
+    /// an address.
     peer: Option<Peer>,
+    /// The node's InternalIP addresses, which may be known before the node has a podCIDR.
     ips: Option<Ips>,
 }
 
-/// All Nodes, updated by a watch.
+/// The routing data of all Nodes in the cluster. A watch keeps the data up to date.
 #[derive(Debug, Default)]
 pub(super) struct NodeCache(Cache<NodeRoutingData>);
 
 impl NodeCache {
-    /// Applies a change. Returns whether routes may change, which status heartbeats, by
-    /// far the most frequent events, do not cause.
+    /// Applies an event of the Node watch to the cache. Returns whether the routes may have to
+    /// change. Most events are status heartbeats, and for them the result is `false`.
     pub(super) fn apply_change(&mut self, change: Change<Node>) -> bool {
         self.0.apply(change, |node| {
             let peer = Peer::from_node(&node);
@@ -32,17 +38,18 @@ impl NodeCache {
         })
     }
 
-    /// Whether all nodes are known. Until then no route may be removed.
+    /// Returns whether the first complete list of Nodes has arrived. Until then, no route to
+    /// another node may be removed.
     pub(super) fn has_all_nodes(&self) -> bool {
         self.0.objects().is_some()
     }
 
-    /// The nodes that have routes.
+    /// Returns all nodes that have a podCIDR and an address. The result includes this node.
     pub(super) fn peers(&self) -> BTreeSet<Peer> {
         self.0.values().filter_map(|node| node.peer).collect()
     }
 
-    /// The addresses of all nodes in one family.
+    /// Returns the InternalIP addresses of all nodes in one IP family.
     pub(super) fn node_ips(&self, family: Family) -> BTreeSet<IpAddr> {
         self.0.values().filter_map(|node| node.ips?.get(family)).collect()
     }
@@ -65,7 +72,8 @@ mod tests {
     fn only_address_changes_affect_routes() {
         let mut cache = NodeCache::default();
         let cidr = Some("10.244.1.0/24");
-        // Event, whether routes may change, and the peers after it.
+        // Each case has a name, a watch event, whether the routes may have to change, and the
+        // number of peers after the event.
         let cases = [
             ("starts", Change::Listing, false, 0),
             ("lists one", Change::Put(node_with_pod_cidr("a", cidr, 1)), false, 0),

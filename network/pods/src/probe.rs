@@ -1,22 +1,28 @@
-//! Detects networks that drop packets with the addresses of pods.
+//! Finds out whether the network between two nodes drops packets that have the addresses of pods.
 //!
-//! WireGuard and most clouds carry only the machines' own addresses, even within one subnet.
-//! So an agent sends two datagrams to each node of its subnet:
+//! Nodes in the same subnet normally send the packets of pods directly to each other. But WireGuard
+//! and most clouds carry only packets with the machines' own addresses, even within one subnet.
+//! Such nodes need the VXLAN tunnel. To find out, the agent sends two kinds of UDP datagrams to
+//! each other node (*peer*) in its subnet:
 //!
 //! ```text
-//! plain:  NODE → PEER:8473
-//! bare:   NODE → LAST ADDRESS OF THE PEER'S podCIDR:8473     # the peer translates it to PEER
+//! node test:  NODE → PEER:8473
+//! pod test:   NODE → LAST ADDRESS OF THE PEER'S podCIDR:8473     # the peer translates it to PEER
 //! ```
 //!
-//! The bare one has a pod's destination, and its answer a pod's source. The peer's firewall
-//! sees no difference between them. If only plain ones are answered, the network is the cause.
-//! The agent tells the peer its verdict, and both use the tunnel if either needs it.
+//! The last address of a podCIDR is called the *probe address*. The pod test looks like a packet to
+//! a pod, and its response looks like a packet from a pod. The peer's firewall sees no difference
+//! between the two tests. So if only the node test gets a response, the network must be the cause.
+//! The agent sends this result, its *verdict*, to the peer. Both nodes use the tunnel if either of
+//! them needs it.
 //!
-//! A node outside the subnet gets the verdict without a probe. It may have a shorter prefix and
-//! take this node for a neighbour, as a WireGuard server with /24 does its clients with /32.
+//! A peer outside the subnet is not tested, and only receives the verdict that the tunnel is
+//! needed. This is necessary because the peer may have a shorter prefix, and so believe that this
+//! node is in its subnet. An example is a WireGuard server with a /24 whose clients have a /32.
 //!
-//! Silence changes nothing: the peer may be stopped, behind a firewall, or of a version that
-//! would not use the tunnel. A verdict lasts until one of the two agents starts again.
+//! If a peer does not respond at all, nothing changes. The peer may be stopped or behind a
+//! firewall, or it may run a version of Skiff that would not use the tunnel. A verdict is valid
+//! until one of the two agents restarts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +40,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::info;
 
-/// The UDP port at which agents answer.
+/// The UDP port on which each agent responds to the network probes of other nodes.
 pub const PROBE_PORT: u16 = 8473;
 
 /// The first byte of a test datagram, which only requests an acknowledgement.
@@ -67,7 +73,8 @@ const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The number of probe attempts that may run at the same time. Each attempt needs two sockets.
 const MAX_CONCURRENT_ATTEMPTS: usize = 32;
 
-/// The destination of bare datagrams. No pod gets this address.
+/// Returns the last address of a podCIDR. Other nodes send datagrams to this address to test
+/// whether the network carries the packets of pods. No pod gets this address.
 pub(super) fn probe_address(pod_cidr: IpNet) -> IpAddr {
     pod_cidr.broadcast()
 }
@@ -125,7 +132,8 @@ impl Prober {
         }
     }
 
-    /// The peers that need the tunnel, each with its probe address.
+    /// Returns the peers that need the tunnel, according to this node or to the peer itself. The
+    /// map leads from each peer's InternalIP to its probe address.
     pub(super) fn peers_needing_tunnel(&self) -> BTreeMap<IpAddr, Option<IpAddr>> {
         let mut peers = BTreeMap::new();
         for (&peer_ip, path) in &self.paths {
@@ -136,7 +144,8 @@ impl Prober {
         peers
     }
 
-    /// Sets the peers, each with its probe address and the verdict of an earlier run.
+    /// Replaces the list of nodes to probe, and starts a probe for each new node. The keys of
+    /// `peers` are the nodes' InternalIPs. Fails if the probe port cannot be opened.
     pub(super) async fn set_peers(
         &mut self,
         peers: BTreeMap<IpAddr, PeerToProbe>,
@@ -174,7 +183,8 @@ impl Prober {
         Ok(())
     }
 
-    /// Probes and answers until a peer starts or ceases to need the tunnel. Cancel-safe.
+    /// Runs this node's probes and responds to the probes of other nodes, until the set of peers
+    /// that need the tunnel changes. This method is cancel-safe.
     pub(super) async fn run_until_change(&mut self) {
         let before = self.peers_needing_tunnel();
         while self.peers_needing_tunnel() == before {
@@ -200,6 +210,8 @@ impl Prober {
         info!(nodes = self.peers_needing_tunnel().len(), "nodes that need the tunnel");
     }
 
+    /// Acknowledges a datagram from a peer, and records the peer's verdict if the datagram contains
+    /// one. Datagrams from unknown senders are ignored.
     fn handle_datagram(&mut self, datagram: [u8; 3], sender: SocketAddr) {
         let [kind, needs_tunnel, requests_verdict] = datagram;
         if kind != TEST && kind != VERDICT {
@@ -220,7 +232,8 @@ impl Prober {
         }
     }
 
-    /// Probes a peer until it has our verdict. `asks` requests its own in return.
+    /// Starts to probe a peer, and cancels any earlier probe of that peer. If `requests_verdict` is
+    /// true, the peer is asked to send its own verdict in return.
     fn start_probe(&mut self, peer_ip: IpAddr, requests_verdict: bool) {
         let Some(path) = self.paths.get_mut(&peer_ip) else { return };
         let probe = Probe {

@@ -1,13 +1,19 @@
-//! Restores the pod network when other programs change the host's network.
+//! Keeps the pod network correct while nodes join and leave, and while other software changes the
+//! host's network.
 //!
-//! systemd-networkd removes unknown routes, a link that goes down loses its routes,
-//! `nft flush ruleset` removes every table, and Docker and ufw rebuild theirs. Netlink
-//! reports all these changes. Each pass compares and restores what is missing; a pass
-//! without differences changes nothing, so it does not trigger itself.
+//! Setting up routes and rules once is not enough. Each new node needs a route. Besides,
+//! systemd-networkd removes routes that it does not know, an interface that goes down loses its
+//! routes, `nft flush ruleset` removes every table, and Docker and ufw rebuild their tables.
 //!
-//! While routes are missing, packets for pods must not leave by the default route. So
-//! the catch-all route is restored at once, and everything else after the burst of
-//! changes.
+//! So one loop watches the Nodes, and listens to the kernel, which reports all these changes
+//! through netlink. After a change, a *pass* compares the desired state with the observed state,
+//! and restores what is missing. There are separate passes for the routes, for the pod network's
+//! nftables table, and for the accept rules in the host's firewall. A pass that finds no difference
+//! changes nothing, so it does not trigger another pass.
+//!
+//! Changes often come in bursts, so a pass starts after a short delay. The catch-all route is the
+//! exception, and is restored at once. Without it, packets for pods would leave through the default
+//! route while the other routes are missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -46,7 +52,8 @@ use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
 use super::{NetworkError, PodNetwork, sysctl};
 
-/// Delay between the first change of a burst and the pass.
+/// Changes to the host's network often come in bursts. A repair starts this long after the first
+/// change, so that one pass handles the whole burst.
 const BURST_DELAY: Duration = Duration::from_millis(50);
 
 /// The delay before a failed repair is tried again. It doubles after each further failure.
@@ -124,10 +131,11 @@ impl RepairSchedule {
     }
 }
 
-/// State of the routes to other nodes between passes.
+/// The information about routes to other nodes that is kept from one pass to the next.
 pub(super) struct RoutingState {
-    /// The next hops that this process has set.
+    /// The next hop that this process has set for each destination network.
     applied_next_hops: BTreeMap<IpNet, NextHop>,
+    /// Finds out which other nodes can be reached only through the tunnel.
     prober: Prober,
 }
 
@@ -138,8 +146,10 @@ impl RoutingState {
 }
 
 impl PodNetwork {
-    /// Reconciles routes, rules and the accept rules in the host's firewall for the
-    /// current nodes, until cancelled.
+    /// Keeps the pod network up to date until `cancel` is triggered.
+    ///
+    /// This method adds and removes routes when nodes join and leave. It also restores routes,
+    /// nftables rules and the accept rules in the host's firewall if other software removes them.
     pub async fn keep(
         &self,
         client: Client,
@@ -149,6 +159,7 @@ impl PodNetwork {
         self.reconcile_until_cancelled(nodes, cancel).await
     }
 
+    /// Runs the loop that keeps the pod network up to date. `nodes` is the watch of all Nodes.
     pub(super) async fn reconcile_until_cancelled(
         &self,
         nodes: Reflector<Node>,
@@ -256,7 +267,8 @@ impl PodNetwork {
         }
     }
 
-    /// Loads our tables again.
+    /// Loads the pod network's nftables tables into the kernel again. A reload always counts as a
+    /// repair, so a success is always `Ok(true)`.
     async fn reload_nftables_tables(&self) -> Result<bool, NetworkError> {
         for stack in &self.stacks {
             let table = stack.table.lock().await;
@@ -265,7 +277,8 @@ impl PodNetwork {
         Ok(true)
     }
 
-    /// One pass over all routes to pods. Returns whether something was missing.
+    /// Reconciles the routes to all pods, both on this node and on other nodes. Returns whether
+    /// anything had to be repaired.
     pub(super) async fn sync_routes(
         &self,
         node_cache: &NodeCache,
@@ -438,8 +451,9 @@ impl PodNetwork {
         direct_ips
     }
 
-    /// The desired next hops of one family. Probes run in the primary family, and their
-    /// verdicts apply to both.
+    /// Returns the desired next hop for each destination network of one IP family, and tells
+    /// `prober` which nodes to probe. Probes run only in the primary IP family, but their results
+    /// apply to both families.
     async fn desired_next_hops(
         &self,
         family: Family,
@@ -488,8 +502,8 @@ impl PodNetwork {
             && peer.ips.primary() != self.config.node_ips.primary()
     }
 
-    /// Restores veth pairs that are deleted or lack a route. Returns whether there were
-    /// any.
+    /// Restores the veth pairs of attached pods that were deleted or have lost their route. Returns
+    /// whether any pair needed a repair.
     async fn repair_veth_pairs(&self, links: &[Link]) -> Result<bool, NetworkError> {
         // Usually nothing is broken. Check that first, without blocking `attach` and `detach`.
         if self.find_unrouted_veth_pairs(links).await?.is_empty()
@@ -521,7 +535,8 @@ impl PodNetwork {
         outcome
     }
 
-    /// Pairs of attached pods without a route, with keys and addresses.
+    /// Returns the veth pairs among `links` for which the node lacks a route to one of the pod's
+    /// addresses.
     async fn find_unrouted_veth_pairs<'a>(
         &self,
         links: &'a [Link],
@@ -544,7 +559,8 @@ impl PodNetwork {
         Ok(unrouted)
     }
 
-    /// Attached pods whose sandbox runs without a pair: UID, namespace and addresses.
+    /// Returns the attached pods whose sandbox is still running, but whose veth pair is missing
+    /// from `links`.
     fn find_deleted_veth_pairs(&self, links: &[Link]) -> Vec<DeletedVethPair> {
         let attached_pods = self.attached_pods.lock();
         let mut deleted = Vec::new();

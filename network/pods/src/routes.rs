@@ -1,8 +1,13 @@
-//! Routes from this node to the other nodes' pods.
+//! Routes from this node to the pods of other nodes.
 //!
-//! A node in the same subnet is reached directly; the next hop is its InternalIP. The
-//! VXLAN tunnel serves nodes behind a router, nodes with the label `skiff.dev/tunnel=true`,
-//! and subnets that drop the addresses of pods (`probe`):
+//! A packet for a pod on another node must first get to that node. Each node owns one address
+//! range, its podCIDR, so one route for each node is enough. This module chooses the *next hop* of
+//! each route, which is the address to which the kernel hands the packet.
+//!
+//! A node in the same subnet is reached directly, and the next hop is that node's InternalIP. The
+//! VXLAN tunnel is used instead if the node is behind a router, if either node has the label
+//! `skiff.dev/tunnel=true`, or if the subnet drops packets with the addresses of pods (see
+//! `probe`):
 //!
 //! ```text
 //! 10.244.2.0/24 via 192.168.56.12 dev eth1 proto 115            # direct
@@ -10,11 +15,12 @@
 //! 10.244.3.255 via 192.168.56.13 dev eth1 proto 115             # after a failed probe
 //! ```
 //!
-//! The last route leads later probes past the tunnel, and tells a restarted agent the verdict.
-//! Each IP family has its own routes.
+//! The last route lets later probes bypass the tunnel. It also tells a restarted agent that the
+//! probe has failed. Each IP family has its own routes.
 //!
-//! The controller or an administrator sets a node's range; the node can only propose one. The next
-//! hop is the address that the node reports, and is not verified.
+//! A node's podCIDR is set by the controller or by an administrator, and the node itself can only
+//! propose a range. The next hop, however, is the address that the node reports, and it is not
+//! verified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,19 +36,24 @@ use super::NetworkError;
 use super::netlink::{InterfaceAddress, Link, delete_route, ensure_route, route_to};
 use super::tunnel::{TUNNEL_INTERFACE, TunnelEnd, ensure_remote_tunnel_end};
 
-/// Label of a Node. With `true`, pod traffic between it and other nodes uses the VXLAN tunnel.
+/// If a Node has this label with the value `true`, all pod traffic between that node and other
+/// nodes uses the VXLAN tunnel.
 const TUNNEL_LABEL: &str = "skiff.dev/tunnel";
 
-/// Another node with its podCIDRs and addresses.
+/// A node of the cluster, with the data that is needed to route packets to its pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Peer {
+    /// The address ranges of the node's pods.
     pub(super) pod_cidr: Cidrs,
+    /// The node's InternalIP addresses.
     pub(super) ips: Ips,
+    /// Whether the node's pods must be reached through the tunnel, even within one subnet.
     pub(super) needs_tunnel: bool,
 }
 
 impl Peer {
-    /// Reads a Node. `None` while it lacks a podCIDR or an InternalIP.
+    /// Reads the routing data from a Node object. Returns `None` if the Node has no podCIDR or no
+    /// InternalIP yet.
     pub(super) fn from_node(node: &Node) -> Option<Self> {
         let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(TUNNEL_LABEL));
         let needs_tunnel = label.is_some_and(|value| value == "true");
@@ -52,7 +63,7 @@ impl Peer {
     }
 }
 
-/// The node's podCIDR of each family.
+/// Returns the node's podCIDR of each IP family, or `None` if the node has no podCIDR yet.
 pub fn pod_cidrs(node: &Node) -> Option<Cidrs> {
     let spec = node.spec.as_ref()?;
     // The field `podCIDR` contains the primary range, and `podCIDRs` lists all ranges.
@@ -60,25 +71,29 @@ pub fn pod_cidrs(node: &Node) -> Option<Cidrs> {
     Cidrs::first_of(cidr_texts.filter_map(|text| text.parse().ok()))
 }
 
-/// The node's first InternalIP of each family.
+/// Returns the node's first InternalIP of each IP family, or `None` if the node reports no
+/// InternalIP.
 pub fn internal_ips(node: &Node) -> Option<Ips> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     let internal = addresses.iter().filter(|address| address.type_ == "InternalIP");
     Ips::first_of(internal.filter_map(|address| address.address.parse().ok()))
 }
 
-/// The next hop to a peer's pods.
+/// The way in which this node sends packets to the pods of another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextHop {
-    /// Directly, through the interface with this index.
+    /// Packets go directly to the other node's `address`, through the interface with the index
+    /// `link`.
     Direct { link: u32, address: IpAddr },
-    /// Through the tunnel to this node.
+    /// Packets go through the VXLAN tunnel to the other node's end of the tunnel.
     Tunnel(TunnelEnd),
 }
 
-/// The next hop to every peer's pods of one family. `own` are this node's InternalIPs,
-/// `local` all its addresses. If either node needs the tunnel or has no InternalIP of the
-/// family, both use the tunnel.
+/// Chooses the next hop for the podCIDR of each other node, in one IP family. `node_ips` are this
+/// node's InternalIPs, and `local_addresses` are the addresses of this node's interfaces.
+///
+/// Two nodes use the tunnel in both directions if either node needs the tunnel, or if either node
+/// has no InternalIP of this family.
 pub(super) fn plan_next_hops(
     family: Family,
     peers: &BTreeSet<Peer>,
@@ -129,16 +144,19 @@ fn direct_next_hop(
     Some(NextHop::Direct { link: smallest_subnet.link, address: peer_ip })
 }
 
-/// A change to the routing table.
+/// One change to the kernel's routing table.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RouteStep {
+    /// Adds the route to this network, or replaces the next hop of the existing route.
     Ensure(IpNet, NextHop),
+    /// Deletes a route that is no longer needed.
     Delete(RouteMessage),
 }
 
-/// Steps from the observed routes (all of them ours) to the desired next hops. Routes
-/// to single pods and the catch-all for `cluster_cidr` stay. `laid` are the next hops
-/// that this process has set: a route through the tunnel does not show the remote node.
+/// Returns the steps that turn the pod network's `observed` routes into the `desired` routes. The
+/// routes to this node's own pods and the catch-all route for `cluster_cidr` are kept.
+///
+/// `applied_next_hops` contains the next hops that this process has set earlier.
 pub(super) fn plan_routes(
     desired: &BTreeMap<IpNet, NextHop>,
     observed: &[RouteMessage],
@@ -193,7 +211,8 @@ fn is_desired_route(
     }
 }
 
-/// Applies one step. Steps through the tunnel need it to be up.
+/// Applies one change to the kernel's routing table. A route through the tunnel needs the `tunnel`
+/// interface, which must be up.
 pub(super) async fn apply_route_step(
     handle: &Handle,
     step: RouteStep,

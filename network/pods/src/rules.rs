@@ -1,4 +1,9 @@
-//! nftables table of the pod network: masquerading and host ports.
+//! The nftables rules of the pod network.
+//!
+//! Routes alone do not let pods reach the internet, because machines outside the cluster have no
+//! route back to a pod's address. So the node *masquerades* such connections: it replaces their
+//! source with its own address. The same nftables table also protects the tunnel and forwards host
+//! ports. This module only builds the commands for the table, which looks like this:
 //!
 //! ```text
 //! table ip skiff-network {
@@ -29,23 +34,26 @@
 //! }
 //! ```
 //!
-//! IPv6 has the same rules in `ip6 skiff-network`.
+//! IPv6 has the same rules in the table `ip6 skiff-network`.
 //!
-//! The first rule masquerades connections from pods to addresses outside the cluster,
-//! which have no route back to pods. `nodes` are those with a direct one; the network to the
-//! others may drop a pod's address. The second rule keeps replies in
-//! the tunnel: a reply to the node's own address would take the direct route, and the
-//! remote node's reverse path filter could drop the request.
+//! **`postrouting`.** The first rule masquerades connections from pods to addresses outside the
+//! cluster. The set `nodes` contains the nodes that have a direct route back to the pods, and so
+//! need no masquerading. Connections to the other nodes are masqueraded, because the network in
+//! between may drop packets with a pod's address. The second rule makes replies return through the
+//! tunnel. Without it, a reply to this node's own address would take the direct route, and the
+//! other node's reverse path filter could drop the request.
 //!
-//! Pods have a larger MTU than the tunnel. Without `clamp-mss`, an outside client that gets no
-//! ICMP errors would send segments that never fit.
+//! **`clamp-mss`.** Pods have a larger MTU than the tunnel. This chain lowers the maximum segment
+//! size (MSS) of TCP connections through the tunnel. Otherwise an outside client that receives no
+//! ICMP errors would keep sending segments that are too large.
 //!
-//! The kernel unpacks VXLAN at every address of the host, and the packet inside may have any
-//! source. `tunnel-guard` keeps out pods, which could evade network policies. `tunnel-input`
-//! drops packets for other addresses, such as the public one of a node in a VPN.
+//! **`tunnel-guard` and `tunnel-input`.** The kernel unpacks VXLAN packets that arrive at any
+//! address of the host, and the packet inside may have any source address. `tunnel-guard` drops
+//! VXLAN packets from pods, which could otherwise evade NetworkPolicies. `tunnel-input` drops VXLAN
+//! packets for the host's other addresses, such as the public address of a node in a VPN.
 //!
-//! `saved` is never called. Its comments store earlier values of kernel settings, and
-//! last as long as the settings: until teardown or reboot.
+//! **`saved`.** No packet passes through this chain. Its comments store the original values of
+//! kernel settings. Like the changed settings, the comments last until a teardown or a reboot.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -65,21 +73,27 @@ use super::host_ports::{self, HostPortsByPod};
 use super::probe::{PROBE_PORT, probe_address};
 use super::tunnel::{TUNNEL_ID, TUNNEL_INTERFACE, TUNNEL_PORT};
 
-/// Parameters of the table's content.
+/// All data from which the pod network's nftables table of one IP family is built.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredTable {
-    /// The node's InternalIP of the primary family.
+    /// The node's InternalIP of the primary IP family, even if this table is for the other family.
     pub(super) node_ip: IpAddr,
+    /// The address range for the pods of this node.
     pub(super) pod_cidr: IpNet,
+    /// The address range for all pods of the cluster.
     pub(super) cluster_cidr: IpNet,
+    /// The addresses of the nodes that pods reach without masquerading (the nftables set `nodes`).
     pub(super) direct_node_ips: BTreeSet<IpAddr>,
+    /// This machine's own addresses, on which host ports are open.
     pub(super) local_sets: LocalSets,
+    /// The values that the kernel settings had before Skiff changed them.
     pub(super) original_settings: Vec<Setting>,
+    /// The host ports that are forwarded to pods.
     pub(super) forwards: HostPortsByPod,
 }
 
-/// Commands that replace the table by the desired one. They run in one transaction, so
-/// no packet meets a partial table.
+/// Returns the nftables commands that replace the whole table by the desired table. The commands
+/// run in one transaction, so no packet ever passes through an incomplete table.
 pub(super) fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     let family = Family::of(desired.pod_cidr);
     let table = Table::of(family, TABLE);
@@ -153,6 +167,8 @@ fn plan_probe_chain(table: Table<'_>, desired: &DesiredTable) -> [Value; 2] {
     [table.add_chain("probe", Some(hook)), table.rule("add", "probe", &redirect.into())]
 }
 
+/// Returns the commands that add the chain `clamp-mss`. The chain lowers the maximum segment size
+/// (MSS) of TCP connections, so that their packets fit into the tunnel.
 fn plan_mss_clamp(table: Table<'_>) -> [Value; 2] {
     let mss_option = json!({"tcp option": {"name": "maxseg", "field": "size"}});
     let clamp = vec![
@@ -164,6 +180,8 @@ fn plan_mss_clamp(table: Table<'_>) -> [Value; 2] {
     [table.add_chain("clamp-mss", Some(hook)), table.rule("add", "clamp-mss", &clamp.into())]
 }
 
+/// Returns the commands that add the chains `tunnel-guard` and `tunnel-input`, which drop VXLAN
+/// packets that may be forged.
 fn plan_tunnel_protection(desired: &DesiredTable) -> Vec<Value> {
     let family = Family::of(desired.node_ip);
     let table = Table::of(family, TABLE);
@@ -211,7 +229,7 @@ fn plan_vxlan_drop_chain(
     [table.add_chain(chain, Some(hook)), table.rule("add", chain, &statements.into())]
 }
 
-/// Commands that replace the elements of the set `nodes`.
+/// Returns the nftables commands that replace the addresses in the set `nodes`.
 pub(super) fn plan_node_set_update(family: Family, nodes: &BTreeSet<IpAddr>) -> Vec<Value> {
     let table = Table::of(family, TABLE);
     let mut commands = vec![table.named("flush", "set", "nodes")];
@@ -219,6 +237,8 @@ pub(super) fn plan_node_set_update(family: Family, nodes: &BTreeSet<IpAddr>) -> 
     commands
 }
 
+/// Returns the command that adds these addresses to the set `nodes`, or `None` if there are no
+/// addresses.
 fn plan_node_set_elements(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
     if nodes.is_empty() {
         return None;
@@ -227,7 +247,8 @@ fn plan_node_set_elements(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<
     Some(table.elements("add", "nodes", elements))
 }
 
-/// The settings stored in the chain `saved` of our table's listing.
+/// Reads the original kernel settings from a JSON listing of the pod network's nftables table. The
+/// settings are stored as comments in the chain `saved`.
 pub(super) fn saved_settings_in_listing(listing: &Value) -> Vec<Setting> {
     let mut settings = Vec::new();
     for object in objects(listing) {

@@ -1,5 +1,12 @@
-//! The part of the pod network that exists once per IP family: the address pool, the
-//! nftables table and the kernel settings.
+//! The part of the pod network that exists once for each IP family.
+//!
+//! In a dual-stack cluster, each pod has an IPv4 and an IPv6 address, and the kernel treats the two
+//! families separately. Each family therefore needs its own address pool, nftables table and kernel
+//! settings. An `IpFamilyStack` sets these up for one family, and keeps a copy of the table's
+//! content, from which the table can be loaded again at any time.
+//!
+//! The agent may restart while pods are running. So the setup first reads the addresses and host
+//! ports of existing pods from the kernel, and keeps them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,23 +38,29 @@ use super::rules::{DesiredTable, plan_table, saved_settings_in_listing};
 use super::veth::{VethPair, addresses_in_alias};
 use super::{Config, HostPort, NetworkError, sysctl};
 
-/// The pod network of one IP family.
+/// The address pool and the nftables table of the pod network, for either IPv4 or IPv6.
 #[derive(Debug)]
 pub(super) struct IpFamilyStack {
     pub(super) family: Family,
+    /// The address range for the pods of this node.
     pub(super) pod_cidr: IpNet,
+    /// The address range for all pods of the cluster.
     pub(super) cluster_cidr: IpNet,
-    /// Whether the host had connections with other machines in `cluster_cidr` at the start.
+    /// Whether the host had connections with other machines inside `cluster_cidr` when the agent
+    /// started. If so, no catch-all route is added, because the route would break these
+    /// connections.
     has_conflicting_peers: bool,
-    /// Held only to look up or change an entry, never across an await.
+    /// The addresses of this node's pods. The lock is held only to read or change an entry, and
+    /// never across an `await`.
     pub(super) pool: Mutex<AddressPool>,
-    /// Content of our nftables table. Locked during a change, so that changes are
-    /// serialized.
+    /// The content of the pod network's nftables table. The lock is held while the kernel's table
+    /// is changed, so that only one change runs at a time.
     pub(super) table: tokio::sync::Mutex<DesiredTable>,
 }
 
 impl IpFamilyStack {
-    /// Loads the rules, and adopts the addresses of attached pods.
+    /// Sets up the pod network for the IP family of `pod_cidr`. Pods that are already attached keep
+    /// their addresses.
     pub(super) async fn open(
         handle: &Handle,
         config: &Config,
@@ -84,7 +97,8 @@ impl IpFamilyStack {
         })
     }
 
-    /// Reconciles the catch-all route. Returns whether it was missing.
+    /// Reconciles the catch-all route, which rejects packets for unknown pods. Returns whether the
+    /// route was missing and had to be added.
     pub(super) async fn ensure_catch_all_route(
         &self,
         handle: &Handle,
@@ -92,7 +106,8 @@ impl IpFamilyStack {
         ensure_cluster_route(handle, self.cluster_cidr, self.has_conflicting_peers).await
     }
 
-    /// Loads the machine's addresses, at which host ports answer, if they have changed.
+    /// Updates the nftables sets that list this machine's addresses, if the addresses have changed.
+    /// Host ports are open on these addresses.
     pub(super) async fn ensure_local_address_sets(
         &self,
         local_sets: LocalSets,
@@ -113,7 +128,8 @@ impl IpFamilyStack {
         Ok(())
     }
 
-    /// Replaces the host ports of one pod.
+    /// Replaces the host ports of the pod whose veth pair has this key. Does nothing if the pod has
+    /// no address in this IP family.
     pub(super) async fn set_host_ports(
         &self,
         key: &str,
@@ -158,8 +174,9 @@ impl IpFamilyStack {
     }
 }
 
-/// Loads our rules and returns their content. Keeps the host ports of attached pods
-/// from an earlier run.
+/// Loads the pod network's nftables table, and changes the kernel settings that pods need. Returns
+/// the content of the table. The `adopted` pods keep the host ports that they had before the agent
+/// restarted.
 async fn ensure_table_and_settings(
     config: &Config,
     pod_cidr: IpNet,
@@ -227,8 +244,9 @@ fn observe_current_values(settings: &[Setting]) -> Result<Vec<Setting>, NetworkE
     Ok(observed)
 }
 
-/// Deletes conntrack entries of UDP flows to changed host ports. Best effort: a
-/// remaining entry costs its client a time-out.
+/// Deletes the conntrack entries of UDP flows to the `changed` host ports, unless a flow leads to
+/// the pod that has the port now. Errors are only logged, because a remaining entry only makes its
+/// client wait for a timeout.
 async fn delete_stale_udp_flows(
     family: Family,
     forwards: &HostPortsByPod,
@@ -240,7 +258,8 @@ async fn delete_stale_udp_flows(
     }
 }
 
-/// Removes our table and restores kernel settings.
+/// Removes the pod network's nftables table of one IP family, and restores the original kernel
+/// settings.
 pub(super) async fn remove_table_and_restore_settings(
     family: Family,
     data_dir: &Path,
@@ -266,15 +285,15 @@ pub(super) async fn remove_table_and_restore_settings(
     }
 }
 
-/// File with earlier values of kernel settings. The table has them as well, but other
-/// programs can remove it.
+/// Returns the path of the file that records the original values of kernel settings. The nftables
+/// table records the same values, but other software may remove the table.
 fn original_settings_file(family: Family, data_dir: &Path) -> PathBuf {
     let file_name = family.pick("agent-former-settings", "agent-former-settings-ipv6");
     data_dir.join("network").join(file_name)
 }
 
-/// Attached pods with their addresses. Interfaces of early versions have no alias;
-/// there the route has the address.
+/// Reads from the kernel which pods are attached. Returns the address of each pod, by the key of
+/// the pod's veth pair.
 async fn observe_pod_addresses(
     handle: &Handle,
     family: Family,

@@ -1,20 +1,27 @@
-//! Kernel settings of the pod network: forwarding, and IPv6 on our own interfaces.
+//! The kernel settings (sysctls) that the pod network needs.
 //!
-//! A host that forwards IPv6 ignores router advertisements where `accept_ra` is 1, and
-//! so would lose its default route. Those interfaces get the value 2 first.
+//! By default, Linux does not forward packets from one interface to another. A node must forward
+//! the packets of its pods, so this module turns forwarding on. It also turns IPv6 on or off for
+//! the pod network's own interfaces.
+//!
+//! Forwarding has a side effect in IPv6. A host that forwards packets ignores router advertisements
+//! on interfaces whose setting `accept_ra` is 1, and so it would lose its default route. These
+//! interfaces therefore first get the value 2, which accepts advertisements in any case.
 
 use std::io::ErrorKind;
 
 use skiff_hostnet::setting::{Setting, SettingError};
 use skiff_ip::Family;
 
-/// The setting that allows forwarding, which pods need.
+/// Returns the kernel setting that lets the node forward packets of this IP family between
+/// interfaces.
 pub(super) fn forwarding_setting(family: Family) -> Setting {
     let name = family.pick("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding");
     Setting::new(name, "1")
 }
 
-/// The settings that turn forwarding on, in order.
+/// Returns the kernel settings that turn packet forwarding on, in the order in which they must be
+/// applied.
 pub(super) fn desired_settings(family: Family) -> Vec<Setting> {
     let mut settings = Vec::new();
 
@@ -46,7 +53,8 @@ fn would_lose_router_advertisements(interface: &str) -> bool {
     !is_virtual && has_value("accept_ra", "1") && has_value("forwarding", "0")
 }
 
-/// Restores earlier values, in reverse order.
+/// Restores the original values of kernel settings, in the reverse of the order in which they were
+/// changed.
 pub(super) fn restore_settings(original_settings: &[Setting]) -> Result<(), SettingError> {
     for setting in original_settings.iter().rev() {
         apply_setting_if_present(setting)?;
@@ -54,8 +62,8 @@ pub(super) fn restore_settings(original_settings: &[Setting]) -> Result<(), Sett
     Ok(())
 }
 
-/// Turns IPv6 on for one of our interfaces. It gets no link-local address, and takes no
-/// routes from the other end.
+/// Turns IPv6 on for an interface of the pod network. The interface gets no link-local address, and
+/// it ignores routes that the other end advertises.
 pub(super) fn enable_ipv6(interface: &str) -> Result<(), SettingError> {
     for (key, value) in [("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0")] {
         ipv6_interface_setting(interface, key, value).apply()?;
@@ -63,20 +71,22 @@ pub(super) fn enable_ipv6(interface: &str) -> Result<(), SettingError> {
     Ok(())
 }
 
-/// Turns IPv6 off for one of our interfaces. Otherwise the kernel would advertise a
-/// link-local address to the pod and answer its multicast.
+/// Turns IPv6 off for an interface of the pod network. Otherwise the kernel would advertise a
+/// link-local address to the pod, and respond to the pod's multicast packets.
 pub(super) fn disable_ipv6(interface: &str) -> Result<(), SettingError> {
     apply_setting_if_present(&ipv6_interface_setting(interface, "disable_ipv6", "1"))
 }
 
-/// An IPv6 setting of an interface, or of `all`.
+/// Returns the kernel setting `net.ipv6.conf.INTERFACE.KEY` with this value. The interface name
+/// `all` stands for all interfaces.
 pub(super) fn ipv6_interface_setting(interface: &str, key: &str, value: &str) -> Setting {
     // Dots separate the parts of a setting's name, so a dot in the interface name becomes a slash.
     let interface = interface.replace('.', "/");
     Setting::new(&format!("net.ipv6.conf.{interface}.{key}"), value)
 }
 
-/// A setting is missing if its interface is gone, or the kernel has no IPv6.
+/// Applies a kernel setting, and succeeds also if the setting does not exist. A setting does not
+/// exist if its interface was deleted, or if the kernel has no IPv6.
 fn apply_setting_if_present(setting: &Setting) -> Result<(), SettingError> {
     match setting.apply() {
         Err(err) if err.source.kind() != ErrorKind::NotFound => Err(err),

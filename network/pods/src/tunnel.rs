@@ -1,14 +1,21 @@
-//! VXLAN tunnel to nodes without a direct route, and the node's own address among the pods.
+//! The VXLAN tunnel, which carries the packets of pods to nodes that have no direct route.
 //!
-//! The tunnel needs neither learning nor messages between nodes. An end has the first
-//! address of each podCIDR, its MAC is derived from the primary one, and the outer
-//! destination is the node's InternalIP of the primary family. One tunnel carries both
-//! families.
+//! The routers between two nodes do not know the addresses of pods, so they cannot deliver the
+//! pods' packets. VXLAN solves this by wrapping each packet in a UDP datagram from one node's
+//! address to the other's. The receiving node unwraps the packet, and routes it to the pod.
 //!
-//! A node without an InternalIP of the secondary family needs the first address of that
-//! podCIDR to reach its own pods, even without a tunnel, and a node without a network needs
-//! [`Family::offline`]. A bridge without ports holds them, because every kernel that runs Docker
-//! has bridges.
+//! The nodes exchange no messages to set up the tunnel, and the tunnel does not learn addresses
+//! from traffic. Everything follows from the Node objects:
+//!
+//! - A node's end of the tunnel has the first address of each of the node's podCIDRs.
+//! - The MAC address of that end is derived from the node's primary podCIDR.
+//! - The UDP datagrams are sent to the node's InternalIP of the primary IP family. One tunnel
+//!   carries the packets of both families.
+//!
+//! This module also gives the node substitute addresses, even if there is no tunnel. A node without
+//! an InternalIP of the secondary family needs the first address of that family's podCIDR to reach
+//! its own pods. A node without any network needs the address [`Family::offline`]. These addresses
+//! are put on a bridge without ports, because every kernel that runs Docker supports bridges.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -27,23 +34,28 @@ use super::netlink::{
 };
 use super::{NetworkError, sysctl};
 
+/// The name of the VXLAN interface, which is this node's end of the tunnel.
 pub(super) const TUNNEL_INTERFACE: &str = "skiffvx0";
 
-/// The interface with the address of a node that lacks a family or a network.
+/// The name of the interface that has the node's substitute addresses. A node needs such an address
+/// if it has no network, or no InternalIP in one IP family.
 pub const HOST_INTERFACE: &str = "skiffhost0";
 
-/// Linux's default UDP port for VXLAN.
+/// The UDP port of the tunnel, which is Linux's default port for VXLAN.
 pub const TUNNEL_PORT: u16 = 8472;
 
-/// The VXLAN network identifier, equal on all nodes.
+/// The VXLAN network identifier (VNI) of the tunnel. All nodes use the same identifier.
 pub(super) const TUNNEL_ID: u32 = 115;
 
 /// The smallest MTU with which an interface supports IPv6.
 const MIN_IPV6_MTU: u32 = 1280;
 
+/// The addresses of one node's end of the VXLAN tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TunnelEnd {
+    /// The node's InternalIP, to which the tunnel's UDP datagrams are sent.
     pub(super) node_ip: IpAddr,
+    /// The MAC address of the node's VXLAN interface.
     mac: [u8; 6],
 }
 
@@ -63,8 +75,8 @@ impl TunnelEnd {
         Self { node_ip, mac }
     }
 
-    /// The next hop for one of its podCIDRs. In IPv6 it is link-local, because kernels
-    /// refuse a gateway within the unreachable route.
+    /// Returns the next-hop address for a route through the tunnel to `pod_cidr`, which is one of
+    /// the other node's podCIDRs.
     pub(super) fn next_hop_address(self, pod_cidr: IpNet) -> IpAddr {
         match Family::of(pod_cidr) {
             Family::V4 => pod_cidr.network(),
@@ -79,10 +91,11 @@ impl TunnelEnd {
     }
 }
 
-/// Creates this node's end of the tunnel: `ip link add skiffvx0 type vxlan id 115 local
-/// NODE_IP dstport 8472 nolearning`. Replaces an interface with another MAC, which has
-/// an earlier podCIDR, or with another local address or MTU. `local_addresses` are the addresses of
-/// links that are up.
+/// Creates this node's end of the tunnel, and returns its interface. `local_addresses` are the
+/// addresses of the node's interfaces that are up.
+///
+/// The equivalent command is `ip link add skiffvx0 type vxlan id 115 local NODE_IP dstport 8472
+/// nolearning`.
 pub(super) async fn ensure_tunnel(
     handle: &Handle,
     node_ip: IpAddr,
@@ -129,7 +142,8 @@ fn tunnel_mtu(node_ip: IpAddr, pod_cidr: Cidrs, uplink_mtu: u32) -> u32 {
     if carries_ipv6 { mtu.max(MIN_IPV6_MTU) } else { mtu }
 }
 
-/// Gives the node an address of its own, in place of an earlier one of that family.
+/// Puts a substitute address for the node on the interface `skiffhost0`. The address replaces any
+/// previous substitute address of the same IP family.
 pub(super) async fn ensure_host_address(
     handle: &Handle,
     address: IpAddr,
@@ -155,7 +169,8 @@ pub(super) async fn ensure_host_address(
     Ok(())
 }
 
-/// Creates a missing interface, and brings it up with the first address of each podCIDR.
+/// Creates the interface `name` from `create_message`, unless the interface exists. Then brings the
+/// interface up, and gives it the first address of each network in `networks`.
 async fn ensure_interface(
     handle: &Handle,
     name: &str,
@@ -193,9 +208,7 @@ async fn ensure_interface(
     Ok(link)
 }
 
-/// Sets the remote node for a podCIDR: `ip neighbour replace GATEWAY lladdr MAC dev
-/// skiffvx0 nud permanent` and `bridge fdb replace MAC dev skiffvx0 dst NODE self
-/// permanent`.
+/// Tells the tunnel to which other node it must send the packets for `pod_cidr`.
 pub(super) async fn ensure_remote_tunnel_end(
     handle: &Handle,
     tunnel: &Link,

@@ -1,4 +1,8 @@
-//! Veth pair between the node and a pod's sandbox.
+//! Connects a pod to its node with a veth pair.
+//!
+//! A pod has its own network namespace, so it cannot use the node's interfaces. A veth pair is like
+//! a virtual cable with an interface at each end. One end is `eth0` in the pod, and the other end
+//! is on the node. Each side gets a route that points into the cable:
 //!
 //! ```text
 //!  pod                                node
@@ -7,14 +11,15 @@
 //!  169.254.1.1 lladdr <node side>     10.244.1.7 lladdr <pod side>
 //! ```
 //!
-//! There is no bridge: the node routes every packet of a pod, so the proxy's rules see
-//! all of them. 169.254.1.1 does not exist; permanent neighbour entries on both sides
-//! resolve it, which saves an ARP round trip and needs no `proxy_arp`. IPv6 works in
-//! the same way, with a /128 and the gateway fe80::1.
+//! There is no bridge. The node routes every packet of a pod, so the proxy's rules see all packets.
 //!
-//! Names and MAC addresses are derived from the pod's UID, so a restarted agent
-//! recognizes existing pairs without a file. The alias of the node's side stores the
-//! pod's address, because other programs may remove the route.
+//! No interface has the gateway address 169.254.1.1. Instead, each side has a permanent neighbour
+//! entry with the MAC address of the other end. This saves an ARP round trip, and needs no
+//! `proxy_arp`. IPv6 works in the same way, with a /128 address and the gateway fe80::1.
+//!
+//! The interface name and the MAC addresses are derived from the pod's UID, so a restarted agent
+//! recognizes existing pairs without reading a file. The alias of the node's end stores the pod's
+//! addresses, because other software may remove the route.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -34,13 +39,13 @@ use super::netlink::{
 };
 use super::{NetworkError, sysctl};
 
-/// The default gateway of all pods.
+/// The IPv4 address of the default gateway in every pod. No interface has this address.
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
 /// The IPv6 address of the default gateway in every pod.
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
-/// The pod side's name, as in every Kubernetes pod.
+/// The name of the network interface inside a pod. Kubernetes uses the same name.
 const POD_INTERFACE: &str = "eth0";
 
 /// The index of the loopback interface `lo`, which is the same in every network namespace.
@@ -49,25 +54,27 @@ const LOOPBACK_INDEX: u32 = 1;
 /// The number of hexadecimal digits in the key that identifies a pod's veth pair.
 const KEY_LENGTH: usize = 10;
 
-/// Names and MAC addresses of a pod's veth pair.
+/// The interface name and the MAC addresses of a pod's veth pair. All are derived from the pod's
+/// UID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VethPair {
-    /// Ten hex digits: the key in the address pool and the suffix of the interface's
-    /// name.
+    /// Ten hexadecimal digits from the hash of the pod's UID. This key identifies the pod in the
+    /// address pool, and is a part of the interface's name.
     pub(super) key: String,
-    /// The node side's name.
+    /// The name of the interface at the node's end: `skiff`, followed by the key.
     pub(super) name: String,
     node_mac: [u8; 6],
     pod_mac: [u8; 6],
 }
 
 impl VethPair {
-    /// The veth pair of the pod with this UID.
+    /// Computes the name and the MAC addresses of the veth pair for the pod with this UID.
     pub(super) fn for_pod(pod_uid: &str) -> Self {
         let digest = Sha256::digest(pod_uid.as_bytes());
         Self::from_key_bytes([digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
+    /// Builds the name and the MAC addresses of a veth pair from the five bytes of its key.
     fn from_key_bytes(bytes: [u8; 5]) -> Self {
         let key: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let name = format!("skiff{key}");
@@ -80,6 +87,8 @@ impl VethPair {
         Self { key, name, node_mac, pod_mac }
     }
 
+    /// Builds the name and the MAC addresses of a veth pair from its key. Returns `None` if the key
+    /// is invalid.
     fn from_key(key: &str) -> Option<Self> {
         if key.len() != KEY_LENGTH {
             return None;
@@ -91,7 +100,8 @@ impl VethPair {
         Some(Self::from_key_bytes(bytes))
     }
 
-    /// The key in an interface's name, if it belongs to a pod's veth pair.
+    /// Extracts the key from the name of a pod's interface, such as `skiff0a1b2c3d4e`. Returns
+    /// `None` for the name of any other interface.
     pub(super) fn key_in_interface_name(name: &str) -> Option<&str> {
         let key = name.strip_prefix("skiff")?;
         let is_lower_case_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
@@ -100,15 +110,19 @@ impl VethPair {
     }
 }
 
-/// The network namespace of a pod. No descriptor is kept, which would keep it alive.
+/// Identifies the network namespace of a pod. The struct contains no open file, because an open
+/// file would keep the namespace alive after the sandbox has exited.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PodNamespace {
+    /// The process ID of the pod's sandbox.
     pid: u32,
+    /// The inode number of the namespace, which distinguishes it from other namespaces.
     inode: u64,
 }
 
 impl PodNamespace {
-    /// Opens the namespace of a sandbox's process.
+    /// Opens the network namespace of the sandbox process `pid`. Returns the namespace's identity,
+    /// and an open file through which the namespace can be entered.
     pub(super) fn open(pid: u32) -> Result<(Self, File), NetworkError> {
         let sandbox_error = |source| NetworkError::Sandbox { pid, source };
         let file = File::open(format!("/proc/{pid}/ns/net")).map_err(sandbox_error)?;
@@ -116,7 +130,7 @@ impl PodNamespace {
         Ok((Self { pid, inode }, file))
     }
 
-    /// Opens it again, unless the sandbox has ended; process ids are reused.
+    /// Opens the pod's network namespace again. Returns `None` if the sandbox has exited.
     pub(super) fn reopen(self) -> Option<File> {
         let (current, file) = Self::open(self.pid).ok()?;
 
@@ -128,15 +142,16 @@ impl PodNamespace {
     }
 }
 
-/// The pod's addresses in the alias of the node's side.
+/// Reads a pod's IP addresses from the alias of its interface on the node. The alias has the form
+/// `skiff pod UID ADDRESSES`. Returns `None` for any other alias.
 pub(super) fn addresses_in_alias(alias: &str) -> Option<Ips> {
     let uid_and_addresses = alias.strip_prefix("skiff pod ")?;
     let addresses = uid_and_addresses.split(' ').nth(1)?;
     addresses.parse().ok()
 }
 
-/// Restores the node's side after another program set it down or removed its route. A
-/// missing pair is fine.
+/// Restores the node's end of a veth pair, after other software has set the interface down or
+/// removed its route. Succeeds also if the pair no longer exists.
 pub(super) async fn repair_veth_pair(
     node_handle: &Handle,
     key: &str,
@@ -154,8 +169,9 @@ pub(super) async fn repair_veth_pair(
     ensure_routes_to_pod(node_handle, &pair, node_end, pod_ips).await
 }
 
-/// Connects a sandbox's `namespace` and gives the pod its addresses. Safe to
-/// repeat; a pair to an earlier sandbox is replaced.
+/// Connects the network namespace of a sandbox to the node with a veth pair, and gives the pod its
+/// addresses. The call is safe to repeat. A veth pair that leads to an earlier sandbox of the pod
+/// is replaced.
 pub(super) async fn ensure_veth_pair(
     node_handle: &Handle,
     pair: &VethPair,
@@ -193,7 +209,7 @@ pub(super) async fn ensure_veth_pair(
     configure_pod_end(&pod_handle, pair, &pod_end, pod_ips).await
 }
 
-/// Whether both ends exist and are peers.
+/// Returns whether both interfaces exist, and are the two ends of the veth pair `pair`.
 fn are_ends_connected(pair: &VethPair, node_end: Option<&Link>, pod_end: Option<&Link>) -> bool {
     let Some(node_end) = node_end else { return false };
     let Some(pod_end) = pod_end else { return false };
@@ -202,8 +218,8 @@ fn are_ends_connected(pair: &VethPair, node_end: Option<&Link>, pod_end: Option<
         && pod_end.mac == pair.pod_mac
 }
 
-/// Creates the pair with its pod side already inside the sandbox:
-/// `ip link add NAME type veth peer name eth0 netns FD`.
+/// Creates a veth pair whose one end is on the node, and whose other end is in the pod's
+/// `namespace`. The equivalent command is `ip link add NAME type veth peer name eth0 netns FD`.
 async fn create_veth_pair(
     node_handle: &Handle,
     pair: &VethPair,
@@ -228,6 +244,7 @@ async fn create_veth_pair(
     node_handle.link().add(both_ends).execute().await.map_err(to_network_error(&action))
 }
 
+/// Brings the node's end of a veth pair up, and adds the node's routes to the pod.
 async fn configure_node_end(
     node_handle: &Handle,
     pair: &VethPair,
@@ -253,7 +270,7 @@ async fn configure_node_end(
     ensure_routes_to_pod(node_handle, pair, node_end, pod_ips).await
 }
 
-/// Adds the node's neighbour entry and route for a pod.
+/// Makes the node send the packets for each of the pod's addresses into the pod's veth pair.
 async fn ensure_routes_to_pod(
     node_handle: &Handle,
     pair: &VethPair,
@@ -272,6 +289,8 @@ async fn ensure_routes_to_pod(
     Ok(())
 }
 
+/// Sets up the network inside the pod: brings the interfaces up, and adds the pod's addresses and
+/// default routes.
 async fn configure_pod_end(
     pod_handle: &Handle,
     pair: &VethPair,

@@ -1,7 +1,9 @@
-//! Packet counters of rules.
+//! Reads how many packets each NetworkPolicy rule has allowed, and how many were denied.
 //!
-//! A rule counts the packets that it judges, and the cache counts the others for each flow.
-//! A node reports both; [`View::add_cached`] gives each flow's packets to its rules.
+//! An nftables rule counts only the packets that it evaluates. Most packets skip the rules, because
+//! their flow is in the cache of allowed flows, which has a counter for each flow. A node reports
+//! both kinds of counter. [`View::add_cached`] then adds each flow's packets to the rules that
+//! allow the flow.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -16,11 +18,11 @@ use crate::table::TABLE_NAME;
 use crate::view::View;
 use crate::{items_or_empty, str_or_empty};
 
-/// Numbers of packets by the name of their counter. That of a cached flow is
-/// `flow CLIENT SERVER PROTOCOL PORT`.
+/// Maps the name of each counter to its number of packets. The counter of a cached flow has the
+/// name `flow CLIENT SERVER PROTOCOL PORT`.
 pub type Counters = BTreeMap<String, u64>;
 
-/// Reads the counters of this node.
+/// Reads the packet counters of this node's NetworkPolicy rules and cached flows from the kernel.
 pub async fn counters() -> Result<Counters, NftError> {
     let mut counters = Counters::new();
     let mut add = |name, packets: u64| {
@@ -48,7 +50,8 @@ pub async fn counters() -> Result<Counters, NftError> {
 }
 
 impl View {
-    /// Adds the packets of a node's cached flows to the counters of the rules that allow them.
+    /// Updates the `counters` of `node`, so that each rule's counter also includes the packets of
+    /// the cached flows that the rule allows.
     pub fn add_cached(&self, node: &str, counters: &mut Counters) {
         let pods: HashMap<_, _> =
             self.pods().flat_map(|pod| pod.addresses.iter().map(move |ip| (*ip, pod))).collect();
@@ -84,10 +87,12 @@ fn read_flow_counter(element: &Value, protocol: Protocol) -> Option<(String, u64
         str_or_empty(server),
         protocol.nft_keyword()
     );
-    // The rules have counted the packet that added the flow.
+    // Subtract the flow's first packet, because a rule has already counted that packet.
     Some((name, packet_count(element)?.saturating_sub(1)))
 }
 
+/// Parses the name of a cached flow's counter into the client, the server, the protocol and the
+/// server's port. Returns `None` for the name of any other counter.
 fn parse_flow_counter_name(name: &str) -> Option<(IpAddr, IpAddr, Protocol, u16)> {
     let mut words = name.strip_prefix("flow ")?.split(' ');
     let client = words.next()?.parse().ok()?;

@@ -7,40 +7,45 @@ use crate::pod::Pod;
 use crate::policy::{Direction, Peers, Policy, Protocol, Rule};
 use crate::view::View;
 
-/// A connection, seen from one of its pods, after the translation of Service addresses.
+/// A connection as one of its two pods sees it. Service addresses are already translated to the
+/// addresses of endpoints.
 #[derive(Debug, Clone, Copy)]
 pub struct Connection<'a> {
     /// The pod whose policies apply.
     pub pod: &'a Pod,
-    /// The direction for that pod.
+    /// Whether the connection is incoming (ingress) or outgoing (egress) for `pod`.
     pub direction: Direction,
-    /// The address of the other end.
+    /// The IP address at the other end of the connection.
     pub peer_address: IpAddr,
-    /// The other end, if it is a pod.
+    /// The pod at the other end of the connection, or `None` if the other end is not a pod.
     pub peer: Option<&'a Pod>,
-    /// The protocol.
+    /// The transport protocol of the connection.
     pub protocol: Protocol,
     /// The server's port.
     pub port: u16,
 }
 
-/// The decision of one pod's policies.
+/// Whether the NetworkPolicies of one pod allow a connection, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// Allowed, because no policy isolates the pod in this direction.
     NotIsolated,
-    /// Allowed by this policy's rule with this index, the first one that matches.
+    /// A rule allows the connection. The fields are the name of the policy, and the index of its
+    /// first matching rule.
     Allowed(Name, usize),
     /// Denied: these policies isolate the pod, and none of their rules matches.
     Denied(Vec<Name>),
 }
 
 impl View {
-    /// Decides on a connection as the kernel's rules do.
+    /// Decides whether the pod's policies allow a connection, in the same way as the nftables
+    /// rules.
     pub fn decide(&self, connection: &Connection<'_>) -> Verdict {
         self.decide_by(&self.policies_selecting(connection.pod), connection)
     }
 
+    /// Decides whether `policies` allow a connection. They must be the policies that select the
+    /// connection's pod.
     pub(crate) fn decide_by(
         &self,
         policies: &[(&Name, &Policy)],

@@ -1,8 +1,8 @@
-//! Holds a new pod back until the policies that select it are in the kernel.
+//! Delays the network setup of a new pod until the rules of its NetworkPolicies are in the kernel.
 //!
-//! Pods and policies arrive through separate watches, so a pod can overtake a policy
-//! that was created before it. The gate therefore asks the API server for the newest
-//! policy in the pod's namespace, and waits until the main loop has loaded that one.
+//! Pods and policies arrive through separate watches. So the agent can see a pod before it sees a
+//! policy that was created earlier. The gate therefore requests the newest policy revision in the
+//! pod's namespace from the API server, and waits until the main loop has loaded that revision.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,17 +16,20 @@ use tokio::time::timeout;
 use crate::pod::Pod;
 use crate::str_or_empty;
 
-/// Time-out of the list of policies. Without an answer the cached policies apply.
+/// The timeout for listing a namespace's policies. If the API server does not respond in time, the
+/// pod starts with the policies that this node has already cached.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time-out for loading a pod's rules.
+/// How long a new pod waits for its NetworkPolicy rules to be loaded into the kernel.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pod must not be connected yet. Try again later.
+/// The pod's NetworkPolicies are not loaded yet, so the pod must not be connected to the network.
+/// The caller should try again later.
 #[derive(Debug, thiserror::Error)]
 #[error("the pod's NetworkPolicies are not in force yet: {0}")]
 pub struct GateError(pub(crate) String);
 
-/// The agent's handle on the main loop.
+/// The handle through which the agent reports its pods to the NetworkPolicy loop, and waits until
+/// the rules for a new pod are loaded.
 #[derive(Clone)]
 pub struct Gate {
     pub(crate) client: Client,
@@ -39,14 +42,14 @@ pub(crate) enum GateRequest {
     Detach(String),
 }
 
-/// A pod that waits for the policies up to a revision.
+/// A pod that waits until all policies up to `revision` are loaded into the kernel.
 pub(crate) struct WaitingPod {
     pub(crate) revision: u64,
     pub(crate) loaded_tx: oneshot::Sender<Result<(), GateError>>,
 }
 
 impl Gate {
-    /// Returns when the pod's interface may be created.
+    /// Waits until the pod's NetworkPolicies are enforced, so that its interface may be created.
     pub async fn before_attach(&self, pod: &core::Pod) -> Result<(), GateError> {
         let Some(pod) = reduce_pod_without_status(pod) else { return Ok(()) };
         let revision =
@@ -64,26 +67,32 @@ impl Gate {
         self.attach_and_wait_for_rules(pod, revision).await
     }
 
-    /// Makes the pod a known peer on this node, ahead of its status in the API. Returns when
-    /// the source check knows its addresses, so that its first packet passes.
+    /// Reports the addresses of a newly attached pod, so that this node's rules know them before
+    /// they appear in the pod's status.
+    ///
+    /// Returns when the check for forged source addresses knows the addresses too, so that the
+    /// pod's first packet is not dropped.
     pub async fn attached(&self, pod: &core::Pod, addresses: &[IpAddr]) {
         let Some(mut pod) = reduce_pod_without_status(pod) else { return };
         pod.addresses = addresses.into();
-        // The main loop updates the source check also if it cannot load the policies.
+        // Ignore errors. Even if the main loop cannot load the policies, it still updates the
+        // source addresses that the pod may use.
         let _ = self.attach_and_wait_for_rules(pod, 0).await;
     }
 
-    /// Forgets a pod whose interface is gone.
+    /// Reports that a pod's interface was deleted, so that the pod's rules can be removed.
     pub async fn detached(&self, uid: &str) {
         self.send_request(GateRequest::Detach(uid.to_owned())).await;
     }
 
-    /// The cause while the kernel refuses the rules, and `None` when it takes them again.
+    /// Returns a channel that contains the error message while the kernel rejects the NetworkPolicy
+    /// rules, and `None` while the kernel accepts them.
     pub fn failures(&self) -> watch::Receiver<Option<String>> {
         self.failures_rx.clone()
     }
 
-    /// Waits until the kernel has the pod, and the policies up to `revision`.
+    /// Sends the pod to the main loop. Then waits until the kernel has the rules for this pod,
+    /// including all policies up to `revision`.
     async fn attach_and_wait_for_rules(&self, pod: Pod, revision: u64) -> Result<(), GateError> {
         let (loaded_tx, loaded_rx) = oneshot::channel();
         self.send_request(GateRequest::Attach(pod, Some(WaitingPod { revision, loaded_tx }))).await;
@@ -95,11 +104,13 @@ impl Gate {
     }
 
     async fn send_request(&self, request: GateRequest) {
-        // The main loop ends only with the agent.
+        // Sending fails only if the main loop has stopped, which means that the agent is stopping
+        // too.
         let _ = self.requests_tx.send(request).await;
     }
 
-    /// The highest revision among the policies of a namespace.
+    /// Requests the namespace's policies from the API server, and returns their highest revision.
+    /// Returns `None` if the namespace has no policies.
     async fn fetch_newest_policy_revision(&self, namespace: &str) -> kube::Result<Option<u64>> {
         let path = format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies");
         let request = http::Request::get(path)
@@ -113,7 +124,8 @@ impl Gate {
     }
 }
 
-/// A list, reduced to the revisions of its items. As JSON values, 10,000 items take 20 MB.
+/// A list of NetworkPolicies, reduced to the revision of each policy. This saves memory, because
+/// 10,000 items would take 20 MB as generic JSON values.
 #[derive(Deserialize)]
 struct Revisions {
     items: Option<Vec<Item>>,
@@ -131,10 +143,11 @@ struct Metadata {
 }
 
 fn reduce_pod_without_status(pod: &core::Pod) -> Option<Pod> {
-    // The status may be that of an earlier sandbox.
+    // Leave out the pod's status, because it may still describe an earlier sandbox.
     let object = serde_json::json!({"metadata": pod.metadata, "spec": pod.spec});
     let mut pod = Pod::read(&object)?;
-    // The interface is named after this UID, whatever annotations say.
+    // Always use the pod's real UID, even if an annotation claims that it is a mirror pod, because
+    // the pod's interface is named after the real UID.
     pod.uid = str_or_empty(&object["metadata"]["uid"]).into();
     Some(pod)
 }

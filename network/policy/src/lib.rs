@@ -1,17 +1,22 @@
 //! Enforces NetworkPolicies for the pods of one node.
 //!
-//! Reads NetworkPolicies and, while any exists, Namespaces and the identities of all
-//! pods. Writes nothing to the API. Owns the nftables table `inet skiff-policy`, which
-//! exists only while a policy does, and stays when the agent stops.
+//! Reads NetworkPolicies. While any policy exists, also reads Namespaces and the identities of all
+//! pods. Writes nothing to the API. Owns the nftables table `inet skiff-policy`, which exists only
+//! while a policy exists. The table is kept when the agent stops.
 //!
-//! In reading order: `policy` and `pod` reduce objects to the fields that matter, and
-//! `view` caches them. `rules` plans the table and `table` loads the difference. `run`
-//! is the main loop; `gate` holds a new pod back until its rules are loaded. `explain`
-//! and `counters` answer `skiffctl why connect` from the same view. Traces match single
-//! rules with [`Rule`], [`Peers`] and [`Selector`], which do no I/O.
+//! The modules, in reading order:
 //!
-//! Left out: pods in the host's network, which count as their node. Only the gateway
-//! can be selected, as a client.
+//! - `policy` and `pod` reduce the API objects to the fields that matter, and `view` caches them.
+//! - `rules` plans the table's content, and `table` loads the changes into the kernel.
+//! - `run` is the main loop.
+//! - `gate` delays the network setup of a new pod until its rules are loaded.
+//! - `explain` and `counters` provide the data for `skiffctl why connect` from the same view.
+//!
+//! `skiffctl trace` evaluates single rules with [`Rule`], [`Peers`] and [`Selector`], which do no
+//! I/O.
+//!
+//! Left out: pods in the host's network, whose traffic counts as traffic of their node. The gateway
+//! is the only such pod that a policy can select, and only as a client.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -50,12 +55,12 @@ pub use view::{Kind, View};
 
 use serde_json::Value;
 
-/// The items of a JSON list; none for other values.
+/// Returns the items of a JSON array, or an empty slice if `list` is not an array.
 fn items_or_empty(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// A JSON string; empty for other values.
+/// Returns the content of a JSON string, or an empty string if `value` is not a string.
 fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
@@ -64,7 +69,8 @@ fn port_number(value: &Value) -> Option<u16> {
     value.as_u64()?.try_into().ok()
 }
 
-/// The resource version of an object. Skiff's are numbers that grow with every write.
+/// Returns an object's `resourceVersion` as a number, or 0 if it is missing. In Skiff, resource
+/// versions are numbers that grow with every write.
 fn object_revision(object: &Value) -> u64 {
     str_or_empty(&object["metadata"]["resourceVersion"]).parse().unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! The names of objects.
+//! The namespace and name that identify a policy, a pod or another object.
 
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ pub struct Name {
 }
 
 impl Name {
-    /// The name in an object's metadata.
+    /// Reads the namespace and the name from an object's metadata.
     pub fn of(object: &Value) -> Self {
         let field = |name: &str| str_or_empty(&object["metadata"][name]).into();
         Self { namespace: field("namespace"), name: field("name") }

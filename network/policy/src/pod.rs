@@ -1,4 +1,4 @@
-//! Pods, reduced to labels, addresses and named ports.
+//! A compact form of pods with only what NetworkPolicies need: labels, addresses and named ports.
 
 use std::net::IpAddr;
 
@@ -9,20 +9,22 @@ use crate::policy::Protocol;
 use crate::selector::Labels;
 use crate::{items_or_empty, port_number, str_or_empty};
 
-/// The label of the gateway's pods in `kube-system`, and its value.
+/// The key of the label that identifies the gateway's pods in `kube-system`.
 const GATEWAY_LABEL: &str = "app.kubernetes.io/name";
+/// The name of the gateway, which is also the value of `GATEWAY_LABEL` on its pods.
 const GATEWAY_NAME: &str = "skiff-gateway";
 
-/// A pod in the pod network.
+/// A pod in the pod network, reduced to the fields that NetworkPolicies need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pod {
-    /// Namespace and name.
+    /// The pod's namespace and name.
     pub name: Name,
-    /// The name of its node.
+    /// The name of the node on which the pod runs.
     pub node: Box<str>,
-    /// Its addresses; none before it is attached.
+    /// The pod's IP addresses. The list is empty until the pod is attached to the network.
     pub addresses: Box<[IpAddr]>,
-    /// The UID that its node knows: for a mirror pod, the static pod's.
+    /// The UID by which the pod's node knows it. For a mirror pod, this is the UID of the static
+    /// pod.
     pub(crate) uid: Box<str>,
     pub(crate) is_mirror: bool,
     pub(crate) labels: Labels,
@@ -30,8 +32,8 @@ pub struct Pod {
 }
 
 impl Pod {
-    /// Reads a pod. `None` if it uses the host's network or has ended; the address of
-    /// an ended pod may belong to another one.
+    /// Reads a pod from its JSON form. Returns `None` if the pod uses the host's network or has
+    /// terminated. A terminated pod is ignored because another pod may already have its address.
     pub fn read(pod: &Value) -> Option<Self> {
         let metadata = &pod["metadata"];
         let spec = &pod["spec"];
@@ -62,8 +64,10 @@ impl Pod {
         })
     }
 
-    /// Cluster DNS as the pod that policies written for other clusters expect. In Skiff
-    /// each node answers queries itself.
+    /// Returns an imaginary `kube-dns` pod that represents cluster DNS.
+    ///
+    /// Skiff has no DNS pods, because each node answers DNS queries itself. But policies that were
+    /// written for other clusters allow DNS by selecting such a pod.
     pub fn cluster_dns() -> Self {
         Self {
             name: Name { namespace: "kube-system".into(), name: "kube-dns".into() },
@@ -74,7 +78,8 @@ impl Pod {
         }
     }
 
-    /// The gateway as selectors see it.
+    /// Returns an imaginary pod that represents the gateway, so that selectors can be matched
+    /// against the gateway's namespace and label.
     pub(crate) fn gateway() -> Self {
         Self {
             name: Name { namespace: "kube-system".into(), name: GATEWAY_NAME.into() },
@@ -83,7 +88,7 @@ impl Pod {
         }
     }
 
-    /// The numbers of its ports with this name.
+    /// Returns the numbers of the pod's container ports that have this protocol and name.
     pub(crate) fn port_numbers_for_name(
         &self,
         protocol: Protocol,

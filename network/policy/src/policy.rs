@@ -1,6 +1,7 @@
-//! NetworkPolicies, reduced to selectors, address ranges and ports.
+//! A compact form of NetworkPolicies that contains only selectors, address ranges and ports.
 //!
-//! The API server has validated them. A part that still cannot be read allows nothing.
+//! The API server has already validated the policies. If a part of a policy still cannot be parsed,
+//! that part allows no traffic.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -26,13 +27,15 @@ impl Direction {
     /// Whether a policy with these `policyTypes` isolates its pods in this direction.
     pub fn is_among<'a>(self, mut types: impl ExactSizeIterator<Item = &'a str>) -> bool {
         match self {
-            // The first release stored a policy that has no spec without types.
+            // An empty `policyTypes` counts as `Ingress`, because Skiff's first release stored a
+            // policy that had no `spec` without any types.
             Self::Ingress => types.len() == 0 || types.any(|policy_type| policy_type == "Ingress"),
             Self::Egress => types.any(|policy_type| policy_type == "Egress"),
         }
     }
 
-    /// The entries of a rule's `from` or `to`. A rule without any admits all peers.
+    /// Returns the entries of a rule's `from` (for ingress) or `to` (for egress). A rule without
+    /// entries allows all peers.
     pub fn peers(self, rule: &Value) -> &[Value] {
         items_or_empty(&rule[if self == Self::Ingress { "from" } else { "to" }])
     }
@@ -47,7 +50,7 @@ impl std::fmt::Display for Direction {
     }
 }
 
-/// A transport protocol with ports.
+/// A transport protocol that has port numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
     /// TCP, the default.
@@ -61,12 +64,13 @@ pub enum Protocol {
 impl Protocol {
     const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Sctp];
 
-    /// The protocol with this name, in upper or lower case.
+    /// Parses a protocol name such as `TCP`, in upper or lower case.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|protocol| protocol.nft_keyword().eq_ignore_ascii_case(name))
     }
 
-    /// The protocol of a port in a policy, container, Service or EndpointSlice.
+    /// Reads the protocol of a port in a policy, container, Service or EndpointSlice. The default
+    /// is TCP. Returns `None` if the protocol is unknown.
     pub fn of_port(port: &Value) -> Option<Self> {
         port["protocol"].as_str().map_or(Some(Self::Tcp), Self::parse)
     }
@@ -87,16 +91,17 @@ pub(crate) struct Policy {
     egress: Option<Box<[Rule]>>,
 }
 
-/// Allows connections that match one of its peers and one of its ports.
+/// One ingress or egress rule of a NetworkPolicy. It allows connections that match at least one of
+/// its peers and at least one of its ports.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// `None` allows all peers.
+    /// The peers that the rule allows. `None` allows all peers.
     pub(crate) peers: Option<Peers>,
-    /// `None` allows all ports and protocols.
+    /// The ports that the rule allows. `None` allows all ports and protocols.
     pub(crate) ports: Option<Box<[(Protocol, PolicyPort)]>>,
 }
 
-/// The pods and addresses that a rule names.
+/// The pods and IP blocks that a NetworkPolicy rule lists in `from` or `to`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Peers {
     pub(crate) pods: Option<PodGroup>,
@@ -109,12 +114,12 @@ pub(crate) enum PolicyPort {
     Named(Arc<str>),
 }
 
-/// Pods that a rule refers to. Equal groups share one nftables set.
+/// A group of pods that a rule refers to. Rules with equal groups share the same nftables sets.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum PodGroup {
-    /// Pods that match one of these pairs.
+    /// The pods that match at least one of these pairs of a namespace condition and a pod selector.
     Selected(Arc<[(NamespaceCondition, Selector)]>),
-    /// Pods that have a port of this name.
+    /// The pods that have a container port with this protocol and name.
     WithPort(Protocol, Arc<str>),
 }
 
@@ -143,7 +148,8 @@ impl Policy {
         }
     }
 
-    /// The rules for a direction; `None` if the policy does not isolate pods in it.
+    /// Returns the policy's rules for `direction`, or `None` if the policy does not isolate pods in
+    /// that direction.
     pub(crate) fn rules(&self, direction: Direction) -> Option<&[Rule]> {
         match direction {
             Direction::Ingress => self.ingress.as_deref(),
@@ -153,7 +159,8 @@ impl Policy {
 }
 
 impl Rule {
-    /// Reads a rule of a policy in `namespace`.
+    /// Reads one ingress or egress rule from JSON. `namespace` is the namespace of the rule's
+    /// policy.
     pub fn read(rule: &Value, direction: Direction, namespace: &str) -> Self {
         let peers = direction.peers(rule);
         let ports = items_or_empty(&rule["ports"]);
@@ -163,7 +170,8 @@ impl Rule {
         }
     }
 
-    /// Whether the rule covers a port. `has_name` tells whether the server gives it that name.
+    /// Returns whether the rule allows `port`. For a named port in the rule, `has_name` must say
+    /// whether the server pod has given that name to `port`.
     pub fn opens(&self, protocol: Protocol, port: u16, has_name: impl Fn(&str) -> bool) -> bool {
         let covers = |(rule_protocol, rule_port): &(Protocol, PolicyPort)| match rule_port {
             _ if *rule_protocol != protocol => false,
@@ -175,7 +183,8 @@ impl Rule {
 }
 
 impl Peers {
-    /// Reads entries of `from` or `to` of a policy in `namespace`.
+    /// Reads the entries of a rule's `from` or `to` list. `namespace` is the namespace of the
+    /// rule's policy.
     pub fn read(peers: &[Value], namespace: &str) -> Self {
         let selectors = peers.iter().filter_map(|peer| {
             let namespaces = match (&peer["namespaceSelector"], &peer["podSelector"]) {
@@ -198,19 +207,21 @@ impl Peers {
         Self { pods, blocks: AddressRanges::new(blocks) }
     }
 
-    /// Whether an `ipBlock` has this address.
+    /// Returns whether one of the `ipBlock` entries contains `address`.
     pub fn has_address(&self, address: IpAddr) -> bool {
         self.blocks.contains(address)
     }
 
-    /// Whether the selectors match a pod with `labels` in `namespace`.
+    /// Returns whether the selectors match a pod that has `labels` and is in `namespace`.
+    /// `namespace_labels` are the labels of that namespace.
     pub fn has_pod<L: LabelMap>(&self, namespace: &str, namespace_labels: &L, labels: &L) -> bool {
         let Some(PodGroup::Selected(pairs)) = &self.pods else { return false };
         selects_pod(pairs, namespace, || Some(namespace_labels), labels)
     }
 }
 
-/// Whether a pair matches a pod. No selector matches a namespace whose labels are unknown.
+/// Returns whether a pod matches at least one pair of a namespace condition and a pod selector. If
+/// the labels of the pod's namespace are unknown, no namespace selector matches.
 pub(crate) fn selects_pod<'a, L: LabelMap + 'a>(
     pairs: &[(NamespaceCondition, Selector)],
     namespace: &str,

@@ -1,16 +1,18 @@
-//! Sets of addresses as disjoint ranges.
+//! Represents the `ipBlock` entries of a rule as address ranges that do not overlap.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use skiff_ip::{Family, is_offline};
 
-/// Addresses of both families, as first and last address of sorted, disjoint ranges.
+/// A set of IPv4 and IPv6 addresses. It is stored as sorted ranges that do not overlap, each with
+/// its first and its last address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AddressRanges(Box<[(IpAddr, IpAddr)]>);
 
 impl AddressRanges {
-    /// The union of networks, each without its own exceptions.
+    /// Builds the union of `blocks`. Each block is a network and a list of exceptions, which apply
+    /// only to that block.
     pub(crate) fn new(blocks: impl Iterator<Item = (IpNet, Vec<IpNet>)>) -> Self {
         let mut ranges: Vec<_> = blocks
             .flat_map(|(net, exceptions)| ranges_without_exceptions(net, exceptions))
@@ -30,8 +32,11 @@ impl AddressRanges {
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&address))
     }
 
-    /// Whether the node with this address is inside. A block that excepts the private networks
-    /// means the internet, so it has no offline node, although it has the offline address.
+    /// Returns whether the ranges include the node that has the address `node_address`.
+    ///
+    /// A node without a network uses a fixed placeholder, the offline address. A block that
+    /// contains public addresses but excludes the private networks is meant to select the internet.
+    /// Such a block does not include an offline node, even though it contains the offline address.
     pub(crate) fn contains_node(&self, node_address: IpAddr) -> bool {
         if !is_offline(node_address) {
             return self.contains(node_address);
@@ -44,7 +49,8 @@ impl AddressRanges {
             && (self.contains(node_address) || self.contains(Family::of(node_address).offline()))
     }
 
-    /// The ranges of one family in `nft` syntax, if there are any.
+    /// Formats the ranges of one IP family in `nft` syntax. Returns `None` if there are no such
+    /// ranges.
     pub(crate) fn to_nft_expression(&self, family: Family) -> Option<String> {
         let ranges = self.0.iter().filter(|(first, _)| Family::of(*first) == family);
         let show = |(first, last): &(IpAddr, IpAddr)| match first == last {
@@ -85,7 +91,8 @@ fn offset_address(address: IpAddr, by: i32) -> IpAddr {
 mod tests {
     use super::*;
 
-    /// Blocks are separated by commas; a block's exceptions follow its network.
+    /// Parses blocks that are separated by commas. Each block is a network followed by its
+    /// exceptions, separated by spaces.
     fn parse_blocks(blocks: &str) -> AddressRanges {
         AddressRanges::new(blocks.split(',').map(|block| {
             let mut nets = block.split(' ').map(|net| net.parse().unwrap());

@@ -1,5 +1,7 @@
-//! Main loop: applies each batch of changes in one transaction, releases waiting pods,
-//! follows the routes to pods, and restores the table when another program removes it.
+//! The main loop that enforces NetworkPolicies on this node.
+//!
+//! The loop loads each batch of changes in one nftables transaction, and then lets the waiting pods
+//! start. It also tracks the routes to pods, and restores the table if another process removes it.
 
 use std::io;
 use std::time::Duration;
@@ -21,15 +23,17 @@ use crate::table::{self, Table};
 use crate::view::View;
 use crate::watch::Watches;
 
-/// Capacity of the queue of requests. When it is full, pod workers wait.
+/// The capacity of the queue of requests from pod workers. When the queue is full, the workers
+/// wait.
 const REQUEST_QUEUE_CAPACITY: usize = 256;
-/// Delay after a failed transaction.
+/// The delay before the rules are loaded again after a failed nftables transaction.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Least time between two repairs. It does not grow, because pods are unprotected
-/// meanwhile.
+/// The minimum time between two repairs of the nftables table. There is no growing back-off,
+/// because pods are unprotected until the table is repaired.
 const MIN_REPAIR_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the gate for new pods, and the task that enforces policies until cancelled.
+/// Returns the gate at which new pods wait for their rules, and the task that enforces
+/// NetworkPolicies until it is cancelled.
 pub fn start(
     node: Node,
     client: Client,
@@ -62,15 +66,18 @@ struct PolicyEnforcer {
     watches: Watches,
     table: Table,
     waiters: Vec<WaitingPod>,
-    /// Also without policies, because a saved ruleset may bring a table back.
+    /// Notifications about changes to nftables tables. They are needed even if there are no
+    /// policies, because loading a saved ruleset may bring back an old policy table.
     table_notices: Option<TableNotices>,
-    /// Subscribed only while the table is loaded.
+    /// Notifications about route changes. They are subscribed to only while the policy table is
+    /// loaded.
     route_notices: Option<RouteNotices>,
     next_repair: Instant,
-    /// Time before which nothing is loaded.
+    /// If this time is set, no policies are loaded before it. It delays retries and repairs.
     not_before: Option<Instant>,
     failures_tx: watch::Sender<Option<String>>,
-    /// The kernel's refusal at the start, which stands while there is no policy to load.
+    /// The error from checking at start-up whether the kernel supports the policy table. It is
+    /// reported until a policy has been loaded successfully.
     kernel_failure: Option<String>,
 }
 
@@ -86,7 +93,8 @@ impl PolicyEnforcer {
             let notice = async { Some(self.table_notices.as_mut()?.changed().await) };
             let rerouted = async { Some(self.route_notices.as_mut()?.changed().await) };
             let due = self.not_before.unwrap_or_else(Instant::now);
-            // Every arm is cancel-safe. A pass, once begun, finishes.
+            // All futures in this `select!` are cancel-safe. Rules are loaded outside of it, so
+            // cancellation never interrupts a pass.
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
                 () = self.watches.apply_next_batch(&mut self.view) => {}
@@ -103,7 +111,8 @@ impl PolicyEnforcer {
             self.waiters.retain(|waiter| !waiter.loaded_tx.is_closed());
             if self.watches.is_server_too_old() {
                 self.table.sync_allowed_sources().await;
-                // Such a cluster has never enforced policies, and its pods must start.
+                // The masters are too old to support NetworkPolicies on this node. Such a cluster
+                // has never enforced policies, so let the waiting pods start.
                 self.waiters.drain(..).for_each(|waiter| drop(waiter.loaded_tx.send(Ok(()))));
             } else if self.watches.are_all_synced() && self.not_before.is_none() {
                 self.load_rules_and_release_pods().await?;
@@ -116,7 +125,8 @@ impl PolicyEnforcer {
     fn handle_gate_request(&mut self, request: GateRequest) {
         match request {
             GateRequest::Attach(pod, waiter) => {
-                // Its route may be new even if its addresses are not.
+                // Read the routes again, because the pod's route may be new even if its addresses
+                // are not.
                 self.table.mark_routes_changed();
                 self.view.attach_local_pod(pod);
                 self.waiters.extend(waiter);
@@ -125,7 +135,8 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Takes all waiting notifications, so that a burst costs one pass.
+    /// Reads all queued route notifications at once, so that a burst of route changes causes only
+    /// one pass.
     fn drain_route_notices(&mut self) {
         while let Some(Ok(())) =
             self.route_notices.as_mut().and_then(|notices| notices.changed().now_or_never())
@@ -135,14 +146,15 @@ impl PolicyEnforcer {
     }
 
     async fn handle_table_notice(&mut self, touched: Touched) -> io::Result<()> {
-        // A delayed pass replaces the whole table anyway.
+        // Ignore changes of other tables. Also ignore the change if a delayed pass is already
+        // scheduled, because that pass replaces the whole table anyway.
         if !touched.own || self.not_before.is_some() {
             return Ok(());
         }
-        // A new socket drops the remaining notifications of the same transaction.
+        // Replace the socket, to discard the remaining notifications about the same transaction.
         let old = self.table_notices.replace(TableNotices::subscribe(table::TABLE_NAME)?);
-        // Any large transaction, ours included, overflows the socket, which then reports
-        // all tables.
+        // Any large transaction overflows the socket, even one by Skiff. The socket then reports
+        // all tables as changed. So after an overflow, check whether the table is really damaged.
         let is_certain = !old.is_some_and(|old| old.has_overflowed());
         if is_certain || table::has_rules().await != self.view.has_policies() {
             self.table.force_full_reload();
@@ -154,7 +166,8 @@ impl PolicyEnforcer {
         Ok(())
     }
 
-    /// Publishes the first failure of a series, and its end.
+    /// Tells the subscribers of `failures_tx` when loading the rules starts to fail, and when it
+    /// works again. Repeated failures are not published.
     fn publish_failure_state(&mut self, failure: Option<&String>) {
         if self.view.has_policies() && failure.is_none() {
             self.kernel_failure = None;
@@ -184,14 +197,17 @@ impl PolicyEnforcer {
         for waiter in
             self.waiters.extract_if(.., |waiter| self.watches.has_reached_revision(waiter.revision))
         {
-            // The pod may have stopped waiting.
+            // Sending fails if the pod worker has stopped waiting, which is harmless.
             let _ = waiter.loaded_tx.send(loaded.clone().map_err(GateError));
         }
         Ok(())
     }
 }
 
-/// Every route may concern a pod. None has the protocol 0, which would count as our own.
+/// Requests notifications about all routes, because any route may lead to a pod.
+///
+/// Newly added routes with the subscriber's protocol number are not reported. So the number is 0,
+/// which no route has.
 fn interest_in_all_routes() -> Interest {
     let networks = Family::ALL.map(|family| IpNet::new_assert(family.unspecified(), 0)).into();
     Interest { protocol: 0, networks, comes_and_goes: |_| true }

@@ -1,5 +1,5 @@
-//! Labels and label selectors in a compact form, because every node holds those of all
-//! pods and policies.
+//! Labels and label selectors in a compact form. Their size matters, because every node keeps the
+//! labels of all pods and the selectors of all policies in memory.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,9 @@ impl Labels {
     }
 }
 
-/// Labels in any form that a [`Selector`] can match.
+/// A collection of labels that a [`Selector`] can be matched against.
 pub trait LabelMap {
-    /// The value of a label.
+    /// Returns the value of the label `key`, or `None` if there is no such label.
     fn label(&self, key: &str) -> Option<&str>;
 }
 
@@ -40,20 +40,22 @@ impl LabelMap for Labels {
     }
 }
 
-/// Requirements that must all hold. Without any it selects everything.
+/// A label selector, which matches labels that meet all of its requirements. A selector without
+/// requirements matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Selector(Box<[LabelRequirement]>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct LabelRequirement {
     key: Box<str>,
-    /// Empty for `Exists` and `DoesNotExist`.
+    /// The label values to compare with. The list is empty for the operators `Exists` and
+    /// `DoesNotExist`.
     values: Box<[Box<str>]>,
     negated: bool,
 }
 
 impl Selector {
-    /// Reads a label selector. An absent one selects everything.
+    /// Reads a label selector from JSON. A missing selector matches everything.
     pub fn read(selector: &Value) -> Self {
         let labels = Labels::read(&selector["matchLabels"]).0.into_iter();
         let labels = labels.map(|(key, value)| LabelRequirement {
@@ -74,7 +76,7 @@ impl Selector {
         Self(labels.chain(expressions).collect())
     }
 
-    /// Whether all requirements hold.
+    /// Returns whether `labels` meet all requirements of this selector.
     pub fn matches(&self, labels: &impl LabelMap) -> bool {
         self.0.iter().all(|LabelRequirement { key, values, negated }| {
             let is_listed =

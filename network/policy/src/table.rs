@@ -1,4 +1,5 @@
-//! Loads the difference between two rulesets into the kernel, in one transaction.
+//! Keeps the nftables table for NetworkPolicies up to date. Only the difference between the desired
+//! and the loaded rules is sent to the kernel, in one transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,25 +12,28 @@ use crate::rules::{Node, PodGroupCache, Ruleset, TABLE, cache, plan_ruleset};
 use crate::view::View;
 
 pub(crate) const TABLE_NAME: &str = "skiff-policy";
-/// The `add` allows the `delete` where there is no table.
+/// The script that deletes the policy table. It first adds the table, because `delete` would fail
+/// if the table did not exist.
 const DELETE_TABLE_SCRIPT: &str = "add table inet skiff-policy\ndelete table inet skiff-policy\n";
 const BASE_TABLE_SCRIPT: &str = include_str!("rules/base.nft");
 
-/// The policy table in the network namespace of the calling thread.
+/// Manages the nftables table that enforces NetworkPolicies. The table is in the network namespace
+/// of the calling thread.
 #[derive(Debug)]
 pub struct Table {
     node: Node,
     groups: PodGroupCache,
     observed: ObservedTable,
-    /// The sources in the loaded table.
+    /// The source addresses that the table in the kernel currently allows each pod to use.
     sources: AllowedSources,
-    /// Whether the routes may have changed since then.
+    /// Whether the routes to pods may have changed since `sources` was read.
     routes_changed: bool,
 }
 
 #[derive(Debug, Default)]
 enum ObservedTable {
-    /// Left by an earlier agent, or changed by another program.
+    /// The table's content is not known. An earlier agent may have left it behind, or another
+    /// process may have changed it.
     #[default]
     Unknown,
     Absent,
@@ -37,7 +41,8 @@ enum ObservedTable {
 }
 
 impl Table {
-    /// Changes nothing yet: the rules of an earlier agent apply until the first sync.
+    /// Creates the manager without changing the kernel. Rules from an earlier agent still apply
+    /// until the first call of `sync`.
     pub fn new(node: Node) -> Self {
         Self {
             node,
@@ -48,8 +53,8 @@ impl Table {
         }
     }
 
-    /// Brings the kernel up to date with `view`. After an error the earlier rules stay,
-    /// and the next call replaces the whole table.
+    /// Updates the rules in the kernel so that they match `view`. If this fails, the earlier rules
+    /// remain in effect, and the next call replaces the whole table.
     pub async fn sync(&mut self, view: &mut View) -> Result<(), NftError> {
         let changes = std::mem::take(&mut view.changes);
         if !view.has_policies() {
@@ -94,21 +99,26 @@ impl Table {
         Ok(())
     }
 
-    /// Updates only the sources, in whatever table is there. While the policies cannot be
-    /// loaded, its source check would otherwise cut new pods off.
+    /// Updates only the source addresses that pods may use, in the table that the kernel currently
+    /// has.
+    ///
+    /// This is needed while the policies cannot be loaded. Otherwise the existing table would drop
+    /// all packets of new pods, because their source addresses would look forged.
     pub(crate) async fn sync_allowed_sources(&mut self) {
         if std::mem::take(&mut self.routes_changed)
             && !matches!(self.observed, ObservedTable::Absent)
         {
             self.force_full_reload();
             if let Ok(sources) = AllowedSources::observe().await {
-                // This fails if there is no table, or one of a release without the sets.
+                // Ignore errors. The script fails if there is no table, or if the table comes from
+                // an older Skiff release that had no sets of source addresses.
                 let _ = nft::apply_script(&sources.plan_replacement()).await;
             }
         }
     }
 
-    /// Asks whether the kernel has all that the table needs.
+    /// Checks that the kernel supports all nftables features that the policy table needs, without
+    /// changing anything.
     pub(crate) async fn check_kernel_support(&self) -> Result<(), NftError> {
         nft::check_script(&plan_base_table()).await
     }
@@ -124,7 +134,8 @@ impl Table {
     }
 }
 
-/// The commands that replace the table by one without policies and sources.
+/// Returns the commands that replace the table with a new table that has only the base chains and
+/// an empty flow cache.
 fn plan_base_table() -> String {
     [DELETE_TABLE_SCRIPT, BASE_TABLE_SCRIPT, &cache::plan_add_cache()].concat()
 }
@@ -136,13 +147,15 @@ pub async fn teardown() -> Result<(), NftError> {
     if exists { nft::apply_script(DELETE_TABLE_SCRIPT).await } else { Ok(()) }
 }
 
-/// Whether the table was neither deleted nor flushed.
+/// Returns whether the policy table exists and has rules, which means that it was neither deleted
+/// nor flushed.
 pub(crate) async fn has_rules() -> bool {
     let chain = nft::observe(&["list", "chain", "inet", TABLE_NAME, "deny"]).await;
     chain.iter().flatten().flat_map(nft::objects).any(|object| object["rule"].is_object())
 }
 
-/// Whether all that was allowed stays allowed, because groups of pods only grow.
+/// Returns whether `desired` differs from `observed` only by additional pods in its sets. Such a
+/// change forbids nothing that was allowed, so the cache of allowed flows can be kept.
 fn only_adds_set_members(desired: &Ruleset, observed: &Ruleset) -> bool {
     desired.chains == observed.chains
         && desired.pods == observed.pods

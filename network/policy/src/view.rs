@@ -1,7 +1,9 @@
-//! Cache of policies, namespaces and pods, with a record of its changes.
+//! Caches the policies, namespaces and pods that NetworkPolicies depend on, and records what has
+//! changed since the rules were last planned.
 //!
-//! Pods come from the API and from the agent. The agent knows a pod's address earlier,
-//! and still runs a pod for a moment after its forced deletion from the API.
+//! Pods are reported both by the API server and by this node's agent. The agent's reports are
+//! needed for two reasons. The agent knows a pod's address earlier, and it still runs a pod for a
+//! moment after the pod was force-deleted from the API.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -13,40 +15,43 @@ use crate::pod::{Pod, is_gateway, read_pod_ips};
 use crate::policy::{PodGroup, Policy, selects_pod};
 use crate::selector::Labels;
 
-/// Most changes that are recorded one by one. Beyond it, everything is planned again.
+/// The maximum number of pod states that are recorded individually. If more pods change, all groups
+/// of pods are computed again.
 const MAX_RECORDED_POD_CHANGES: usize = 256;
 
-/// The kinds in a view.
+/// The kinds of object that a `View` caches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// NetworkPolicy.
+    /// A NetworkPolicy object.
     Policy,
-    /// Namespace.
+    /// A Namespace object.
     Namespace,
-    /// Pod.
+    /// A Pod object.
     Pod,
 }
 
-/// The objects that decide which connections are allowed.
+/// A cache of the policies, namespaces and pods that decide which connections are allowed.
 #[derive(Debug, Default)]
 pub struct View {
     policies: BTreeMap<Name, Policy>,
     namespaces: HashMap<Box<str>, Labels>,
     pods: BTreeMap<Name, Pod>,
-    /// The pods that this node's agent has announced, by UID.
+    /// The pods that this node's agent has reported directly, by UID.
     attached: BTreeMap<Box<str>, Pod>,
-    /// The gateway's pods, with the addresses of their nodes.
+    /// The addresses of each gateway pod. The gateway uses the host's network, so these are the
+    /// addresses of its node.
     gateways: HashMap<Name, Box<[IpAddr]>>,
     pub(crate) changes: ViewChanges,
 }
 
-/// Changes since the last plan.
+/// What has changed in the cache since the nftables rules were last planned.
 #[derive(Debug, Default)]
 pub(crate) struct ViewChanges {
     pub(crate) policies: bool,
     /// The old and the new state of each changed pod.
     pub(crate) pods: Vec<Pod>,
-    /// Whether any pod may have joined or left any group.
+    /// True if the changed pods are not known individually, so that every group of pods must be
+    /// computed again.
     pub(crate) all_pods: bool,
 }
 
@@ -103,7 +108,8 @@ impl View {
         }
     }
 
-    /// Removes the objects that are missing in a new list.
+    /// Removes the cached objects of `kind` that are not in `listed`, which is a new complete list
+    /// from the API server.
     pub(crate) fn remove_unlisted(&mut self, kind: Kind, listed: &BTreeSet<Name>) {
         let unscoped = |name: &str| Name { name: name.into(), ..Name::default() };
         match kind {
@@ -120,7 +126,8 @@ impl View {
         self.changes.all_pods = true;
     }
 
-    /// Adds a pod of this node. Its labels follow the API's.
+    /// Adds a pod that this node's agent has reported. If the API server has reported the same pod,
+    /// its labels are used instead of the agent's.
     pub(crate) fn attach_local_pod(&mut self, mut pod: Pod) {
         if let Some(known) = self.pods.get(&pod.name).filter(|known| known.uid == pod.uid) {
             pod.labels = known.labels.clone();
@@ -137,7 +144,8 @@ impl View {
         !self.policies.is_empty()
     }
 
-    /// All pods. Those of this node may appear twice.
+    /// Iterates over all pods. A pod of this node may appear twice, because both the API server and
+    /// the agent report it.
     pub fn pods(&self) -> impl Iterator<Item = &Pod> {
         self.pods.values().chain(self.attached.values())
     }
@@ -146,11 +154,12 @@ impl View {
         self.gateways.values().flat_map(|addresses| addresses.iter().copied()).collect()
     }
 
-    /// The pods of this node, one for each UID.
+    /// Returns the pods of this node. Each UID appears only once.
     pub(crate) fn local_pods(&self, node: &str) -> Vec<&Pod> {
         let mut listed: Vec<_> = self.pods.values().filter(|pod| &*pod.node == node).collect();
-        // Later entries win. A mirror's UID is only an annotation, which must not
-        // replace the rules of another pod.
+        // Sort mirror pods first, because a later pod replaces an earlier pod with the same UID. A
+        // mirror pod's UID comes from an annotation, which could be forged to replace the rules of
+        // another pod.
         listed.sort_by_key(|pod| !pod.is_mirror);
         let mut by_uid = BTreeMap::new();
         by_uid.extend(listed.into_iter().chain(self.attached.values()).map(|pod| (&pod.uid, pod)));

@@ -1,5 +1,5 @@
-//! Feeds the view from watches. Pods and namespaces are watched only while a policy
-//! exists.
+//! Watches NetworkPolicies, pods and namespaces, and applies their changes to the `View` cache.
+//! Pods and namespaces are watched only while at least one policy exists.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -15,11 +15,12 @@ use crate::name::Name;
 use crate::object_revision;
 use crate::view::{Kind, View};
 
-/// Most events in one transaction.
+/// The maximum number of watch events that are combined into one nftables transaction.
 const MAX_EVENTS_PER_BATCH: usize = 4096;
-/// Objects in one page of a list. A page takes far more memory than its reduced form.
+/// The number of objects in one page of a list request. Pages are small because the JSON of an
+/// object takes far more memory than its cached form.
 const LIST_PAGE_SIZE: u32 = 250;
-/// The kinds that policies select.
+/// The kinds of object that a policy's selectors can match.
 const PEER_KINDS: [Kind; 2] = [Kind::Pod, Kind::Namespace];
 
 type Watch = Reflector<Value, Name>;
@@ -27,9 +28,9 @@ type Watch = Reflector<Value, Name>;
 pub(crate) struct Watches {
     client: Client,
     policies: Watch,
-    /// Pods and namespaces.
+    /// The watches of pods and of namespaces, in this order. `None` while there is no policy.
     peers: Option<[Watch; 2]>,
-    /// Kinds that the API server is too old to serve to nodes.
+    /// The kinds that the API server refuses to list, because it is too old to serve them to nodes.
     refused: HashSet<Kind>,
     /// The revision of the newest policy that was received.
     newest_policy_revision: u64,
@@ -41,7 +42,8 @@ impl Watches {
         Self { client, policies, peers: None, refused: HashSet::new(), newest_policy_revision: 0 }
     }
 
-    /// Waits for an event, and applies it and all that are available. Cancel-safe.
+    /// Waits for a watch event and applies it to `view`, together with a batch of further events
+    /// that have already arrived. This method is cancel-safe.
     pub(crate) async fn apply_next_batch(&mut self, view: &mut View) {
         self.apply_next_change(view).await;
         for _ in 1..MAX_EVENTS_PER_BATCH {
@@ -58,14 +60,16 @@ impl Watches {
         }
     }
 
-    /// Whether the view has everything that a plan needs.
+    /// Returns whether all watches have delivered their first list, so that the rules can be
+    /// planned.
     pub(crate) fn are_all_synced(&self) -> bool {
         self.policies.is_synced() && self.peers.iter().flatten().all(Watch::is_synced)
     }
 
-    /// Whether the view has all policies up to this revision.
+    /// Returns whether all policies up to `revision` have been received.
     pub(crate) fn has_reached_revision(&self, revision: u64) -> bool {
-        // A list is sorted by name, so a part of it proves nothing.
+        // A list is sorted by name, not by revision. So while a list is in progress, policies with
+        // lower revisions may still be missing.
         revision == 0 || revision <= self.newest_policy_revision && !self.policies.is_listing()
     }
 
@@ -73,7 +77,7 @@ impl Watches {
         !self.refused.is_empty()
     }
 
-    /// Waits for one change and applies it.
+    /// Waits for one change from any of the watches, and applies it to `view`.
     async fn apply_next_change(&mut self, view: &mut View) {
         let [pods, namespaces] =
             self.peers.as_mut().map_or([None, None], |peers| peers.each_mut().map(Some));
@@ -89,7 +93,8 @@ impl Watches {
             );
         }
         match change {
-            // A restored etcd may have lower revisions.
+            // Forget the newest revision when a new list starts, because revisions can be lower
+            // after the store was restored from a backup.
             Change::Listing if kind == Kind::Policy => self.newest_policy_revision = 0,
             Change::Listing => {}
             Change::Put(object) => {
@@ -112,7 +117,9 @@ impl Watches {
     }
 }
 
-/// The next change of a watch, and the server's message if it refuses the first list.
+/// Waits for the next change of `watch`, or returns `None` if there is no watch. The second value
+/// is the API server's error message if it has refused the watch's first list with status 403 or
+/// 404.
 async fn next_change_and_refusal(
     watch: Option<&mut Watch>,
 ) -> Option<(Change<Value, Name>, Option<String>)> {
@@ -134,7 +141,8 @@ fn start_watch(client: &Client, kind: Kind) -> Watch {
     let resource =
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, "v1", name), plural);
     let config = Config::default().page_size(LIST_PAGE_SIZE);
-    // The delay is short because new pods wait for the watches.
+    // Retry a failed watch after only a short delay, because new pods cannot start without the
+    // watches.
     let events = watch_with(Api::json(client.clone(), resource), config, Delays::ONE_SECOND);
     Reflector::over(plural, events).keyed(Name::of)
 }

@@ -1,13 +1,13 @@
-//! nftables: [`Table`] and [`expr`] plan commands, and `nft` runs them as one process per
-//! transaction.
+//! Changes and reads nftables rules by running the `nft` binary. [`Table`] and [`expr`] build the
+//! commands, and each transaction runs in its own `nft` process.
 //!
-//! A change is effective about 3 ms after it was planned. `nft` itself takes up to 20
-//! ms to exit after a transaction with deletions, because closing its socket waits
-//! until the kernel has freed the deleted objects.
+//! A change takes effect about 3 ms after it was planned. After a transaction with deletions, `nft`
+//! needs up to 20 ms to exit, because closing its socket waits until the kernel has freed the
+//! deleted objects.
 //!
-//! The kernel reports every change of a table with the netlink port of its author,
-//! which for `nft` is the process id. The ids of our runs are recorded, so that
-//! [`crate::notices`] can ignore our own changes.
+//! The kernel reports every change of a table together with the netlink port ID of the process that
+//! made it. For `nft`, this port ID equals the process ID. This module records the IDs of the `nft`
+//! processes that it starts, so that [`crate::notices`] can ignore Skiff's own changes.
 
 pub mod expr;
 mod table;
@@ -24,29 +24,29 @@ use tokio::process::Command;
 
 pub use table::{Hook, Rule, Table};
 
-/// Time for which notifications may arrive after a run has ended. Not longer, because
-/// process ids are reused.
+/// How long the ID of an `nft` process is remembered after the process exits, because notifications
+/// about its changes can arrive late. The time is short because process IDs are reused.
 const PROCESS_ID_RETENTION: Duration = Duration::from_secs(5);
 
-/// Maximum length of nft's output in an error.
+/// The maximum number of characters from `nft`'s error output that an `NftError` includes.
 const MAX_ERROR_CHARS: usize = 600;
 
-/// Process ids of our runs that change something, with their end time; `None` while
-/// they are running.
+/// The IDs of the `nft` processes that Skiff has recently started for transactions. Each ID comes
+/// with the time at which the process exited, or `None` while it is running.
 static OWN_NFT_PROCESSES: Mutex<VecDeque<(u32, Option<Instant>)>> = Mutex::new(VecDeque::new());
 
-/// Errors of nft.
+/// An error from running the `nft` binary.
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
-    /// The transaction was rejected as a whole.
+    /// `nft` or the kernel rejected the transaction, so none of its commands took effect.
     #[error("nft refused {commands} commands: {said}")]
     Refused {
-        /// Number of commands.
+        /// The number of commands in the rejected transaction.
         commands: usize,
         /// nft's error message.
         said: String,
     },
-    /// A listing failed, except for missing objects.
+    /// Listing nftables objects failed. An object that does not exist does not cause this error.
     #[error("nft cannot list: {said}")]
     List {
         /// nft's error message.
@@ -60,7 +60,7 @@ pub enum NftError {
     Json(#[from] serde_json::Error),
 }
 
-/// Runs all commands as one transaction. Runs nothing for an empty list.
+/// Runs all commands as one nftables transaction. Does nothing if `commands` is empty.
 pub async fn apply(commands: Vec<Json>) -> Result<(), NftError> {
     if commands.is_empty() {
         return Ok(());
@@ -71,11 +71,12 @@ pub async fn apply(commands: Vec<Json>) -> Result<(), NftError> {
     run_transaction(&["-j", "-f", "-"], &payload, count).await
 }
 
-/// Like [`apply`], for commands in `nft`'s own syntax. They must contain no unchecked
-/// text from users.
+/// Runs a script in `nft`'s text syntax as one transaction, as [`apply`] does for JSON commands.
+/// The script must not contain unchecked text from users.
 ///
-/// Only NetworkPolicies need this: their cache counts packets per element, which the JSON
-/// of nft 1.0.2 (Ubuntu 22.04) cannot express, and a transaction has one syntax.
+/// Only NetworkPolicies need this function. Their cache counts packets for each set element, which
+/// the JSON syntax of nft 1.0.2 (Ubuntu 22.04) cannot express. One transaction cannot mix both
+/// syntaxes.
 pub async fn apply_script(script: &str) -> Result<(), NftError> {
     if script.is_empty() {
         return Ok(());
@@ -100,11 +101,12 @@ async fn run_transaction(
         .stderr(Stdio::piped())
         .spawn()
         .map_err(NftError::Run)?;
-    // `nft` changes nothing before it has its input, so no notification arrives
-    // earlier.
+    // Record the process ID before writing the input. `nft` changes nothing until it has read its
+    // input, so no notification about its changes can arrive before the ID is known.
     let _process_record = NftProcessRecord::register(nft.id().unwrap_or_default());
     if let Some(mut stdin) = nft.stdin.take() {
-        // If nft exits early, stderr has the reason.
+        // Writing fails if `nft` exits early. Ignore that error, because `nft` gives the reason on
+        // stderr.
         let _ = stdin.write_all(payload.as_bytes()).await;
     }
     let output = nft.wait_with_output().await.map_err(NftError::Run)?;
@@ -117,8 +119,8 @@ async fn run_transaction(
     }
 }
 
-/// The output of `nft -j WORDS…`; `None` if the object does not exist or `nft` is not
-/// installed.
+/// Runs `nft -j` with the arguments `words`, and returns its JSON output. Returns `None` if the
+/// requested object does not exist, or if `nft` is not installed.
 pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
     let output = match Command::new("nft").arg("-j").args(words).output().await {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -131,16 +133,17 @@ pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
     if message.contains("No such file") { Ok(None) } else { Err(NftError::List { said: message }) }
 }
 
-/// The name of an interface, if it exists and `nft` takes the name literally.
+/// Returns the name of the interface with this index, for use in a rule. Returns `None` if the
+/// interface does not exist, or if its name contains a character that is special to `nft`.
 ///
-/// Tables hold no interface indexes: a saved ruleset with one does not load before that
-/// interface exists, and the machine would boot without its firewall.
+/// Skiff's tables refer to interfaces by name, never by index. A saved ruleset with an index cannot
+/// be loaded before that interface exists, so the machine would boot without its firewall.
 pub fn interface_name(index: u32) -> Option<String> {
     let name = nix::net::if_::if_indextoname(index).ok()?.into_string().ok()?;
     (!name.is_empty() && !name.contains(['"', '\\', '*', '@'])).then_some(name)
 }
 
-/// The objects of a listing.
+/// Iterates over the tables, chains, rules and sets in the JSON output of `nft list`.
 pub fn objects(listing: &Json) -> impl Iterator<Item = &Json> {
     listing["nftables"].as_array().into_iter().flatten()
 }
@@ -151,7 +154,8 @@ fn summarize_stderr(stderr: &[u8]) -> String {
     words.chars().take(MAX_ERROR_CHARS).collect()
 }
 
-/// Whether one of our runs made a change, by the sender of its notification.
+/// Returns whether a change notification was caused by an `nft` process that Skiff started.
+/// `sender` is the netlink port ID in the notification.
 pub(crate) fn is_own_process(sender: u32) -> bool {
     let mut processes = OWN_NFT_PROCESSES.lock();
     processes.retain(|(_, ended)| {
@@ -160,6 +164,7 @@ pub(crate) fn is_own_process(sender: u32) -> bool {
     processes.iter().any(|(id, _)| *id == sender)
 }
 
+/// Lists an `nft` process in `OWN_NFT_PROCESSES`, and records its exit time when dropped.
 struct NftProcessRecord(u32);
 
 impl NftProcessRecord {

@@ -1,25 +1,25 @@
-//! Commands that change one table, in nft's JSON.
+//! Builds the commands that change one nftables table, in `nft`'s JSON format.
 
 use serde_json::{Value as Json, json};
 use skiff_ip::Family;
 
-/// Hook of a base chain.
+/// The point in the kernel's packet path at which an nftables base chain runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hook {
-    /// `filter` or `nat`.
+    /// The type of the chain, which is `filter` or `nat`.
     pub kind: &'static str,
-    /// `prerouting`, `output`, …
+    /// The name of the netfilter hook, such as `prerouting` or `output`.
     pub hook: &'static str,
-    /// Its priority at the hook.
+    /// The chain's priority. Among the chains at one hook, a lower number runs earlier.
     pub priority: i32,
 }
 
-/// A rule: statements from [`super::expr`], and a comment.
+/// An nftables rule, which consists of statements from [`super::expr`] and an optional comment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// The statements.
+    /// The rule's matches and actions, in the order in which the kernel evaluates them.
     pub statements: Vec<Json>,
-    /// Shown by `nft list`.
+    /// The rule's comment, which `nft list` shows.
     pub comment: Option<String>,
 }
 
@@ -30,53 +30,59 @@ impl From<Vec<Json>> for Rule {
 }
 
 impl Rule {
-    /// `return comment "TEXT"`: keeps a text for as long as its table exists.
+    /// Builds the rule `return comment "TEXT"`. Its purpose is to store `text` in the kernel for as
+    /// long as the table exists.
     pub fn note(text: String) -> Self {
         Self { statements: vec![super::expr::verdict("return")], comment: Some(text) }
     }
 }
 
-/// The identity of a table. Its methods only plan; [`super::apply`] runs their commands.
+/// Identifies an nftables table. The methods only build commands, which [`super::apply`] runs.
 #[derive(Debug, Clone, Copy)]
 pub struct Table<'a> {
-    /// `ip`, `ip6` or `inet`.
+    /// The table's nftables family: `ip` for IPv4, `ip6` for IPv6, or `inet` for both.
     pub family: &'a str,
-    /// Unique in its family.
+    /// The table's name, which is unique within its nftables family.
     pub name: &'a str,
 }
 
 impl<'a> Table<'a> {
-    /// The table for the packets of one IP family.
+    /// Identifies the table called `name` that handles the packets of one IP family.
     pub fn of(family: Family, name: &'a str) -> Self {
         Self { family: family.nft(), name }
     }
 
-    /// `VERB table TABLE`
+    /// Builds a command for the table itself, such as `add table` or `delete table`.
     pub fn itself(self, verb: &str) -> Json {
         json!({verb: {"table": {"family": self.family, "name": self.name}}})
     }
 
-    /// Leaves an empty table. The first `add` allows the `delete` where there is none.
+    /// Builds the commands that replace the table with an empty table. They start with an `add`,
+    /// because `delete` would fail if the table did not exist.
     pub fn renew(self) -> Vec<Json> {
         ["add", "delete", "add"].map(|verb| self.itself(verb)).into()
     }
 
-    /// `VERB KIND TABLE FIELDS`, such as `add set` with a name and a type.
+    /// Builds the command `VERB KIND TABLE FIELDS` for an object in this table. An example is
+    /// `add set`, whose fields are a name and a type.
     pub fn command(self, verb: &str, kind: &str, mut fields: Json) -> Json {
         if let Some(fields) = fields.as_object_mut() {
             fields.insert("family".into(), self.family.into());
             fields.insert("table".into(), self.name.into());
         }
-        // `json!` would copy the fields, which may hold thousands of elements.
+        // Avoid `json!` here, because it would copy `fields`, which may contain thousands of
+        // elements.
         Json::from_iter([(verb, Json::from_iter([(kind, fields)]))])
     }
 
-    /// `VERB KIND TABLE NAME`, such as `flush chain`.
+    /// Builds the command `VERB KIND TABLE NAME` for an object that is identified by its name
+    /// alone, such as `flush chain`.
     pub fn named(self, verb: &str, kind: &str, name: &str) -> Json {
         self.command(verb, kind, json!({"name": name}))
     }
 
-    /// `add chain TABLE NAME`, with a hook a base chain that accepts by default.
+    /// Builds the command `add chain TABLE NAME`. If `hook` is given, the chain is a base chain
+    /// whose default policy is to accept packets.
     pub fn add_chain(self, name: &str, hook: Option<Hook>) -> Json {
         let Some(Hook { kind, hook, priority }) = hook else {
             return self.named("add", "chain", name);
@@ -86,7 +92,8 @@ impl<'a> Table<'a> {
         self.command("add", "chain", fields)
     }
 
-    /// `VERB rule TABLE CHAIN RULE`: `add` appends it, `insert` puts it first.
+    /// Builds the command that puts `rule` into `chain`. The verb `add` appends the rule, and the
+    /// verb `insert` puts it first.
     pub fn rule(self, verb: &str, chain: &str, rule: &Rule) -> Json {
         let mut fields = json!({"chain": chain, "expr": rule.statements});
         if let (Some(fields), Some(comment)) = (fields.as_object_mut(), &rule.comment) {
@@ -95,7 +102,8 @@ impl<'a> Table<'a> {
         self.command(verb, "rule", fields)
     }
 
-    /// `VERB element TABLE SET { ELEMENTS }`; nft refuses an empty list.
+    /// Builds the command `VERB element TABLE SET { ELEMENTS }`, which adds or deletes elements of
+    /// a set. `elements` must not be empty, because `nft` rejects an empty list.
     pub fn elements(self, verb: &str, set: &str, elements: Vec<Json>) -> Json {
         self.command(
             verb,

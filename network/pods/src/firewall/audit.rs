@@ -1,7 +1,8 @@
-//! Finds the chains of the host's firewall that stop a packet, for `skiff check`.
+//! Finds the chains of the host's firewall that would block a given packet, for `skiff check`.
 //!
-//! Reads all foreign tables of nftables and of iptables-legacy, and changes nothing. The accept
-//! rules that an agent adds count as present, so the answer is the same before its first start.
+//! Reads all tables of nftables and iptables-legacy that are not Skiff's, and changes nothing. The
+//! accept rules that the agent would add are treated as present, so the result is the same before
+//! and after the agent's first start.
 
 use std::io;
 
@@ -17,10 +18,10 @@ use super::{
     table_handles_family, table_has_flag, table_of_listing, vpn,
 };
 
-/// Priority at which the proxy translates destinations.
+/// The nftables chain priority at which the service proxy translates destination addresses (DNAT).
 const DNAT_PRIORITY: i64 = -100;
 
-/// All rules of the host that are not Skiff's.
+/// A snapshot of the host's firewall: all tables that can drop packets, except Skiff's own.
 #[derive(Debug)]
 pub struct Firewall {
     tables: Vec<ForeignTable>,
@@ -30,50 +31,55 @@ pub struct Firewall {
 #[derive(Debug)]
 struct ForeignTable {
     listing: Value,
-    /// The same table as `iptables-nft` shows it, or null.
+    /// The same table, translated from the output of `iptables-nft-save`. It is JSON null if that
+    /// command does not show the table.
     iptables_listing: Value,
     is_legacy: bool,
 }
 
-/// The program that can change a chain.
+/// The tool with which a chain of the firewall can be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tool {
-    /// `nft`.
+    /// The chain can be changed with `nft`.
     Nft,
-    /// `iptables-nft`.
+    /// The chain can be changed with `iptables-nft`.
     Iptables,
-    /// `iptables-legacy`.
+    /// The chain can be changed with `iptables-legacy`.
     IptablesLegacy,
-    /// Only the running program that made the table.
+    /// Only the running process that created the table can change the chain.
     Owner,
 }
 
-/// A base chain that stops a packet.
+/// A base chain of the host's firewall that blocks, or may block, a packet.
 #[derive(Debug, Clone)]
 pub struct Obstacle {
-    /// The program that can change it.
+    /// The tool with which the chain can be changed.
     pub tool: Tool,
-    /// Its table's family in nftables.
+    /// The nftables family of the chain's table, such as `ip` or `inet`.
     pub family: String,
-    /// Its table.
+    /// The name of the table that contains the chain.
     pub table: String,
-    /// Its name.
+    /// The name of the base chain.
     pub chain: String,
-    /// The chain with the verdict.
+    /// The name of the chain that drops the packet. This is the base chain, or a chain that the
+    /// packet reaches from there.
     pub dropped_in: String,
     /// All chains that the packet entered.
     pub trail: Vec<String>,
-    /// False if the verdict depends on a match that Skiff cannot evaluate.
+    /// True if the packet is certainly dropped. False if the result depends on a match that Skiff
+    /// cannot evaluate.
     pub is_certain: bool,
 }
 
 impl Firewall {
-    /// Reads the rules that see packets of a cluster with this pod range. Needs root.
+    /// Reads the host's firewall rules for the IP families of `cluster`, which is the address range
+    /// of all pods. Requires root privileges.
     pub async fn observe(cluster: Cidrs) -> io::Result<Self> {
         let mut tables = Vec::new();
         let mut iptables_listings = Vec::new();
         for family in cluster.families() {
-            // Without this program the extensions in rules stay unknown.
+            // Ignore a failure, because `iptables-nft-save` may not be installed. The iptables
+            // extensions in rules are then treated as unknown matches.
             iptables_listings.extend(read_iptables_tables(family, "nft").await.unwrap_or_default());
             if !legacy_table_names(family)?.is_empty() {
                 let legacy = |listing| ForeignTable {
@@ -100,12 +106,13 @@ impl Firewall {
         Ok(Self { tables, cluster })
     }
 
-    /// The base chains that drop a packet, or may.
+    /// Returns the base chains that certainly or possibly drop `packet`.
     pub fn obstacles(&self, packet: &Packet) -> Vec<Obstacle> {
         self.tables.iter().flat_map(|table| table.obstacles(packet, self.cluster)).collect()
     }
 
-    /// Whether an obstacle is in a VPN client's table, or in a chain with a kill switch.
+    /// Returns whether an obstacle comes from a VPN client. This is the case if the obstacle is in
+    /// a VPN client's table, or in a chain with a VPN kill switch.
     pub fn is_of_vpn(&self, obstacle: &Obstacle) -> bool {
         self.tables.iter().map(|table| &table.listing).any(|table| {
             let has_switch = find_kill_switches(table)
@@ -160,7 +167,9 @@ impl ForeignTable {
         obstacles.collect()
     }
 
-    /// The rules, those with extensions of iptables in their translation.
+    /// Returns each rule of the table as its chain's name and its statements. `nft` does not show
+    /// the details of iptables extensions, so a rule that uses an extension is replaced with the
+    /// same rule from `iptables-nft-save`.
     fn translated_rules(&self) -> Vec<(&str, &[Value])> {
         let mut rules: Vec<_> = rules_of(&self.listing).filter_map(chain_and_statements).collect();
         for chain in rules.chunk_by_mut(|rule, next| rule.0 == next.0) {
@@ -197,18 +206,21 @@ fn can_drop_packets(chain: &Value) -> bool {
     chain["type"] == "filter" || chain["type"] == "route"
 }
 
-/// Whether a packet passes the hook of a base chain.
+/// Returns whether the kernel would run the base chain `base` for `packet`. This depends on the
+/// chain's hook and on the family of its table.
 fn packet_enters_chain(packet: &Packet, table_family: &str, base: &Value) -> bool {
     let is_incoming = packet.input.is_some();
     let is_outgoing = packet.output.is_some();
     let is_chain_device = |interface: &Option<String>| match (interface.as_deref(), &base["dev"]) {
         (None, _) => false,
         (Some(name), Value::Array(devices)) => devices.iter().any(|device| device == name),
-        // Old versions of nft do not name the device.
+        // Old versions of `nft` do not show the chain's device. Assume that the chain applies to
+        // every interface except the loopback and Skiff's interfaces.
         (Some(name), Value::Null) => name != "lo" && !name.starts_with("skiff"),
         (Some(name), device) => device == name,
     };
-    // Before its translation the packet has another destination.
+    // `packet` has the destination after DNAT. A chain that runs before DNAT sees a different
+    // destination, so such a chain is skipped for translated packets.
     let runs_before_dnat = base["prio"].as_i64().is_some_and(|priority| priority < DNAT_PRIORITY);
     let at_hook = match base["hook"].as_str().unwrap_or_default() {
         "ingress" => is_chain_device(&packet.input) && !packet.is_translated,
@@ -225,7 +237,8 @@ fn packet_enters_chain(packet: &Packet, table_family: &str, base: &Value) -> boo
         && (table_family == "netdev" || table_handles_family(table_family, packet.family()))
 }
 
-/// The tables of one back end of iptables.
+/// Runs `iptables-nft-save` or `iptables-legacy-save` (or their IPv6 versions), as chosen by
+/// `back_end`. Returns the tables, translated into `nft`'s JSON format.
 async fn read_iptables_tables(family: Family, back_end: &str) -> io::Result<Vec<Value>> {
     let program = format!("{}tables-{back_end}-save", family.nft());
     let failed = |why: &str| io::Error::other(format!("{program}: {}", why.trim()));
@@ -283,7 +296,9 @@ mod tests {
         }
     }
 
-    /// Whether the drop is certain; `None` if the packet passes.
+    /// Checks `packet` against an `INPUT` chain with `policy` and `rules`. Returns `None` if the
+    /// packet passes, `Some(true)` if it is certainly dropped, and `Some(false)` if it may be
+    /// dropped.
     fn drop_certainty(packet: &Packet, policy: &str, rules: &str) -> Option<bool> {
         let saved = format!("*filter\n:INPUT {policy} [0:0];{rules}\nCOMMIT").replace(';', "\n-A ");
         let listing = iptables::translate_to_nft_listings(&saved, packet.family()).remove(0);

@@ -1,13 +1,16 @@
-//! Translates the output of `iptables-save` into listings of nftables, for `walk`.
+//! Translates the output of `iptables-save` into `nft`'s JSON format, so that `walk` can evaluate
+//! it.
 //!
-//! `nft` cannot see the rules of iptables-legacy, and shows only the names of the extensions
-//! in those of iptables-nft. An option without a translation becomes an unknown match.
+//! This is needed because `nft` cannot see the rules of iptables-legacy at all. For the rules of
+//! iptables-nft, it shows only the names of their extensions, without the options. An option that
+//! this module cannot translate becomes an unknown match.
 
 use serde_json::{Value, json};
 use skiff_hostnet::nft::expr::{fib, goto, header, ip, jump, matches, meta, prefix, verdict};
 use skiff_ip::Family;
 
-/// One listing for each table that can drop packets.
+/// Translates the output of `iptables-save` into one nftables listing for each table. Skips the
+/// `nat` table, which does not drop packets.
 pub(super) fn translate_to_nft_listings(saved: &str, family: Family) -> Vec<Value> {
     let mut tables = Vec::new();
     let mut objects = Vec::new();
@@ -36,7 +39,7 @@ pub(super) fn translate_to_nft_listings(saved: &str, family: Family) -> Vec<Valu
     tables
 }
 
-/// Splits at spaces outside of quotes.
+/// Splits a line into words at spaces, except at spaces inside double quotes.
 fn split_words(line: &str) -> Vec<&str> {
     let mut is_quoted = false;
     let mut is_escaped = false;
@@ -48,6 +51,7 @@ fn split_words(line: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
+/// Translates the options of one iptables rule, up to its target, into nftables statements.
 fn translate_rule(words: &[&str], family: Family) -> Vec<Value> {
     let mut statements = Vec::new();
     let mut is_negated = false;
@@ -61,7 +65,8 @@ fn translate_rule(words: &[&str], family: Family) -> Vec<Value> {
                 verdict(&name.to_lowercase())
             }
             ["-j", "NFQUEUE" | "QUEUE"] => verdict("queue"),
-            // A target such as LOG acts like an empty chain.
+            // A target such as `LOG` lets the packet continue, so it is treated like a jump to an
+            // empty chain.
             ["-j", chain] => jump(chain),
             ["-g", chain] => goto(chain),
             _ => {
@@ -76,7 +81,8 @@ fn translate_rule(words: &[&str], family: Family) -> Vec<Value> {
     statements
 }
 
-/// The match for an option with its values.
+/// Translates one iptables option and its values into an nftables match. Returns `None` if the
+/// option is not supported.
 fn translate_option(option: &[&str], is_negated: bool, family: Family) -> Option<Value> {
     let list = |text: &str| Value::from_iter(text.to_lowercase().split(','));
     let range = |text: &str, separator: char| {
@@ -89,7 +95,9 @@ fn translate_option(option: &[&str], is_negated: bool, family: Family) -> Option
         ["-m" | "--comment" | "--limit" | "--limit-burst" | "--validmark" | "--loose", ..] => {
             return Some(verdict("continue"));
         }
-        // Fragments, routing headers and failed reverse path checks: our packets are none of them.
+        // These options select fragments, packets with routing headers, and packets that fail the
+        // reverse path check. A simulated packet is none of these, so use a comparison that is
+        // never equal.
         ["-f" | "--rt-type" | "--invert", ..] => (meta("l4proto"), json!("none")),
         ["-p", name] => (meta("l4proto"), json!(name)),
         ["-i", name] => (meta("iifname"), json!(name.replace('+', "*"))),

@@ -1,7 +1,8 @@
-//! Accept rules for pods in the host's own firewall.
+//! Adds rules to the host's own firewall, so that it accepts the traffic of pods.
 //!
-//! In nftables a drop in one table is final, whatever other tables accept, so an
-//! accept must stand in the very chain that drops:
+//! In nftables, a packet that one table drops is lost, even if other tables accept it. So Skiff
+//! cannot accept these packets in its own table. It must put its accept rules into the chain that
+//! would drop them. In this module, a *foreign* table is a table that Skiff did not create.
 //!
 //! ```text
 //! table ip filter {
@@ -22,28 +23,36 @@
 //! }
 //! ```
 //!
-//! **FORWARD.** Docker and ufw set its policy to drop. Docker leaves the chain
-//! `DOCKER-USER` to other programs. A connection from outside to a node port, with its
-//! endpoint on another node, passes none of our interfaces. The rules with addresses
-//! accept this transit; a single node does not get them. If the endpoint is outside the pod
-//! network, the proxy marks the packets. `ct status dnat` would also accept Docker's published
-//! ports, ahead of the user's rules for them. `iptables-save` before 1.8.8 omits the match of a
-//! mark, so it stands with `return`: a saved copy accepts nothing instead of everything.
+//! **FORWARD.** Docker and ufw set the policy of this chain to drop. Docker provides the chain
+//! `DOCKER-USER` for the rules of other software.
 //!
-//! **INPUT.** ufw drops incoming packets. Pods reach the node's DNS server and API
-//! server through Service addresses, which the proxy translates to loopback addresses.
-//! The proxy drops all other packets from pods to the loopback, so this rule exposes
-//! nothing else. It uses only matches that old versions of `iptables` can read, since
-//! they would refuse to list the table otherwise.
+//! A connection from outside to a node port may have its endpoint on another node. Such *transit*
+//! traffic passes none of Skiff's interfaces, so the rules with addresses accept it. A single-node
+//! cluster does not get these rules.
 //!
-//! The agent looks for such chains in all tables of the cluster's IP families: those
-//! with a drop policy, or with a last rule that drops or rejects all remaining packets. It leaves a
-//! `vpn` client's table alone. In a chain with a kill switch, the rules for packets that may leave
-//! the cluster stand behind that.
+//! If the endpoint is outside the pod network, the service proxy marks the packets, and the chain
+//! `skiff-marked` accepts them. Matching `ct status dnat` instead would also accept Docker's
+//! published ports, before the user's rules for these ports could run. `iptables-save` before
+//! version 1.8.8 omits matches on a mark. The match is therefore in the `return` rule, so that a
+//! saved copy of the chain accepts nothing instead of everything.
 //!
-//! The agent cannot change `iptables-legacy`, or tables that belong to a running program
-//! (firewalld with `NftablesTableOwner=yes`), and it opens no port. `audit` finds what stays
-//! closed: it follows a `packet` through the chains with `walk`.
+//! **INPUT.** ufw drops incoming packets. Pods reach the node's DNS server and API server through
+//! Service addresses, which the service proxy translates to loopback addresses. The proxy drops all
+//! other packets from pods to loopback addresses, so the accept rule exposes nothing else. The rule
+//! uses only matches that old versions of `iptables` can read, because these versions would
+//! otherwise refuse to list the table.
+//!
+//! The agent searches all tables of the cluster's IP families for chains that drop packets by
+//! default. Such a chain has a drop policy, or its last rule drops or rejects all remaining
+//! packets.
+//!
+//! A VPN client may have a *kill switch*, which blocks traffic that would bypass its tunnel (see
+//! `vpn`). The agent adds no rules to a VPN client's table. In a chain with a kill switch, the
+//! agent puts the rules for packets that may leave the cluster after the kill switch.
+//!
+//! The agent cannot change `iptables-legacy`, or a table that a running process owns (such as
+//! firewalld with `NftablesTableOwner=yes`). It also opens no port. `audit` finds out which traffic
+//! is still blocked: it uses `walk` to follow a simulated `packet` through the chains.
 
 mod audit;
 mod iptables;
@@ -69,26 +78,30 @@ pub use audit::{Firewall, Obstacle, Tool};
 pub use packet::Packet;
 pub use saved::saved_copies;
 
-/// Comment that marks Skiff's rules in foreign tables.
+/// The comment that marks the rules which Skiff adds to the tables of the host's firewall.
 const RULE_COMMENT: &str = "skiff";
 
 /// Docker's chain for user rules.
 const DOCKER_USER: &str = "DOCKER-USER";
 
-/// Our chain in foreign tables, which accepts the packets that the proxy has marked.
+/// The chain that Skiff adds to the host's firewall to accept the packets that the service proxy
+/// has marked.
 const MARKED_PACKETS_CHAIN: &str = "skiff-marked";
 
-/// firewalld drops new connections in this table while it reloads, which needs no fix.
+/// firewalld uses this table to drop new connections while it reloads. The table is temporary, so
+/// Skiff does not report it as a problem.
 const FIREWALLD_RELOAD_TABLE: &str = "firewalld_policy_drop";
 
 static UNMANAGED_RULES_FOUND: Notify = Notify::const_new();
 
-/// Waits until the agent has left rules alone that may stop pods. [`Firewall`] tells if they do.
+/// Waits until the agent finds firewall rules that may block pods, but that it cannot or must not
+/// override. Use [`Firewall`] to check whether these rules really block pods.
 pub async fn left_alone() {
     UNMANAGED_RULES_FOUND.notified().await;
 }
 
-/// Adds missing accept rules. Returns whether any were missing.
+/// Adds the missing accept rules for pods to the host's firewall. Returns whether anything had to
+/// be changed. If `transit` is true, traffic that only passes through this node is accepted too.
 pub(super) async fn ensure_accept_rules(
     cluster: Cidrs,
     transit: bool,
@@ -117,13 +130,14 @@ pub(super) async fn ensure_accept_rules(
     Ok(has_changes)
 }
 
-/// Removes Skiff's rules from foreign tables.
+/// Removes all rules that Skiff has added to the host's firewall.
 pub(super) async fn remove_accept_rules() -> Result<(), NetworkError> {
     let tables = observe_filter_tables(&Family::ALL).await?;
     Ok(nft::apply(tables.iter().flat_map(plan_remove_skiff_rules).collect()).await?)
 }
 
-/// The names of the tables of `iptables-legacy`, which nft cannot change.
+/// Returns the names of the `iptables-legacy` tables, one per line. `nft` cannot change these
+/// tables.
 fn legacy_table_names(family: Family) -> io::Result<String> {
     match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.nft())) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(String::new()),
@@ -131,14 +145,17 @@ fn legacy_table_names(family: Family) -> io::Result<String> {
     }
 }
 
-/// Listings of all foreign tables that filter packets of these families.
+/// Returns the JSON listing of each table of the host's firewall that filters packets of
+/// `families`.
 async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Value>, NftError> {
     let is_filter_chain = |chain: &Value| {
         let family = chain["family"].as_str().unwrap_or_default();
         (forward_or_input_hook(chain).is_some() || vpn::filters_output(chain))
             && families.iter().any(|ip_family| table_handles_family(family, *ip_family))
     };
-    // Sets can have many elements, but may show that a table lets the host out after all.
+    // First list the tables without the elements of their sets (`-t`), because sets can be large.
+    // If a table then seems to belong to a VPN client, list the elements too. They may show that
+    // the table allows the host's outgoing traffic, so that it is an ordinary firewall.
     let terse = observe_foreign_tables(is_filter_chain, &["-t", "list", "table"]).await?;
     match terse.iter().any(vpn::is_vpn_client_table) {
         true => observe_foreign_tables(is_filter_chain, &["list", "table"]).await,
@@ -146,7 +163,8 @@ async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Value>, NftErr
     }
 }
 
-/// The output of the command `list` for each foreign table with a wanted chain.
+/// Runs `nft` with the arguments `list` for each table that has a chain for which `wanted` returns
+/// true, and returns the JSON outputs. Skips Skiff's own tables.
 async fn observe_foreign_tables(
     wanted: impl Fn(&Value) -> bool,
     list: &[&str],
@@ -162,7 +180,8 @@ async fn observe_foreign_tables(
     for (family, table) in tables {
         let words = [list, &[family, table]].concat();
         let Some(mut listing) = nft::observe(&words).await? else { continue };
-        // The JSON of nft 1.0.6 garbles a single flag. The text has it in its second line.
+        // If a table has exactly one flag, nft 1.0.6 prints a corrupt value for it in JSON. So read
+        // the flag from the second line of `nft`'s text output instead.
         if let Some(Value::String(flag)) = listing.pointer_mut("/nftables/1/table/flags") {
             let text = Command::new("nft").args(&words).output().await.map_err(NftError::Run)?;
             *flag = String::from_utf8_lossy(&text.stdout).lines().nth(1).unwrap_or_default().into();
@@ -172,20 +191,23 @@ async fn observe_foreign_tables(
     Ok(listings)
 }
 
-/// Whether tables of this nftables family see packets of an IP family.
+/// Returns whether a table of the nftables family `table_family`, such as `inet`, handles packets
+/// of the IP family `family`.
 fn table_handles_family(table_family: &str, family: Family) -> bool {
     table_family == "inet" || table_family == family.nft()
 }
 
+/// Returns the hook of a filter chain if it is `forward` or `input`, and `None` for other chains.
 fn forward_or_input_hook(chain: &Value) -> Option<&str> {
     let hook = chain["hook"].as_str().filter(|hook| matches!(*hook, "forward" | "input"))?;
     (chain["type"] == "filter").then_some(hook)
 }
 
-/// Commands that add accept rules to a table's closed chains. Empty when no chain drops
-/// packets or all rules are present.
+/// Returns the commands that add Skiff's accept rules to the chains of `table` that drop packets by
+/// default. The result is empty if the table already has exactly the rules that it needs.
 fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
-    // Transit rules stay, because a starting agent does not know the other nodes yet.
+    // Keep existing rules for traffic that passes through this node, even if `transit` is false. An
+    // agent that has just started does not know the other nodes yet.
     let is_transit = |rule: &Value| rule["expr"][0]["match"]["left"]["payload"]["field"] == "saddr";
     let transit = transit || skiff_rules_with_handles(table).any(|(_, rule)| is_transit(rule));
     let desired = desired_accept_rules(table, cluster, transit);
@@ -205,7 +227,8 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     if observed == desired_counts && !is_bypassed {
         return Vec::new();
     }
-    // The JSON of nft places a rule only by index, so these rules go in before any other moves.
+    // In JSON commands, a rule can be placed after a kill switch only by its index in the chain. So
+    // such commands must run first, before other commands shift the indexes.
     let mut first_commands = Vec::new();
     let mut commands = plan_remove_skiff_rules(table);
     if desired.contains_key(MARKED_PACKETS_CHAIN) {
@@ -230,7 +253,8 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     [first_commands, commands].concat()
 }
 
-/// The position of each forwarding chain's last kill switch among the table's rules.
+/// Finds the last VPN kill switch in each chain that handles forwarded packets. Maps the chain's
+/// name to the position of that rule among all rules of the table.
 fn find_kill_switches(table: &Value) -> BTreeMap<&str, usize> {
     let forwarding_chains = objects(table).map(|object| &object["chain"]).filter(|chain| {
         forward_or_input_hook(chain) == Some("forward") || chain["name"] == DOCKER_USER
@@ -258,13 +282,15 @@ fn find_kill_switches(table: &Value) -> BTreeMap<&str, usize> {
         .collect()
 }
 
-/// Whether one of our forwarding rules accepts packets that are not for pods.
+/// Returns whether one of Skiff's forwarding rules can accept packets that leave the cluster. This
+/// is the case if the rule tests neither the output interface nor the destination address.
 fn accepts_outgoing_traffic(statements: &[Value]) -> bool {
     let mut sides = statements.iter().map(|statement| &statement["match"]["left"]);
     !sides.any(|side| side["meta"]["key"] == "oifname" || side["payload"]["field"] == "daddr")
 }
 
-/// The rules that each chain needs, as their statements.
+/// Returns the accept rules that Skiff needs in each chain of `table`, by the name of the chain.
+/// Each rule is a list of statements.
 fn desired_accept_rules(
     table: &Value,
     cluster: Cidrs,
@@ -298,7 +324,8 @@ fn desired_accept_rules(
         ]
     };
     let input_rules = || networks().map(to_loopback).collect();
-    // An accept in Docker's chain would pass by a kill switch in `FORWARD`.
+    // Do not use Docker's chain if `FORWARD` has a VPN kill switch, because an accept rule in
+    // Docker's chain would bypass the kill switch.
     let switches = find_kill_switches(table);
     let has_docker = chains().any(|chain| chain["name"] == DOCKER_USER);
     let use_docker_chain = has_docker && !switches.contains_key("FORWARD");
@@ -341,7 +368,8 @@ fn drops_all_packets(rule: &Value) -> bool {
 }
 
 fn is_drop_or_reject(statement: &Value) -> bool {
-    // `iptables -j REJECT` appears as an xtables extension, which old versions of nft do not name.
+    // `iptables -j REJECT` appears in the listing as an xtables extension (`xt`). Old versions of
+    // `nft` do not show which extension it is, so an unnamed extension counts as a reject too.
     let rejects = statement.get("xt").is_some_and(|xt| xt.is_null() || xt["name"] == "REJECT");
     rejects || statement.get("drop").is_some() || statement.get("reject").is_some()
 }
@@ -350,7 +378,7 @@ fn rules_of(table: &Value) -> impl Iterator<Item = &Value> {
     objects(table).filter_map(|object| object.get("rule"))
 }
 
-/// A rule's chain and statements.
+/// Returns the name of the chain that contains `rule`, and the rule's statements.
 fn chain_and_statements(rule: &Value) -> Option<(&str, &[Value])> {
     Some((rule["chain"].as_str()?, rule["expr"].as_array()?.as_slice()))
 }
@@ -369,13 +397,16 @@ fn plan_remove_skiff_rules(table: &Value) -> Vec<Value> {
     skiff_rules_with_handles(table).map(delete).chain(chain).collect()
 }
 
-/// Skiff's rules with their handles.
+/// Iterates over the rules that Skiff added to `table`. Each rule comes with its handle, which is
+/// the number that identifies it in a delete command.
 fn skiff_rules_with_handles(table: &Value) -> impl Iterator<Item = (u64, &Value)> {
     let ours = rules_of(table).filter(|rule| is_skiff_rule(rule));
     ours.filter_map(|rule| Some((rule["handle"].as_u64()?, rule)))
 }
 
-/// After `iptables-restore`, nft cannot read the comments of our rules.
+/// Returns whether Skiff added this rule. The rule's comment is not enough to tell, because `nft`
+/// cannot read comments after `iptables-restore`. So rules in the chain `skiff-marked`, and jumps
+/// to that chain, count too.
 fn is_skiff_rule(rule: &Value) -> bool {
     let jumps = rule["expr"]
         .as_array()

@@ -1,7 +1,7 @@
-//! An imagined packet, and the evaluation of nftables matches for it.
+//! Describes a simulated packet, and evaluates the matches of nftables rules for that packet.
 //!
-//! Every answer is yes, no or unknown (`None`). An expression that this module cannot read
-//! is unknown, so it never makes a firewall look open.
+//! The result of a match is yes, no or unknown (`None`). If this module does not understand an
+//! expression, the result is unknown. So such an expression never makes a firewall look open.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,7 +9,8 @@ use ipnet::IpNet;
 use serde_json::Value;
 use skiff_ip::Family;
 
-/// Names for numbers in rules. States and status of conntrack share one word, as in iptables.
+/// The numeric values of the names that rules use for protocols, ICMPv6 types, TCP flags and
+/// conntrack states. As in iptables, conntrack's states and its `dnat` status share one bit mask.
 const NAMED_NUMBERS: [(&str, u64); 18] = [
     ("tcp", 6),
     ("udp", 17),
@@ -31,40 +32,46 @@ const NAMED_NUMBERS: [(&str, u64); 18] = [
     ("untracked", 64),
 ];
 
-/// The first packet of a connection, or the reply to it.
+/// A simulated packet for testing the host's firewall. It is either the first packet of a
+/// connection, or the reply to that packet.
 #[derive(Debug, Clone)]
 pub struct Packet {
-    /// Input interface; `None` if this machine sends it.
+    /// The interface on which the packet arrives, or `None` if this machine sends the packet.
     pub input: Option<String>,
-    /// Output interface; `None` if this machine receives it.
+    /// The interface through which the packet leaves, or `None` if the packet is for this machine.
     pub output: Option<String>,
-    /// `tcp`, `udp`, or `icmpv6` for neighbour discovery, with its type as the destination port.
+    /// The protocol, which is `tcp`, `udp` or `icmpv6`. `icmpv6` is used for neighbour discovery,
+    /// and the destination port then contains the ICMPv6 message type.
     pub protocol: &'static str,
     /// Address and port of the sender.
     pub source: SocketAddr,
-    /// Address and port of the receiver, after any translation.
+    /// The address and port of the receiver. If the destination is translated (DNAT), this is the
+    /// destination after the translation.
     pub destination: SocketAddr,
-    /// Whether the proxy has translated the destination of its connection.
+    /// Whether the service proxy has translated the destination of the packet's connection (DNAT).
     pub is_translated: bool,
-    /// Whether conntrack knows its connection.
+    /// Whether the packet is a reply, so that conntrack treats its connection as established.
     pub is_reply: bool,
 }
 
-/// The value of an expression for one packet.
+/// The value that an nftables expression, such as `tcp dport`, has for one packet.
 #[derive(Debug)]
 pub(super) enum FieldValue<'a> {
     Number(u64),
     Name(&'a str),
     Address(IpAddr),
     Tuple(Vec<FieldValue<'a>>),
-    /// A field of another protocol's header. Even `!=` does not match it.
+    /// The expression reads the header of a protocol that the packet does not have. No comparison
+    /// matches in this case, not even `!=`.
     Absent,
 }
 
 impl Packet {
-    /// A packet from this machine to a web server, outside any tunnel.
+    /// Creates a packet that this machine sends to a web server on the internet, without using a
+    /// VPN tunnel.
     pub fn to_the_web(is_ipv6: bool) -> Self {
-        // Firewalls block the ranges for documentation. The packet is never sent.
+        // Use an address just outside the ranges that are reserved for documentation, because
+        // firewalls often block those ranges. The packet is never really sent.
         let ip: IpAddr = if is_ipv6 {
             [0x2001, 0xdb9, 0, 0, 0, 0, 0, 1].into()
         } else {
@@ -78,7 +85,7 @@ impl Packet {
         Self { input, output, protocol, source, destination, is_translated: false, is_reply: false }
     }
 
-    /// The packet that answers this one.
+    /// Returns the reply to this packet, which travels in the opposite direction.
     pub fn reply(&self) -> Self {
         let input = self.output.clone();
         let output = self.input.clone();
@@ -87,12 +94,13 @@ impl Packet {
         Self { input, output, source, destination, is_reply: true, ..*self }
     }
 
-    /// Its IP family.
+    /// Returns the IP family of the packet.
     pub fn family(&self) -> Family {
         Family::of(self.source.ip())
     }
 
-    /// Evaluates `LEFT OP RIGHT`.
+    /// Evaluates the nftables match `LEFT OP RIGHT` for this packet. Returns `None` if the result
+    /// is unknown.
     pub(super) fn evaluate_match(&self, left: &Value, op: &str, right: &Value) -> Option<bool> {
         // `fib … exists` and `fib … missing` test whether the packet has a route. Assume that it
         // has one, because a simulated packet follows the routing table.
@@ -117,6 +125,7 @@ impl Packet {
         })
     }
 
+    /// Returns the value of an nftables expression for this packet, or `None` if it is unknown.
     pub(super) fn evaluate_expression(&self, expression: &Value) -> Option<FieldValue<'_>> {
         let (kind, body) = expression.as_object()?.iter().next()?;
         let state = number_for_name(match self.protocol {
@@ -188,7 +197,8 @@ impl Packet {
 }
 
 impl FieldValue<'_> {
-    /// Whether the field equals a value, or lies in a set, range or prefix.
+    /// Returns whether this field equals `value`, or is contained in `value` if that is a set, a
+    /// range or a prefix. Returns `None` if the result is unknown.
     pub(super) fn matches_value(&self, value: &Value) -> Option<bool> {
         if let Some(set) = value["set"].as_array() {
             return any_true_or_unknown(set.iter().map(|element| self.matches_value(element)));
@@ -237,7 +247,8 @@ fn any_true_or_unknown(results: impl Iterator<Item = Option<bool>>) -> Option<bo
     }
 }
 
-/// The number of a name; 0 for protocols and flags that our packets never have.
+/// Returns the number for a name such as `tcp` or `syn`. Returns 0 for the names of protocols and
+/// flags that a simulated packet never has.
 fn number_for_name(name: &str) -> u64 {
     NAMED_NUMBERS.iter().find(|(known, _)| *known == name).map_or(0, |(_, number)| *number)
 }

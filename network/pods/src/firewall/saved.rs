@@ -1,4 +1,4 @@
-//! The files from which a machine loads its firewall at boot.
+//! Reads the configuration files from which the host loads its firewall rules at boot.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,7 +7,8 @@ use skiff_hostnet::nft::Table;
 
 use super::MARKED_PACKETS_CHAIN;
 
-/// Only a file from `nft list ruleset` has this line.
+/// The text that starts the service proxy's table. A file contains this text only if it was saved
+/// with `nft list ruleset` while Skiff's rules were loaded.
 const PROXY_TABLE_HEADER: &str = " skiff-proxy {";
 
 const FIREWALL_FILES: [&str; 6] = [
@@ -20,7 +21,8 @@ const FIREWALL_FILES: [&str; 6] = [
 ];
 const FIREWALL_DIRECTORIES: [&str; 2] = ["/etc/nftables", "/etc/nftables.d"];
 
-/// The files that would bring Skiff's rules back at the next boot.
+/// Returns the firewall configuration files that contain a saved copy of Skiff's rules. These files
+/// would load the rules again at the next boot.
 pub fn saved_copies() -> Vec<PathBuf> {
     let copies = read_firewall_files().filter(|(_, text)| {
         text.contains(PROXY_TABLE_HEADER) || text.contains(MARKED_PACKETS_CHAIN)
@@ -28,7 +30,8 @@ pub fn saved_copies() -> Vec<PathBuf> {
     copies.map(|(path, _)| path).collect()
 }
 
-/// Whether the administrator's files define a table that drops packets.
+/// Returns whether the administrator defines `table` in a firewall configuration file that has
+/// rules to drop or reject packets.
 pub(super) fn is_defined_by_administrator(table: Table<'_>) -> bool {
     read_firewall_files().any(|(_, text)| file_defines_table(&text, table))
 }
@@ -40,7 +43,8 @@ fn read_firewall_files() -> impl Iterator<Item = (PathBuf, String)> {
 }
 
 fn file_defines_table(file: &str, table: Table<'_>) -> bool {
-    // A saved ruleset has the clients' tables too, but without Skiff's rules.
+    // A file from `nft list ruleset` also contains the tables of VPN clients. Skiff adds no rules
+    // to those tables, so in such a file only the tables with Skiff's rules count.
     let is_saved = file.contains(PROXY_TABLE_HEADER);
     let parts = file.split("\n}").filter(|part| !is_saved || part.contains("\"skiff*\""));
     let declares_table = |line: &str| {

@@ -1,7 +1,11 @@
-//! Recognizes the rules of VPN clients, whose kill switch must bind pods too.
+//! Recognizes the firewall rules of VPN clients.
 //!
-//! A client has a table of its own, or adds rules to those of iptables. An unknown client keeps
-//! the host itself from the web. So does a strict host firewall, but that opens ports and has no
+//! A VPN client's *kill switch* blocks all traffic that would bypass its tunnel. It must also apply
+//! to pods, so Skiff's accept rules must not override it.
+//!
+//! A VPN client either has its own table, or adds rules to the tables of iptables. If the client's
+//! name is not known, the sign of a kill switch is that it blocks the host's own web traffic. A
+//! strict host firewall blocks that traffic too. But such a firewall opens ports, and has no
 //! exception for a tunnel.
 
 use serde_json::Value;
@@ -13,14 +17,15 @@ use super::{
     is_skiff_rule, rules_of, saved, table_of_listing,
 };
 
-/// Parts of the names of clients' tables and chains.
+/// Words that appear in the names of VPN clients' tables and chains, separated by spaces.
 const VPN_NAME_PARTS: &str = "vpn mullvad killswitch wgquick windscribe surfshark cloudflarewarp";
 
-/// Beginnings of the names of tunnel interfaces, and of those that lead to a network.
+/// The prefixes of the names of VPN tunnel interfaces.
 const TUNNEL_PREFIXES: [&str; 4] = ["tun", "wg", "proton", "nordlynx"];
+/// The prefixes of the names of uplinks, which are interfaces that connect to a real network.
 const UPLINK_PREFIXES: [&str; 8] = ["en", "eth", "wl", "ww", "ppp", "bond", "br0", "vmbr"];
 
-/// Whether a VPN client made this table, or took it over.
+/// Returns whether a VPN client created this table, or has taken control of it.
 pub(super) fn is_vpn_client_table(table: &Value) -> bool {
     let name = table_of_listing(table).name;
     let chains = || objects(table).filter_map(|object| object.get("chain"));
@@ -37,7 +42,9 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
     let blocking_rules =
         || foreign_rules().filter(|rule| blocking.iter().any(|chain| rule["chain"] == **chain));
     let is_client = if name == "filter" {
-        // Docker's containers pass by a kill switch that is only in `OUTPUT`.
+        // The traffic of Docker's containers is forwarded, so it bypasses a kill switch that is
+        // only in `OUTPUT`. On a Docker host, the table therefore counts as a VPN client's table
+        // only if `FORWARD` has a rule for the tunnel too.
         let forwards_to_tunnel =
             foreign_rules().any(|rule| rule["chain"] == "FORWARD" && is_for_tunnel(rule));
         blocking_rules().any(is_for_tunnel) && (forwards_to_tunnel || !has_chain(DOCKER_USER))
@@ -45,7 +52,8 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
         let filters_only_forwarded_output = !chains()
             .any(|chain| matches!(str_or_empty(&chain["hook"]), "input" | "output"))
             && foreign_rules().all(|rule| interfaces_in_rule(rule, "iif").next().is_none());
-        // The firewall of a VPN server may have such a name, too.
+        // The firewall of a VPN server may also have a name such as `vpn`. Unlike a VPN client, a
+        // server opens ports.
         (is_vpn_name(name) || filters_only_forwarded_output && foreign_rules().any(is_for_tunnel))
             && !foreign_rules().any(opens_tcp_port)
     } else if is_vpn_name(name) {
@@ -61,8 +69,9 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
     is_client && !saved::is_defined_by_administrator(table_of_listing(table))
 }
 
-/// Whether a forwarding rule leads to a client's chain, or closes a way out to all interfaces,
-/// as `oifname != "wg0" drop` and `iptables -A FORWARD -o eth0 -j DROP` do.
+/// Returns whether a forwarding rule is a VPN kill switch. Such a rule jumps to a VPN client's
+/// chain, or blocks outgoing packets whichever interface they come from. Examples are
+/// `oifname != "wg0" drop` and `iptables -A FORWARD -o eth0 -j DROP`.
 pub(super) fn is_kill_switch(rule: &Value) -> bool {
     let Some((chain, [.., last_statement])) = chain_and_statements(rule) else { return false };
     let output_conditions =
@@ -81,8 +90,9 @@ pub(super) fn is_kill_switch(rule: &Value) -> bool {
     (jumps_to_client || blocks_output) && applies_to_all_inputs
 }
 
-/// The output and postrouting chains that name a tunnel, jump to a client's chain or close an
-/// uplink. Such a kill switch may also stop the node's probes, and its answers to pods.
+/// Returns the names of the output and postrouting chains that seem to contain a VPN kill switch.
+/// Such a chain has a rule that refers to a tunnel, jumps to a VPN client's chain, or blocks an
+/// uplink. The kill switch may also block the node's probes and its replies to pods.
 pub(super) fn output_chains_with_kill_switch(table: &Value) -> Vec<&str> {
     let is_switch = |rule: &Value| {
         let last_statement =
@@ -96,7 +106,8 @@ pub(super) fn output_chains_with_kill_switch(table: &Value) -> Vec<&str> {
             last_statement.is_some_and(is_drop_or_reject) && matches_all_uplink_traffic(rule);
         is_for_tunnel || jumps_to_client || blocks_uplink
     };
-    // ufw keeps the user's rules in a chain of its own.
+    // ufw puts the user's output rules into a separate chain, such as `ufw-user-output`. Treat
+    // these rules as part of `OUTPUT`.
     let is_in_chain = |rule: &Value, name: &str| {
         let chain = str_or_empty(&rule["chain"]);
         chain == name || name == "OUTPUT" && chain.ends_with("-user-output")
@@ -114,17 +125,20 @@ pub(super) fn filters_output(chain: &Value) -> bool {
     matches!(str_or_empty(&chain["hook"]), "output" | "postrouting") && chain["type"] != "nat"
 }
 
-/// Whether a rule matches all packets that leave by an uplink, apart from exceptions.
+/// Returns whether a rule matches all packets that leave through an uplink such as `eth0`. The rule
+/// may make exceptions with `!=`, but must have no other conditions.
 fn matches_all_uplink_traffic(rule: &Value) -> bool {
     interfaces_in_rule(rule, "oif").any(|link| starts_with_any(link, &UPLINK_PREFIXES))
         && conditions_of(rule)
             .all(|condition| is_interface_match(condition, "oif") || condition["op"] == "!=")
 }
 
-/// The chains that an ordinary program's packet to the web enters, if no uplink lets it out.
+/// Checks whether `table` blocks an ordinary process's web traffic on every uplink. If so, returns
+/// the chains through which the blocked packet passes. Otherwise returns an empty list.
 fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
     let mut web_packet = Packet::to_the_web(table_of_listing(table).family == "ip6");
-    // Rules for one user or one mark do not apply to it.
+    // Skip rules that apply only to a specific user or packet mark, because the packet of an
+    // ordinary process does not match them.
     let applies_to_ordinary_packet = |condition: &Value| {
         condition["op"] == "!=" || web_packet.evaluate_expression(&condition["left"]).is_some()
     };
@@ -138,7 +152,8 @@ fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
         web_packet.output = Some(link.into());
         let outputs =
             objects(table).map(|object| &object["chain"]).filter(|chain| chain["hook"] == "output");
-        // The extensions of iptables are unknown matches, so there only a certain drop counts.
+        // In iptables' table `filter`, extensions appear as unknown matches, so a possible drop
+        // means little. In that table only a certain drop counts.
         let dropped =
             outputs.map(|chain| simulator.simulate_packet(chain, &web_packet)).find(|outcome| {
                 !outcome.may_pass
@@ -150,9 +165,11 @@ fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
     trail
 }
 
-/// Whether a rule opens a TCP port at all addresses. A client opens only those of its servers.
+/// Returns whether a rule opens a TCP port for all destination addresses. A VPN client does not do
+/// that, because it opens ports only for the addresses of its VPN servers.
 fn opens_tcp_port(rule: &Value) -> bool {
-    // The port may be part of a concatenation, or the key of a map.
+    // Search the rule's JSON as text, because the port may be nested in a concatenation or in the
+    // key of a map.
     let words = rule["expr"].to_string();
     words.contains("dport")
         && words.contains("tcp")
@@ -177,7 +194,8 @@ fn is_interface_match(condition: &Value, side: &str) -> bool {
     str_or_empty(&condition["left"]["meta"]["key"]).starts_with(side)
 }
 
-/// The interfaces that a rule names on one side.
+/// Iterates over the interface names that appear in a rule's matches. `side` is `iif` for input
+/// interfaces, or `oif` for output interfaces.
 fn interfaces_in_rule<'a>(rule: &'a Value, side: &str) -> impl Iterator<Item = &'a str> {
     let named = conditions_of(rule)
         .filter(move |condition| is_interface_match(condition, side))

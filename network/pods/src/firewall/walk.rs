@@ -1,6 +1,7 @@
-//! Follows an imagined packet through the chains of one table, as the kernel would.
+//! Follows a simulated packet through the chains of one nftables table, as the kernel would.
 //!
-//! The walk takes both branches of an unknown match, so a packet can have several fates.
+//! If the result of a match is unknown, both possibilities are followed. So the outcome can be that
+//! the packet may pass and may also be dropped.
 
 use std::collections::HashMap;
 
@@ -9,32 +10,36 @@ use skiff_hostnet::nft::objects;
 
 use super::packet::Packet;
 
-/// Statements that neither select packets nor decide about them.
+/// The nftables statements that do not affect whether a packet matches a rule or is dropped.
 const NEUTRAL_STATEMENTS: [&str; 7] =
     ["counter", "log", "mangle", "flow", "continue", "last", "ct helper"];
 
-/// Deepest nesting of jumps; the kernel allows less.
+/// The maximum depth to which jumps between chains are followed. The kernel's own limit is lower.
 const MAX_JUMP_DEPTH: usize = 32;
 
-/// The chains and sets of a table.
+/// The chains and sets of one nftables table, through which packets can be simulated.
 pub(super) struct TableSimulator<'a> {
     rules: HashMap<&'a str, Vec<&'a [Value]>>,
-    /// Named sets and maps by `@NAME`, in the form of anonymous ones.
+    /// The table's named sets and maps. The key is `@NAME`, as in a rule, and the value has the
+    /// same JSON form as an anonymous set.
     sets: HashMap<String, Value>,
 }
 
-/// The possible ends of a packet.
+/// What can happen to a simulated packet in a base chain. If a match is unknown, both passing and
+/// being dropped can be possible.
 #[derive(Debug, Default)]
 pub(super) struct PacketOutcome {
     pub(super) may_pass: bool,
-    /// The last chain that may drop it.
+    /// The name of the last chain that may drop the packet, or `None` if the packet is never
+    /// dropped.
     pub(super) dropped_in: Option<String>,
-    /// The chains that it entered.
+    /// The names of the chains that the packet entered, in order.
     pub(super) trail: Vec<String>,
 }
 
 impl<'a> TableSimulator<'a> {
-    /// Takes the sets from a listing, and each rule as its chain and its statements.
+    /// Creates a simulator with the sets from the listing `table`. Each item of `rules` is the name
+    /// of a rule's chain, and the rule's statements.
     pub(super) fn new(table: &Value, rules: impl Iterator<Item = (&'a str, &'a [Value])>) -> Self {
         let sets = objects(table).filter_map(|object| {
             let set = object.get("set").or(object.get("map"))?;
@@ -48,7 +53,7 @@ impl<'a> TableSimulator<'a> {
         chains
     }
 
-    /// Sends a packet into a base chain.
+    /// Simulates sending `packet` into the base chain `base`, and returns what can happen to it.
     pub(super) fn simulate_packet(&self, base: &Value, packet: &Packet) -> PacketOutcome {
         let mut outcome = PacketOutcome::default();
         let name = base["name"].as_str().unwrap_or_default();
@@ -63,7 +68,8 @@ impl<'a> TableSimulator<'a> {
         outcome
     }
 
-    /// Walks one chain, and returns whether the packet may come back from it.
+    /// Follows `packet` through one chain, and records in `outcome` whether it may be accepted or
+    /// dropped. Returns whether the packet may return from the chain without a final verdict.
     fn walk_chain(
         &self,
         chain: &str,
@@ -96,7 +102,9 @@ impl<'a> TableSimulator<'a> {
         true
     }
 
-    /// A rule's verdict, its target chain, and whether the rule surely applies.
+    /// Evaluates one rule for `packet`. Returns the verdict, the target chain of a `jump` or
+    /// `goto`, and whether the rule certainly matches. Returns `None` if the rule does not match,
+    /// or has no verdict.
     fn evaluate_rule<'s>(
         &'s self,
         rule: &'s [Value],
@@ -129,7 +137,8 @@ impl<'a> TableSimulator<'a> {
                     let op = body["op"].as_str().unwrap_or_default();
                     packet.evaluate_match(&body["left"], op, self.resolve_named_set(&body["right"]))
                 }
-                // One packet stays within every limit.
+                // A single packet never exceeds a limit. So the statement matches, unless it is
+                // inverted, as in `limit rate over`.
                 "limit" | "quota" | "ct count" if body.is_object() => Some(body["inv"] != true),
                 other => NEUTRAL_STATEMENTS.contains(&other).then_some(true),
             };

@@ -1,4 +1,5 @@
-//! Tests on networks that Skiff does not own: clouds, VPNs, and hosts with overlapping routes.
+//! Tests of the pod network on networks that Skiff does not control: clouds, VPNs, and hosts whose
+//! routes overlap the pod range.
 
 use skiff_hostnet::survey;
 use skiff_test_needs::scaled;
@@ -15,7 +16,8 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Two nodes on one link, with strict reverse path filters.
+/// Creates two nodes on one link, with strict reverse path filtering. Returns their network
+/// namespaces and their configurations.
 fn two_connected_nodes(prefix: u8) -> ([Arc<Namespace>; 2], [Config; 2]) {
     let nodes = [(); 2].map(|()| Arc::new(Namespace::new()));
     let [first_address, second_address] = [1, 2].map(|host| format!("192.0.2.{host}/{prefix}"));
@@ -26,7 +28,8 @@ fn two_connected_nodes(prefix: u8) -> ([Arc<Namespace>; 2], [Config; 2]) {
     (nodes, [1, 2].map(|host| config([192, 0, 2, host], &format!("10.244.{host}.0/24"))))
 }
 
-/// Makes the link to `node` drop packets whose `field` is not a machine's address.
+/// Imitates a cloud network that checks addresses. Drops packets that arrive at `node` if their
+/// `field` (`saddr` or `daddr`) is outside the nodes' subnet.
 fn drop_non_node_addresses(node: &Namespace, field: &str) {
     node.nft(&format!(
         "table netdev fabric {{
@@ -42,13 +45,14 @@ fn uses_tunnel(node: &Namespace) -> bool {
     node.ip("route show proto 115").contains("skiffvx0")
 }
 
-/// Runs both nodes until pods and nodes reach each other through the tunnel.
+/// Runs the pod network on both nodes, and asserts that pods and nodes reach each other through the
+/// VXLAN tunnel.
 fn assert_connected_through_tunnel(nodes: &[Arc<Namespace>; 2], configs: &[Config; 2]) {
     let pods = [Sandbox::start(), Sandbox::start()];
     let networks = [0, 1]
         .map(|index| RunningNetwork::start(&nodes[index], &configs[index], configs, &pods[index]));
     wait_until("both ends use the tunnel", || nodes.iter().all(|node| uses_tunnel(node)));
-    // TCP must not depend on path MTU discovery.
+    // Drop ICMP in the pod, to check that TCP works without path MTU discovery.
     pods[0].namespace.nft(
         "table ip deaf {
             chain input { type filter hook input priority 0; ip protocol icmp drop; }
@@ -71,7 +75,8 @@ fn a_subnet_that_checks_addresses_gets_the_tunnel_until_it_stops() {
     if skipped(ROOT) {
         return;
     }
-    // Only one port checks, so one node learns it from the other.
+    // Addresses are checked only on the way to the second node. So one of the nodes must learn from
+    // the other node that the tunnel is needed.
     for field in ["saddr", "daddr"] {
         let (nodes, configs) = two_connected_nodes(24);
         drop_non_node_addresses(&nodes[1], field);
@@ -94,7 +99,7 @@ fn nodes_connect_over_a_vpn_with_its_own_routing_table() {
     if skipped(ROOT) {
         return;
     }
-    // Tailscale with an exit node.
+    // Imitate the routing table and the MTU of Tailscale with an exit node.
     let (nodes, configs) = two_connected_nodes(32);
     for node in &nodes {
         node.ip("link set eth0 mtu 1280");
@@ -131,7 +136,8 @@ fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
     set_up_node_with_pod(&node, &configs[0], &configs, &pod);
     let port = node.enter(|| std::net::UdpSocket::bind("0.0.0.0:8472").unwrap());
     port.set_read_timeout(Some(scaled(Duration::from_secs(60)))).unwrap();
-    // Ours is followed by the header of another program's VXLAN, which always passes.
+    // Each client sends a packet with Skiff's VXLAN ID (115), and then a packet with another ID
+    // (1), which always passes. The ID that arrives first shows whether Skiff's packet was dropped.
     let pod = pod.namespace.udp_client();
     let peer = peer.udp_client();
     for (client, to, first) in
@@ -151,7 +157,8 @@ fn the_host_keeps_its_routes_and_connections() {
     if skipped(ROOT) {
         return;
     }
-    // The host's route to a client, and the first finding of the survey.
+    // Each case has the host's route to a client, the client's address, and the first overlap with
+    // the pod range that `survey::used` must report.
     let cases = [
         ("default", "10.244.7.7", "connection with 10.244.7.7"),
         ("0.0.0.0/1", "10.244.7.7", "connection with 10.244.7.7"),
@@ -186,7 +193,8 @@ fn a_saved_copy_of_the_rules_for_marks_is_replaced_and_removed() {
         return;
     }
     let ([node, _peer], configs) = two_connected_nodes(24);
-    // As iptables 1.8.7 saves and restores them.
+    // Load Skiff's rules as iptables 1.8.7 saves and restores them: without their comments, and
+    // without the match on the packet mark.
     node.nft(
         "table ip filter {
             chain skiff-marked { counter return; counter accept; }
@@ -221,7 +229,8 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
     };
     let web = "set web { type inet_service; elements = { 443 }; };".to_owned();
     let ssh = chain("input", "tcp dport 22 accept;");
-    // The table, and whether a pod gets out, and whether Skiff has rules there.
+    // Each case has the table's name, its content, whether a pod can connect to the outside, and
+    // whether Skiff must add its rules to the table.
     let cases = [
         ("inet mullvad", chain("forward", earlier), false, false),
         ("inet unknown", closed("ct mark 0xf41 accept; oifname up0 accept;"), false, false),

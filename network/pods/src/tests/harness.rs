@@ -1,4 +1,5 @@
-//! Sandboxes, a server and its client, and a running pod network for the tests.
+//! Helpers for the tests of the pod network: pod sandboxes, a TCP server and its client, and a pod
+//! network that runs in the background.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -22,12 +23,12 @@ use crate::nodes::NodeCache;
 use crate::reconcile::RoutingState;
 use crate::*;
 
-/// Deadline for a repair, which usually takes 60 ms.
+/// How long a test waits for the pod network to repair something. A repair usually takes 60 ms.
 pub(super) const REPAIR_TIMEOUT: Duration = Duration::from_secs(25);
 
 static NEXT_DATA_DIR_NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// Answers every TCP connection with the client's address.
+/// Starts a TCP server on port 8080 that responds to every connection with the client's IP address.
 pub(super) fn start_test_server(namespace: &Namespace, ip: IpAddr) {
     let listener = namespace.enter(move || TcpListener::bind((ip, 8080)).unwrap());
     thread::spawn(move || {
@@ -39,7 +40,7 @@ pub(super) fn start_test_server(namespace: &Namespace, ip: IpAddr) {
     });
 }
 
-/// Connects from a namespace and returns the server's answer or the error.
+/// Connects from `namespace` to port 8080 of `ip`, and returns the server's response or the error.
 pub(super) fn call_test_server(
     namespace: &Namespace,
     ip: IpAddr,
@@ -54,12 +55,13 @@ pub(super) fn call_test_server(
     })
 }
 
-/// All host state that teardown must restore.
+/// Returns, as text, all of the host's network state that `teardown` must restore.
 pub(super) fn dump_network_state(namespace: &Namespace) -> String {
     let lines = ["ip address", "ip route", "ip neighbour show nud permanent", "nft list ruleset"];
     let mut dump: String = lines.iter().map(|line| namespace.exec(line)).collect();
     dump += &namespace.exec("sysctl net.ipv4.ip_forward net.ipv4.conf.all.rp_filter");
-    // Lifetimes and IPv6's duplicate detection change by themselves.
+    // Leave out address lifetimes and IPv6 addresses. Lifetimes count down, and the flags of an
+    // IPv6 address change during duplicate address detection.
     let is_stable = |line: &&str| !line.contains("valid_lft") && !line.contains("inet6");
     dump.lines().filter(is_stable).collect::<Vec<_>>().join("\n")
 }
@@ -108,7 +110,7 @@ pub(super) fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
     }
 }
 
-/// A unique data directory.
+/// Returns a new, unique path for a data directory.
 pub(super) fn data_dir() -> PathBuf {
     let number = NEXT_DATA_DIR_NUMBER.fetch_add(1, Ordering::Relaxed);
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tmp/network");
@@ -124,7 +126,7 @@ pub(super) fn node_object(name: &str, config: &Config) -> Node {
     .unwrap()
 }
 
-/// A watch that lists these nodes.
+/// Returns a fake watch that lists one Node for each of `configs`.
 pub(super) fn fake_node_watch(configs: &[Config]) -> Reflector<Node> {
     let nodes = configs.iter().enumerate();
     let nodes = nodes.map(|(number, config)| node_object(&format!("node-{number}"), config));
@@ -133,11 +135,11 @@ pub(super) fn fake_node_watch(configs: &[Config]) -> Reflector<Node> {
     Reflector::over("nodes", stream::iter(Vec::from_iter(events.map(Ok))).boxed())
 }
 
-/// A running pod network, reconciled until the end of the test.
+/// A pod network with one pod. A background thread reconciles it until this value is dropped.
 pub(super) struct RunningNetwork {
     cancel: CancellationToken,
     thread: Option<thread::JoinHandle<()>>,
-    /// The address of its only pod.
+    /// The IP address of the only pod in this network.
     pub(super) pod: IpAddr,
 }
 
@@ -169,13 +171,13 @@ impl Drop for RunningNetwork {
     fn drop(&mut self) {
         self.cancel.cancel();
         if let Some(thread) = self.thread.take() {
-            // A panic was already reported.
+            // If the thread panicked, it has already printed the panic, so ignore the result.
             let _ = thread.join();
         }
     }
 }
 
-/// Waits until the state of `node` equals `before`, and prints how long that took.
+/// Waits until the network state of `node` equals `before` again, and prints how long that took.
 #[track_caller]
 pub(super) fn wait_until_state_restored(node: &Namespace, before: &str, what: &str) {
     let removed = Instant::now();
@@ -188,7 +190,8 @@ pub(super) fn wait_until_state_restored(node: &Namespace, before: &str, what: &s
     }
 }
 
-/// Opens the network on `node`, attaches one pod and routes to all `configs`.
+/// Sets up the pod network on `node`, adds routes to all nodes in `configs`, and attaches one pod.
+/// Returns the pod's address.
 pub(super) fn set_up_node_with_pod(
     node: &Namespace,
     node_config: &Config,

@@ -1,7 +1,7 @@
-//! Tests of the pod network in real network namespaces: nodes, pods and a router are
+//! Tests of the pod network in real network namespaces. The nodes, the pods and a router are
 //! namespaces called `skifft-…`, which are removed at the end of each test.
 //!
-//! Needs root, `ip` and `nft`; otherwise prints a message and passes.
+//! The tests need root, `ip` and `nft`. Without them, a test prints a message and passes.
 
 mod guest;
 mod harness;
@@ -26,7 +26,7 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     let node = Namespace::new();
     let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
-    // The rules of a Docker host, abridged.
+    // Load a shortened version of the firewall rules that Docker creates.
     node.nft(
         "table ip filter {
             chain DOCKER-USER { return; }
@@ -72,8 +72,8 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
         assert_ne!(refusal, std::io::ErrorKind::TimedOut, "no pod there: told before a time-out");
     }
 
-    // A restarted agent adopts both pods, even if all routes were removed meanwhile; a
-    // new sandbox of `a` keeps the address.
+    // A restarted agent adopts both pods, even if all routes were removed while it was not running.
+    // A new sandbox of pod `a` gets the pod's previous address.
     node.ip("route flush proto 115");
     let a2 = Sandbox::start();
     let a2_pid = a2.pid();
@@ -119,7 +119,7 @@ fn veth_pairs_are_deleted_in_batches() {
         }
     });
     assert_eq!(pairs(), 12);
-    // One veth pair is deleted by the kernel meanwhile, as when its sandbox ends.
+    // Delete one veth pair while no agent runs, as the kernel does when a pod's sandbox exits.
     node.ip(&format!("link del {}", VethPair::for_pod("pod-3").name));
     node.block_on(move || async move {
         let network = PodNetwork::open(config([192, 0, 2, 10], "10.244.1.0/24")).await.unwrap();
@@ -145,7 +145,8 @@ fn host_ports_lead_to_their_pods() {
     let a_pid = a.pid();
     let b_pid = b.pid();
     let node_config = || config([192, 0, 2, 10], "10.244.1.0/24");
-    // The port that `call` uses, on all addresses or on one.
+    // Creates a host port 8080, which is the port that the test client connects to. The port is
+    // bound to `address`, or to all addresses for `None`.
     let port = |address: Option<[u8; 4]>| HostPort {
         address: address.map(Into::into),
         port: 8080,
@@ -174,8 +175,8 @@ fn host_ports_lead_to_their_pods() {
     );
     call_test_server(&outside, [192, 0, 2, 11].into()).unwrap_err();
 
-    // A restarted agent keeps the ports of existing pods; a port on one address takes
-    // precedence over the same port on all, and a pod's ports are removed with it.
+    // A restarted agent keeps the host ports of existing pods. A port on one address takes
+    // precedence over the same port on all addresses. A pod's ports are removed with the pod.
     let (ports_after_restart, ports_after_attach) = node.block_on(move || async move {
         let network = PodNetwork::open(node_config()).await.unwrap();
         let ports_after_restart = network.stacks[0].table.lock().await.forwards.len();
@@ -311,7 +312,8 @@ fn removed_routes_and_rules_are_restored() {
         wait_until_pods_connect(removal);
     }
 
-    // While the route is missing, no packet for a pod leaves by the default route.
+    // While the route to the other node is missing, packets for its pods must not leave through the
+    // default route.
     let outages = [
         ("ip link set eth0 down", "ip link set eth0 up"),
         ("ip address del 192.0.2.11/24 dev eth0", "ip address add 192.0.2.11/24 dev eth0"),
@@ -353,7 +355,7 @@ fn a_changed_tunnel_is_repaired() {
     let removals =
         ["link show", "link set skiffvx0 down", "address flush dev skiffvx0", "link del skiffvx0"];
     for removal in removals {
-        // At first the tunnel is being created.
+        // The first iteration removes nothing. It only waits until the tunnel has been created.
         let removed = Instant::now();
         if removal != "link show" {
             first_node.ip(removal);
@@ -373,7 +375,7 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
     let node = Arc::new(Namespace::new());
     let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
-    // As the proxy translates cluster DNS.
+    // Translate a Service address to the loopback, as the service proxy does for cluster DNS.
     node.nft(
         "table ip services {
             chain prerouting {
@@ -391,7 +393,7 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
     let service = IpAddr::from([10, 96, 0, 10]);
     assert_eq!(call_test_server(&a.namespace, service).unwrap(), network.pod.to_string());
 
-    // The effect of `ufw enable`.
+    // Add firewall rules that have the same effect as `ufw enable`.
     for rule in [
         "-A INPUT -i lo -j ACCEPT",
         "-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
@@ -435,7 +437,7 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
         let length = client.recv(&mut answer).map_err(|err| err.kind())?;
         Ok::<_, std::io::ErrorKind>(String::from_utf8_lossy(&answer[..length]).into_owned())
     };
-    // It starts before any pod exists.
+    // The client sends its first request before any pod exists, so that request fails.
     send_request().unwrap_err();
     for name in ["first", "second"] {
         let pod = Sandbox::start();

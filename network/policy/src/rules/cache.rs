@@ -1,33 +1,40 @@
-//! The kernel's cache of allowed flows.
+//! Builds the cache of allowed flows, a group of nftables sets with which most packets skip the
+//! policy rules.
 //!
-//! A flow has everything that the rules look at: both interfaces, client, server, protocol
-//! and the server's port. The rules judge its first packet and add it to a set. Further
-//! packets, also those of new connections, cost one look-up. A forged address comes from
-//! another interface, so it is not found.
+//! A flow consists of everything that the rules look at: both interfaces, the client, the server,
+//! the protocol and the server's port. The rules evaluate a flow's first packet, and add the flow
+//! to a set if it is allowed. Each further packet costs only one look-up, even if it belongs to a
+//! new connection.
+//!
+//! A packet with a forged source address arrives on a different interface, so it is not found in
+//! the cache.
 //!
 //! ```text
 //! ct direction original iifname . oifname . ip saddr . ip daddr . tcp dport @cache-ip-tcp accept
 //! ct direction reply oifname . iifname . ip daddr . ip saddr . tcp sport @cache-ip-tcp accept
 //! ```
 //!
-//! Two interface names and two IPv6 addresses exceed the size of a key. An IPv6 flow therefore has
-//! one element for each interface, and needs both.
+//! Two interface names and two IPv6 addresses are too large for the key of a set. So an IPv6 flow
+//! is stored as two elements, one for each interface, and a packet must match both.
 //!
-//! A transaction that may forbid something replaces the sets. A flush would not do: packets
-//! could add flows under the old rules until the transaction is committed.
+//! A transaction that may forbid some traffic replaces the sets with new sets. Flushing the sets
+//! would not be enough, because packets could add flows under the old rules until the transaction
+//! is committed.
 //!
-//! Left out: a mark on allowed connections. It would be slower for new ones, and would take
-//! the conntrack mark from other programs.
+//! Left out: marking allowed connections in conntrack. That would be slower for new connections,
+//! and other software could no longer use the conntrack mark.
 
 use skiff_ip::Family;
 
 use super::TABLE;
 use crate::policy::Protocol;
 
-/// Flows in each set. Further ones are judged by the rules, packet by packet.
+/// The maximum number of flows in each set of the cache. If a set is full, the policy rules
+/// evaluate every packet of the flows that do not fit.
 const MAX_FLOWS_PER_SET: usize = 8192;
 
-/// The sets. The protocol is no part of their keys, since `nft` lists at most five parts.
+/// Returns the name, the IP family and the protocol of each set in the cache. Each protocol has its
+/// own set, because `nft` cannot list a key with more than five parts.
 pub(crate) fn flow_sets() -> impl Iterator<Item = (String, Family, Protocol)> {
     Family::ALL.into_iter().flat_map(|family| {
         [Protocol::Tcp, Protocol::Udp].map(|protocol| {
@@ -36,15 +43,15 @@ pub(crate) fn flow_sets() -> impl Iterator<Item = (String, Family, Protocol)> {
     })
 }
 
-/// The commands that add an empty cache.
+/// Returns the `nft` commands that create an empty flow cache.
 pub(crate) fn plan_add_cache() -> String {
     let mut script = String::new();
     for (set, family, protocol) in flow_sets() {
         let ip = family.nft();
         let address = family.nft_address();
         let l4 = protocol.nft_keyword();
-        // Nothing expires. The time-out flag only allows a long interval, without which
-        // the kernel would walk the set every second.
+        // Cached flows never expire. The sets have the `timeout` flag only because it allows a long
+        // `gc-interval`. Without that interval, the kernel would scan each set every second.
         let (links, size) =
             family.pick(("ifname . ifname", MAX_FLOWS_PER_SET), ("ifname", 2 * MAX_FLOWS_PER_SET));
         script += &format!(
@@ -71,7 +78,7 @@ pub(crate) fn plan_add_cache() -> String {
     script
 }
 
-/// The commands that remove the cache.
+/// Returns the `nft` commands that remove the flow cache.
 pub(crate) fn plan_delete_cache() -> String {
     let chains = ["cache-look-up", "cache-add"].map(|name| format!("flush chain {TABLE} {name}\n"));
     chains

@@ -1,8 +1,9 @@
-//! Recognizes connections from the gateway on another node.
+//! Recognizes connections from the gateway on another node, so that policies can allow the gateway.
 //!
-//! The gateway has its node's address, but so have the masqueraded clients of node ports.
-//! It therefore sends with a time to live of 255, which no forwarded packet can have
-//! (RFC 5082). Nodes are one hop apart, and this one has subtracted 1 before the rules run.
+//! The gateway uses its node's address. But the masqueraded clients of node ports have that address
+//! too, so the address is not enough. The gateway therefore sends its packets with a time to live
+//! (TTL) of 255, which no forwarded packet can have (RFC 5082). Nodes are one hop apart, and this
+//! node subtracts 1 before the rules run, so the rules match a TTL of 254.
 //!
 //! ```text
 //! ct state established,related ct mark & 0x8000 != 0
@@ -10,15 +11,17 @@
 //! ct direction original ip ttl 254 ip saddr { 192.168.56.11, … } ct mark set ct mark | 0x8000
 //! ```
 //!
-//! The mark admits replies, and the packets that the kernel sends for a closed socket. It also
-//! keeps the flow out of the cache, which knows clients only by address.
+//! The rules set a conntrack mark on the gateway's connections. This mark allows the replies, and
+//! the packets that the kernel sends for a closed socket. It also keeps the flow out of the cache,
+//! which identifies clients only by their address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use skiff_ip::Family;
 
-/// Matches, one of which holds for each packet of the gateways on `nodes`.
+/// Returns the nftables matches for connections from the gateways on `nodes`. Each packet of such a
+/// connection satisfies at least one of the matches.
 pub(super) fn plan_gateway_matches(nodes: &BTreeSet<IpAddr>) -> Vec<String> {
     let mut matches = vec!["ct state established,related ct mark & 0x8000 != 0".to_owned()];
     for family in Family::ALL {

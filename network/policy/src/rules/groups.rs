@@ -1,7 +1,7 @@
-//! nftables sets for groups of pods, cached between plans.
+//! Computes the nftables sets that contain the addresses of groups of pods, and caches the sets.
 //!
-//! Finding a group's members means testing every pod of the cluster, so it is repeated
-//! only when a changed pod was or is a member.
+//! To find a group's members, every pod of the cluster must be tested. So a group is computed again
+//! only if a changed pod was or is one of its members.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -12,14 +12,15 @@ use skiff_ip::Family;
 use crate::policy::PodGroup;
 use crate::view::{View, ViewChanges};
 
-/// Sets by name.
+/// The nftables sets of a ruleset, by their names.
 pub(crate) type SetsByName = BTreeMap<Arc<str>, Arc<AddressSet>>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct AddressSet {
-    /// The type of its elements in `nft` syntax.
+    /// The type of the set's elements in `nft` syntax, such as `ipv4_addr`.
     pub(crate) type_: String,
-    /// Addresses, for named ports with their number.
+    /// The addresses of the group's pods. In the set for a named port, each address comes with the
+    /// pod's number for that port.
     pub(crate) elements: BTreeSet<(IpAddr, Option<u16>)>,
 }
 
@@ -32,14 +33,15 @@ pub(crate) struct PodGroupCache {
 #[derive(Debug, Default)]
 struct CachedGroup {
     id: u64,
-    /// One set for each family that has members.
+    /// The group's nftables sets with their names. There is one set for each IP family in which the
+    /// group has addresses.
     sets: Vec<(Family, Arc<str>, Arc<AddressSet>)>,
     is_current: bool,
     is_used: bool,
 }
 
 impl PodGroupCache {
-    /// Marks the groups that `changes` affect. Returns whether there are any.
+    /// Marks the groups that `changes` affect as outdated. Returns whether any group was affected.
     pub(crate) fn invalidate_affected_groups(
         &mut self,
         view: &View,
@@ -55,7 +57,8 @@ impl PodGroupCache {
         any_affected
     }
 
-    /// The names of a group's sets.
+    /// Returns the IP family and the name of each nftables set for `group`. Computes the sets first
+    /// if they are missing or outdated.
     pub(super) fn set_names_for_group(
         &mut self,
         view: &View,
@@ -72,7 +75,8 @@ impl PodGroupCache {
         entry.sets.iter().map(|(family, name, _)| (*family, &**name))
     }
 
-    /// Ends a plan: returns the sets that it uses and forgets the others.
+    /// Returns the sets that the current plan has used, and removes all other groups from the
+    /// cache. Call this once at the end of planning a ruleset.
     pub(super) fn finish_plan(&mut self) -> SetsByName {
         self.entries.retain(|_, entry| std::mem::take(&mut entry.is_used));
         let sets = self.entries.values().flat_map(|entry| &entry.sets);

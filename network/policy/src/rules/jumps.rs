@@ -1,8 +1,8 @@
-//! Jumps from a pod's chain to the chains of its policies.
+//! Plans the rules that jump from a pod's chain to the chains of the policies that select the pod.
 //!
-//! Consecutive policies that allow different port numbers share one look-up. At most one
-//! of them can match, so the order of the policies still decides which rule counts a
-//! packet.
+//! If consecutive policies allow different port numbers, one verdict map (`vmap`) picks the policy
+//! by the port. At most one of these policies can match a packet. So the order of the policies
+//! still decides which rule counts the packet.
 //!
 //! ```text
 //! meta l4proto tcp ct reply proto-src vmap { 80 : jump ingress/shop/web, 9090 : jump ingress/shop/metrics }
@@ -12,10 +12,12 @@ use std::collections::BTreeMap;
 
 use crate::policy::{PolicyPort, Protocol, Rule};
 
-/// Most ports of a policy in a look-up, which repeats them for every selected pod.
+/// The maximum number of ports that a policy may have to be included in a verdict map. The limit
+/// exists because the map is repeated for every pod that the policy selects.
 const MAX_PORTS_IN_MAP: usize = 8;
 
-/// The rules for a list of chains, each with the rules of its policy.
+/// Returns the nftables rules that jump to the chains of `policies`. Each item of `policies` is the
+/// name of a policy's chain, and the policy's rules.
 pub(super) fn plan_jumps(policies: &[(String, &[Rule])]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut chains_by_port = BTreeMap::new();
@@ -38,7 +40,8 @@ pub(super) fn plan_jumps(policies: &[(String, &[Rule])]) -> Vec<String> {
     lines
 }
 
-/// All ports that the rules allow, if those are a few single numbers.
+/// Returns all ports that `rules` allow, if these are only a few single port numbers. Returns
+/// `None` if a rule allows all ports, a range or a named port, or if there are too many ports.
 fn single_port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
     let mut numbers = Vec::new();
     for rule in rules {
@@ -56,8 +59,11 @@ fn single_port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
     Some(numbers)
 }
 
-/// One rule for each protocol, because `nft` needs it to know the type of the port. A key with
-/// the protocol would be listed without the port, and a saved ruleset would not load.
+/// Returns the nftables rules that jump to the right chain for each protocol and port in `chains`.
+///
+/// Each protocol gets its own rule, because `nft` must know the protocol to know the type of the
+/// port. If the protocol were part of the map's key, `nft` would list the key without the port, and
+/// a saved ruleset could not be loaded.
 fn plan_port_look_ups(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
     let entries: Vec<_> =
         chains.iter().map(|(&(l4, port), chain)| (l4.nft_keyword(), port, *chain)).collect();

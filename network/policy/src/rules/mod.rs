@@ -1,7 +1,8 @@
-//! Plans chains and sets for the policies that select pods of this node.
+//! Translates the NetworkPolicies that select this node's pods into nftables chains and sets.
 //!
-//! The base chains in `base.nft` find a pod's chain by its interface, whose name is
-//! known before the pod has an address:
+//! Each isolated pod has a chain for each isolated direction. The base chains in `base.nft` find
+//! that chain by the name of the pod's interface, because the name is known before the pod has an
+//! address:
 //!
 //! ```text
 //! map ingress-pods { "skiff0a1b2c3d4e" : goto ingress-pod/skiff0a1b2c3d4e }
@@ -17,11 +18,12 @@
 //! }
 //! ```
 //!
-//! Rules match the packet's conntrack entry instead of its header: the client is the
-//! source of the original direction, the server the source of the reply direction. So
-//! they see the pod behind a Service, and one rule judges packets of both directions.
-//! Most packets pass by the `cache` instead. A change of the rules empties it, which ends
-//! open connections as soon as they are forbidden.
+//! The rules match the packet's conntrack entry instead of its header. The client is the source of
+//! the entry's original direction, and the server is the source of its reply direction. So the
+//! rules see the real pod behind a Service, and one rule handles the packets of both directions.
+//!
+//! Most packets skip these rules, because their flow is in the `cache` of allowed flows. A change
+//! of the rules empties that cache, so an open connection is stopped as soon as it is forbidden.
 
 pub(crate) mod cache;
 mod gateway;
@@ -45,47 +47,52 @@ pub(crate) use groups::{PodGroupCache, SetsByName};
 
 pub(crate) const TABLE: &str = "inet skiff-policy";
 
-/// Matches a packet that has passed the chain `allow`.
+/// The nftables match for a packet that a policy's rule has allowed. The chain `allow` sets this
+/// bit in the packet mark.
 const IS_ALLOWED: &str = "meta mark & 0x8000 != 0";
 
-/// Longest object name in a rule. nftables limits comments to 128 bytes.
+/// The maximum length of an object's name in a rule's comment. nftables limits comments to 128
+/// bytes.
 const MAX_NAME_LENGTH: usize = 100;
 
-/// The node whose pods are protected.
+/// The node on which NetworkPolicies are enforced.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// Its name.
+    /// The name of the node.
     pub name: String,
-    /// Its addresses.
+    /// The IP addresses of the node.
     pub addresses: Vec<IpAddr>,
-    /// The address of cluster DNS.
+    /// The cluster IP to which pods send their DNS queries.
     pub cluster_dns: IpAddr,
-    /// The release of its kernel, such as `6.1.0-28-amd64`. The rules are the same for all.
+    /// The version of the node's kernel, such as `6.1.0-28-amd64`. The rules do not depend on it.
     pub kernel_release: String,
     /// Returns the name of a pod's interface on the node, given the pod's UID.
     pub interface: fn(&str) -> String,
 }
 
-/// The table's content apart from the base chains, in `nft` syntax.
+/// The content of the policy table in `nft` syntax, without the fixed base chains.
 #[derive(Debug, Default)]
 pub(crate) struct Ruleset {
     /// The rules of each chain, one per line.
     pub(crate) chains: BTreeMap<String, String>,
     pub(crate) sets: SetsByName,
-    /// The chain of each isolated pod, by direction and interface.
+    /// The name of the chain for each isolated pod. The key is the direction and the pod's
+    /// interface.
     pub(crate) pods: BTreeMap<(Direction, String), String>,
 }
 
-/// The name of the counter of packets that a policy's rule has allowed.
+/// Returns the name of the counter for the packets that rule number `index` of `policy` has
+/// allowed.
 pub fn rule_counter(policy: &Name, direction: Direction, index: usize) -> String {
     format!("{} {direction}[{index}]", nft_safe_name(policy))
 }
 
-/// The name of the counter of a pod's denied packets.
+/// Returns the name of the counter for a pod's denied packets in one direction.
 pub fn denied_counter(pod: &Name, direction: Direction) -> String {
     format!("{} {direction} denied", nft_safe_name(pod))
 }
 
+/// Plans the chains and sets for all pods of `node` that a policy isolates.
 pub(crate) fn plan_ruleset(view: &View, node: &Node, groups: &mut PodGroupCache) -> Ruleset {
     let mut planner = RulesetPlanner { view, node, groups, ruleset: Ruleset::default() };
     for pod in view.local_pods(&node.name) {
@@ -126,7 +133,7 @@ impl RulesetPlanner<'_> {
         for jump in jumps::plan_jumps(&chains) {
             lines.extend([jump, format!("{IS_ALLOWED} goto clear")]);
         }
-        // A pod always reaches itself, also through a Service.
+        // A pod may always connect to itself, even through a Service.
         lines.push(format!("iifname \"{interface}\" oifname \"{interface}\" return"));
         lines.push(count_and_deny_statement(&pod.name, direction));
         let chain = format!("{direction}-pod/{interface}");
@@ -134,8 +141,10 @@ impl RulesetPlanner<'_> {
         self.ruleset.pods.insert((direction, interface), chain);
     }
 
-    /// Decides on cluster DNS in advance, because the proxy translates it to an address
-    /// and port of the node that no policy names.
+    /// Returns the nftables rule that allows or denies a pod's queries to cluster DNS.
+    ///
+    /// The verdict is decided here instead of in the kernel. The service proxy translates DNS
+    /// queries to an address and port of the node, which the rules of the policies would not match.
     fn plan_dns_rule(
         &self,
         pod: &Pod,
@@ -182,9 +191,10 @@ impl RulesetPlanner<'_> {
                 .map_or_else(match_everything, |ports| self.plan_port_matches(ports));
             let allow = count_and_allow_statement(name, direction, index, "goto allow");
             let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {allow}")).collect();
-            // Several ports get their own chain, so that the number of rules is the sum
-            // of peers and ports instead of their product. So do named ports, whose sets
-            // may be of another family than the peer's.
+            // If a rule has several ports, match them in a separate chain. The number of nftables
+            // rules is then the sum of peers and ports instead of their product. Named ports also
+            // need a separate chain, because their sets may be of a different IP family than the
+            // peer.
             if ports.len() > 1 || ports.iter().any(|port| port.contains('@')) {
                 let ports_chain = format!("{chain}/{index}");
                 let jump = vec![format!("jump {ports_chain}\n{IS_ALLOWED} return")];
@@ -198,7 +208,8 @@ impl RulesetPlanner<'_> {
         self.ruleset.chains.insert(chain, lines.join("\n"));
     }
 
-    /// Matches, one of which holds for each of the peers.
+    /// Returns the nftables matches for a rule's peers. A connection has an allowed peer if at
+    /// least one of the matches applies.
     fn plan_peer_matches(&mut self, peers: &Peers, direction: Direction) -> Vec<String> {
         let conntrack_direction =
             if direction == Direction::Ingress { "original" } else { "reply" };
@@ -219,9 +230,10 @@ impl RulesetPlanner<'_> {
                 matches.push(format!("{peer} {ranges}"));
                 continue;
             }
-            // The proxy leads to an API server on this node through the loopback, which
-            // stands for the node's address here. So does the offline address, which stays when
-            // a network returns.
+            // When a pod connects to an API server on this node, the service proxy translates the
+            // destination to a loopback address. So loopback addresses must count as the node's
+            // address here. The same applies to the offline address, which a node without a network
+            // uses, and which it keeps when the network returns.
             let loopback = loopback(family).trunc();
             let offline = family.offline();
             matches.push(format!("{peer} {ranges} {peer} != {loopback} {peer} != {offline}"));
@@ -234,7 +246,8 @@ impl RulesetPlanner<'_> {
         matches
     }
 
-    /// Matches, one of which holds for each of the ports.
+    /// Returns the nftables matches for a rule's ports. A connection has an allowed port if at
+    /// least one of the matches applies.
     fn plan_port_matches(&mut self, ports: &[(Protocol, PolicyPort)]) -> Vec<String> {
         let mut matches = Vec::new();
         for (protocol, port) in ports {
@@ -281,8 +294,11 @@ fn count_and_deny_statement(pod: &Name, direction: Direction) -> String {
     format!("counter goto deny comment \"{}\"", denied_counter(pod, direction))
 }
 
-/// An object's name for chains and comments, the only text from users in the table.
-/// Long or unusual names are cut and end with their hash.
+/// Converts an object's name into text that is safe in chain names and comments. These names are
+/// the only text from users in the table.
+///
+/// If a name is too long or has special characters, it is shortened and cleaned. Its hash is then
+/// appended, so that different names stay different.
 fn nft_safe_name(name: &Name) -> String {
     let is_plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '/');
     let name = name.to_string();

@@ -1,15 +1,18 @@
-//! Drops packets with a forged source address, because rules know peers by address.
+//! Drops packets whose source address a pod has forged. This is necessary because the policy rules
+//! identify peers by their address.
 //!
-//! A pod may send from the addresses that the node routes to it. Small kernels lack `fib`, which
-//! would look that up for each packet, so the routes are copied into the table:
+//! A pod may send only from the addresses that the node routes to it. The nftables expression `fib`
+//! could check this for each packet, but minimal kernels do not have it. So the routes are copied
+//! into the table:
 //!
 //! ```text
 //! set senders-ip { type ifname . ipv4_addr; elements = { "skiff0a1b2c3d4e" . 10.244.1.7 } }
 //! chain routed-sources { iifname "skiff0a1b2c3d4e" ip saddr 10.8.0.0/24 return; drop }
 //! ```
 //!
-//! The chain has the wider routes that an administrator leads to a pod, such as a VPN server.
-//! An interface that is not listed yet can send nothing.
+//! The set contains single addresses. The chain contains whole networks that an administrator has
+//! routed to a pod, for example to a VPN server. A pod whose interface is not listed yet cannot
+//! send anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,19 +27,21 @@ use super::TABLE;
 /// The addresses from which the pods of this node may send.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllowedSources {
-    /// Single addresses, with the name of their interface.
+    /// The single addresses that are routed to pods, each with the name of the pod's interface.
     addresses: BTreeSet<(String, IpAddr)>,
-    /// A rule for each wider route.
+    /// One nftables rule for each whole network that is routed to a pod.
     rules: Vec<String>,
 }
 
 impl AllowedSources {
-    /// Reads the routes of the calling thread's network namespace.
+    /// Reads the routes in the calling thread's network namespace, and derives the source addresses
+    /// that each pod may use.
     pub(crate) async fn observe() -> Result<Self, NftError> {
         let listed = route::list_all().await.map_err(|error| NftError::List {
             said: format!("the routes to the pods are unknown: {error}"),
         })?;
-        // The first route to a destination wins: a local one, then that with the lowest metric.
+        // If several routes have the same destination, only the first counts, as in the kernel.
+        // Local routes come first, followed by the main table's routes from the lowest metric up.
         let local = listed.iter().filter(|route| route::is_local(route));
         let mut routes = BTreeMap::new();
         let mut pod_interfaces = BTreeMap::new();
@@ -50,7 +55,8 @@ impl AllowedSources {
         Ok(Self::from_routes(&Vec::from_iter(routes)))
     }
 
-    /// `routes` are all destinations, each with its interface if that is a pod's.
+    /// Derives the allowed source addresses from `routes`. Each item is a route's destination, and
+    /// the name of the route's interface if that interface belongs to a pod.
     fn from_routes(routes: &[(IpNet, Option<String>)]) -> Self {
         let mut sources = Self::default();
         for &(net, ref pod) in routes {
@@ -59,7 +65,8 @@ impl AllowedSources {
                 sources.addresses.insert((link, net.addr()));
                 continue;
             }
-            // The longest prefix wins, so the pod cannot claim what is routed elsewhere.
+            // The kernel uses the route with the longest prefix. So exclude the smaller networks
+            // inside `net` that are routed elsewhere, because the pod must not use their addresses.
             let elsewhere = routes.iter().filter(|other| other.1 != *pod && net.contains(&other.0));
             let ip = Family::of(net).nft();
             let mut rule = format!("iifname \"{link}\" {ip} saddr {net}");
@@ -73,7 +80,8 @@ impl AllowedSources {
         sources
     }
 
-    /// The commands that replace unknown sources by these.
+    /// Returns the `nft` commands that replace the allowed source addresses in the kernel with
+    /// `self`. The commands work even if the kernel's current addresses are not known.
     pub(crate) fn plan_replacement(&self) -> String {
         let empty = format!(
             "flush set {TABLE} senders-ip\nflush set {TABLE} senders-ip6\n\
@@ -82,7 +90,8 @@ impl AllowedSources {
         empty + &self.plan_changes_from(&Self::default())
     }
 
-    /// The commands that turn `observed` into these sources.
+    /// Returns the `nft` commands that change the allowed source addresses from `observed` to
+    /// `self`.
     pub(crate) fn plan_changes_from(&self, observed: &Self) -> String {
         let mut script = String::new();
         for (verb, from, without) in [("delete", observed, self), ("add", self, observed)] {
@@ -102,7 +111,8 @@ impl AllowedSources {
     }
 }
 
-/// The name of a pod's interface. One that has just been deleted has none.
+/// Returns the name of the interface with the index `link`, if it belongs to a pod. Returns `None`
+/// for other interfaces, and for an interface that has just been deleted.
 fn pod_interface_name(link: u32) -> Option<String> {
     interface_name(link).filter(|name| name.starts_with("skiff") && !name.starts_with("skiffvx"))
 }

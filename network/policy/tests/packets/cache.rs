@@ -1,4 +1,5 @@
-//! Packets that the cache knows: their source, their counters and the end of their flow.
+//! Tests the cache of allowed flows. Cached packets must be counted, forged packets must be
+//! dropped, and a flow must stop when it is no longer allowed.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -59,7 +60,8 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
             socket.recv(&mut byte).unwrap();
             byte
         };
-        // The forged packets come before and after the flow is known.
+        // A forged packet is sent in every round, so both before and after the flow is in the
+        // cache.
         for _ in 0..5 {
             forged.send_to(b"!", address(SERVER)).unwrap();
             friend.send_to(b"q", address(SERVER)).unwrap();
@@ -77,7 +79,8 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
         view.add_cached(name, &mut counters);
         assert_eq!(rules.each_ref().map(|rule| counters[rule]), [10, 10]);
 
-        // Only the members of a set change.
+        // Swap the labels of two pods. This changes only the members of an nftables set, not the
+        // chains.
         view.put(Kind::Pod, &pod(name, FRIEND, false));
         view.put(Kind::Pod, &pod(name, FORGER, true));
         table.sync(&mut view).await.unwrap();

@@ -1,4 +1,4 @@
-//! The main loop and its gate, beside a fake API server whose watches lag.
+//! Tests the main loop and the gate for new pods, with a fake API server whose watches are delayed.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, UdpSocket};
@@ -35,18 +35,21 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
     for batch in 0..20 {
         let namespace = format!("batch-{batch}");
         let hosts = batch * 50 + 1..=batch * 50 + 50;
-        // Connected in advance, so that only the policies decide, not the source check.
+        // Connect the pods in advance, so that the check for forged source addresses already knows
+        // them. Then only the policies decide whether a packet passes.
         let sandboxes = Vec::from_iter(hosts.clone().map(|host| {
             let sandbox = Namespace::new();
             router.connect(&format!("skiff{host}"), &sandbox, &[host]);
             (host, sandbox)
         }));
         router.enter();
-        // Each policy is created just before its pods, which overtake it.
+        // Create the policy just before its pods. The watch is delayed, so the pods reach the gate
+        // before the policy reaches the main loop.
         server.add_egress_policy(&namespace);
         let pods: Vec<_> = hosts.map(|host| pod(&namespace, host)).collect();
         try_join_all(pods.iter().map(|pod| gate.before_attach(pod))).await.unwrap();
-        // The main loop shares this thread, so it loads nothing from here on.
+        // The main loop runs on this thread, and the loop below never awaits. So no more rules can
+        // be loaded while the packets are sent.
         for (host, sandbox) in sandboxes {
             sandbox.enter();
             for (from, to) in host_addresses(host).into_iter().zip(host_addresses(0)) {
@@ -95,7 +98,7 @@ async fn a_pod_sends_only_from_the_addresses_that_are_routed_to_it() {
     gate.attached(&pod, &host_addresses(1)).await;
     assert_eq!(host_addresses(1).map(arrives), [true; 2], "the first packets");
 
-    // The pod becomes a router for a network, within which one address lies elsewhere.
+    // Route the network 10.8.0.0/24 to the pod, but route one address in it to another interface.
     let [client, other] = [[10, 8, 0, 1], [10, 8, 0, 2]].map(IpAddr::from);
     sandbox.ip("address add 10.8.0.1 dev eth0\naddress add 10.8.0.2 dev eth0\n");
     assert!(!arrives(client));
@@ -122,7 +125,7 @@ async fn the_table_of_a_saved_ruleset_is_replaced() {
     };
     let _node = Namespace::new();
     let (server, gate) = FakeApiServer::start(false);
-    // First without policies.
+    // The first iteration runs without any policy, and the second with a policy.
     for (host, start) in ["", "flush ruleset; table ip filter {};"].into_iter().enumerate() {
         gate.before_attach(&pod("a", host)).await.unwrap();
         nft(&format!(
@@ -163,7 +166,7 @@ fn pod(namespace: &str, host: usize) -> Pod {
 #[derive(Default)]
 struct FakeApiServer {
     is_old: bool,
-    /// A policy's revision is its position, counted from 1.
+    /// The stored policies. A policy's revision is its position in this list, counted from 1.
     policies: Mutex<Vec<Value>>,
     paths: Mutex<Vec<String>>,
 }

@@ -1,4 +1,5 @@
-//! Selectors admit the gateway, and no other client with the address of its node.
+//! Tests that a selector for the gateway allows the gateway, but no other client that has the
+//! address of the gateway's node.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -56,13 +57,15 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
             family.pick(socket.set_ttl(ttl), hops).unwrap();
             socket
         };
-        // Each port is bound once: a child process of another test can keep a closed socket open.
+        // Bind each port only once. A child process of another test can inherit a socket and keep
+        // it open, so binding the same port again could fail.
         let server = bind(pod, 7, 64);
         let stranger = bind(stranger, 1, 255);
         for host in [direct, tunnelled] {
             let neighbour = bind(host, 1, 254);
             let gateway = bind(host, 2, 255);
-            // In the second round a cached flow would admit the others.
+            // Send twice. If the gateway's flow were cached in the first round, the second round
+            // would wrongly allow the other clients.
             for _ in 0..2 {
                 for client in [&neighbour, &stranger, &gateway] {
                     client.send_to(b"q", server.local_addr().unwrap()).unwrap();

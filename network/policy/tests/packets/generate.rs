@@ -1,4 +1,4 @@
-//! Random namespaces, pods and policies.
+//! Generates random namespaces, pods and NetworkPolicies for the tests.
 
 use ipnet::IpNet;
 use rand::Rng;
@@ -11,7 +11,8 @@ pub(crate) const POD_COUNT: usize = 9;
 pub(crate) const NAMESPACES: [&str; 3] = ["x", "y", "z"];
 pub(crate) const NODES: [&str; 2] = ["even", "odd"];
 pub(crate) const PROTOCOLS: [&str; 3] = ["TCP", "UDP", "SCTP"];
-/// Their order changes when the bytes are swapped.
+/// The ports of the test servers. These numbers sort differently if their two bytes are swapped,
+/// which reveals byte-order bugs.
 pub(crate) const PORTS: [u16; 3] = [80, 255, 513];
 const LABEL_KEYS: [&str; 2] = ["app", "tier"];
 const LABEL_VALUES: [&str; 2] = ["a", "b"];
@@ -42,7 +43,8 @@ impl ObjectGenerator {
         let names = names.into_iter().chain((0..).map(|number| format!("policy-{number}")));
         let mut policies: Vec<_> =
             names.take(self.random_below(10)).map(|name| self.random_policy(&name)).collect();
-        // Some sets have many policies with one port each on the same pods.
+        // In a quarter of the cases, put all policies into one namespace and give each policy a
+        // single port, so that many such policies select the same pods.
         if self.random_below(4) == 0 {
             for policy in &mut policies {
                 policy["metadata"]["namespace"] = json!(NAMESPACES[0]);

@@ -1,4 +1,5 @@
-//! Policies against real packets, in network namespaces that end with the test.
+//! Tests NetworkPolicies with real packets, in network namespaces that are removed when each test
+//! exits.
 
 #![allow(clippy::unwrap_used)]
 

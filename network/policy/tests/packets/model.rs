@@ -1,4 +1,5 @@
-//! The specification of NetworkPolicy over plain JSON. Shares no code with the crate.
+//! A simple reference implementation of NetworkPolicies that works on plain JSON. It shares no code
+//! with the crate, so the tests can compare the two.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,7 +12,8 @@ use crate::network::host_addresses;
 #[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) namespaces: Vec<Value>,
-    /// Pods by host number. Hosts beyond them are outside the cluster.
+    /// The pods, indexed by their host number. A higher host number means a host outside the
+    /// cluster.
     pub(crate) pods: Vec<Value>,
     pub(crate) policies: Vec<Value>,
 }
@@ -20,14 +22,14 @@ pub(crate) struct Cluster {
 pub(crate) struct Probe {
     pub(crate) from: usize,
     pub(crate) to: usize,
-    /// 0 for IPv4, 1 for IPv6.
+    /// The IP family of the probe: 0 for IPv4, and 1 for IPv6.
     pub(crate) family: usize,
     pub(crate) protocol: &'static str,
     pub(crate) port: u16,
 }
 
 impl Cluster {
-    /// The probes that both ends allow.
+    /// Returns the probes that both the client's and the server's policies allow.
     pub(crate) fn allowed_probes(&self, probes: &[Probe]) -> BTreeSet<Probe> {
         let ends = |probe: &Probe| (probe.from, probe.to, probe.family);
         let mut allowed = BTreeSet::new();
@@ -47,7 +49,8 @@ impl Cluster {
         allowed
     }
 
-    /// The rules of `host` that have `other` as a peer; `None` if no policy isolates `host`.
+    /// Returns the rules that apply to the pod `host` and accept the host `other` as a peer.
+    /// Returns `None` if no policy isolates `host`.
     fn rules_matching_peer(
         &self,
         host: usize,

@@ -1,4 +1,4 @@
-//! Anonymous network namespaces, connected like pods and nodes.
+//! Creates unnamed network namespaces for the tests, and connects them like pods and nodes.
 
 use std::fs::File;
 use std::io::Write;
@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// The address of every interface, so that no test waits for neighbour discovery.
+/// The MAC address of every test interface. All interfaces share it, so that no test has to wait
+/// for ARP or neighbour discovery.
 const MAC: &str = "02:00:00:00:00:01";
 
 /// The IPv4 and IPv6 address of the host with this number.
@@ -18,7 +19,8 @@ pub(crate) fn host_addresses(host: usize) -> [IpAddr; 2] {
     [[10, 244, high, low].into(), Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, host).into()]
 }
 
-/// A node whose pods have their host number as UID.
+/// Describes a test node. The UID of each test pod is its host number, so the interface of host 1
+/// is `skiff1`.
 pub(crate) fn test_node(name: &str) -> skiff_policy::Node {
     skiff_policy::Node {
         name: name.to_owned(),
@@ -29,7 +31,8 @@ pub(crate) fn test_node(name: &str) -> skiff_policy::Node {
     }
 }
 
-/// Saves the rules of this thread's namespace, and loads them in one without interfaces.
+/// Asserts that the ruleset of this thread's namespace can be saved and loaded again at boot. To
+/// imitate a boot, the rules are loaded in a new namespace that has no interfaces.
 pub(crate) fn assert_rules_load_at_boot() {
     let boot =
         Command::new("sh").args(["-c", "nft list ruleset | unshare --net nft -f -"]).status();
@@ -52,7 +55,7 @@ impl Namespace {
             ("ipv4/conf/all/rp_filter", "0"),
             ("ipv4/conf/default/rp_filter", "0"),
             ("ipv6/conf/all/forwarding", "1"),
-            // The tests' SCTP packets have no checksum.
+            // Do not verify checksums, because the tests send SCTP packets without a checksum.
             ("netfilter/nf_conntrack_checksum", "0"),
             ("netfilter/nf_conntrack_tcp_timeout_close", "0"),
         ] {
@@ -66,8 +69,11 @@ impl Namespace {
         setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
     }
 
-    /// Connects `below` by a veth pair, with a default route up and routes to `hosts`
-    /// down. A single host gets its addresses. Leaves the thread in `below`.
+    /// Connects the namespace `below` to this namespace with a veth pair. This namespace gets
+    /// routes to `hosts`, and `below` gets routes to all test addresses.
+    ///
+    /// If there is only one host, `below` gets that host's addresses. The calling thread is left in
+    /// `below`.
     pub(crate) fn connect(&self, interface: &str, below: &Self, hosts: &[usize]) {
         let path = format!("/proc/{}/fd/{}", std::process::id(), below.0.as_raw_fd());
         let mut upper = format!(

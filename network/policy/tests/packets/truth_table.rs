@@ -1,9 +1,14 @@
-//! Compares the kernel and `View::decide` with the model, for generated policies, nine
-//! pods on two nodes, and one host outside.
+//! Generates random policies, and checks that both the kernel and `View::decide` agree with the
+//! reference implementation in `model`. The network has nine pods on two nodes, and one host
+//! outside the cluster.
 //!
-//! TCP completes a handshake. UDP needs an echo and keeps its ports, so its connections
-//! stay open from one set of policies to the next. SCTP sends an INIT through a raw
-//! socket, since kernels often lack SCTP sockets.
+//! Each protocol is probed differently:
+//!
+//! - A TCP probe must complete a handshake.
+//! - A UDP probe must get an echo. UDP probes always use the same ports, so their connections stay
+//!   open from one set of policies to the next.
+//! - An SCTP probe sends an INIT packet through a raw socket, because many kernels have no SCTP
+//!   sockets.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -40,7 +45,8 @@ async fn packets_follow_the_specification() {
             old.iter().for_each(|policy| view.remove(Kind::Policy, &Name::of(policy)));
             cluster.policies.iter().for_each(|policy| view.put(Kind::Policy, policy));
         }
-        // After every second set a change of labels follows in a transaction of its own.
+        // After every second set of policies, also change the labels of a pod or a namespace, and
+        // load that change in a separate transaction.
         for step in 0..=set % 2 {
             match (step, random.random_below(POD_COUNT + NAMESPACES.len())) {
                 (0, _) => {}
@@ -60,7 +66,7 @@ async fn packets_follow_the_specification() {
                 table.sync(view).await.unwrap();
             }
         }
-        // `nft` must also be able to list what it has loaded.
+        // Reading the counters checks that `nft` can also list the rules that it has loaded.
         skiff_policy::counters().await.unwrap();
         crate::network::assert_rules_load_at_boot();
         let pods: Vec<_> = cluster.pods.iter().filter_map(Pod::read).collect();
@@ -88,7 +94,8 @@ async fn packets_follow_the_specification() {
     assert!((all / 4..all * 3 / 4).contains(&allowed), "both verdicts are frequent");
 }
 
-/// The nodes followed by the router between them, and all hosts.
+/// Builds the test network. Returns three routers (the two nodes, and then the router between
+/// them), and all hosts.
 fn build_network() -> ([Namespace; 3], Vec<Host>) {
     let routers = [(); 3].map(|()| Namespace::router());
     for (index, name) in NODES.iter().enumerate() {
@@ -160,14 +167,17 @@ impl Sockets {
     }
 }
 
-/// Sends the probes of one client and family, and returns those that got through. The
-/// kernel delivers during the sender's call; only expected probes get more time.
+/// Sends the probes of one client and one IP family, and returns the probes that arrived.
+///
+/// The kernel delivers a packet during the sender's system call, so there is no need to wait for
+/// forbidden probes. This function waits longer only while an expected probe is missing.
 fn send_probes(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSet<Probe> {
     let Probe { from, family, .. } = probes[0];
     hosts[from].namespace.enter();
     let client = &hosts[from].sockets[family];
     let mut streams = Vec::new();
-    // Datagrams end with the index of their probe.
+    // The last byte of each UDP or SCTP packet is the index of its probe, so that the receiver can
+    // identify the probe.
     for (index, probe) in (0_u8..).zip(probes) {
         let to = SocketAddr::new(host_addresses(probe.to)[family], probe.port);
         match probe.protocol {
@@ -179,7 +189,8 @@ fn send_probes(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> 
                 let stream =
                     Socket::new(Domain::for_address(to), Type::STREAM.nonblocking(), None).unwrap();
                 stream.set_linger(Some(Duration::ZERO)).unwrap();
-                // In progress.
+                // The socket is non-blocking, so `connect` reports that it is still in progress.
+                // The result of the handshake is checked later.
                 let _ = stream.connect(&to.into());
                 streams.push((*probe, stream));
             }
@@ -198,7 +209,8 @@ fn send_probes(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> 
             server.tcp.iter().for_each(|listener| while listener.accept().is_ok() {});
             for socket in &server.udp {
                 while let Some((index, from)) = receive(socket) {
-                    // A forbidden datagram counts even if its echo is dropped.
+                    // A forbidden datagram that reaches the server counts as passed, even if its
+                    // echo is dropped.
                     passed.extend(Some(probe(index)).filter(|arrived| !expected.contains(arrived)));
                     socket.send_to(&[index], from).unwrap();
                 }
@@ -217,7 +229,8 @@ fn send_probes(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> 
     }
 }
 
-/// An INIT from port 4000, with `last` as its first sequence number.
+/// Builds an SCTP INIT packet from port 4000 to `port`. `last` becomes the packet's last byte,
+/// which is part of its initial sequence number.
 fn sctp_init(port: u16, last: u8) -> Vec<u8> {
     let chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, last];
     [&4000_u16.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], &chunk].concat()
