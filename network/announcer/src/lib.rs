@@ -56,6 +56,6 @@ pub async fn run(
         () = cancel.cancelled() => Ok(()),
         () = view::watch_and_publish_duties(&node_name, client.clone(), duties_tx) => Ok(()),
         () = ports::reconcile_port_reservations(&node_name, client, duties_rx.clone()) => Ok(()),
-        result = speaker::announce_addresses(duties_rx) => result.context("cannot follow the node's interfaces"),
+        result = speaker::announce_addresses(duties_rx) => result.context("cannot watch the node's network interfaces"),
     }
 }

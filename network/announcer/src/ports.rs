@@ -80,7 +80,8 @@ impl Reservations {
         let room = MAX_RESERVED_PORTS - self.reserved_sockets.len();
         if missing.len() > room {
             warn!(
-                "load balancers want more than {MAX_RESERVED_PORTS} ports; configure an address pool"
+                "cannot reserve all ports, because load balancers want more than \
+     {MAX_RESERVED_PORTS} ports on this node; configure an address pool"
             );
         }
         self.busy.clear();

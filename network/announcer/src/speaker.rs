@@ -90,7 +90,10 @@ fn group_by_interface(
     for address in addresses {
         match networks.iter().find(|(network, _)| network.contains(address)) {
             Some((_, interface)) => drop(grouped.entry(*interface).or_default().insert(*address)),
-            None => warn!(%address, "a load balancer is in no network of this node; not announced"),
+            None => {
+                warn!(%address, "cannot announce a load balancer, because its address is in no network of this \
+                     node")
+            }
         }
     }
     Ok(grouped)

@@ -54,7 +54,8 @@ impl Pace {
         self.last_repair = Some(now);
         if self.consecutive_repairs == IMMEDIATE_REPAIRS + 3 {
             warn!(
-                "another program keeps removing {}; it is put back less and less often, at last every {} s",
+                "another program keeps removing {}; Skiff restores what is missing with a \
+                 growing delay of up to {} s",
                 self.description,
                 MAX_DELAY.as_secs()
             );

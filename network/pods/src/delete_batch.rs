@@ -70,7 +70,8 @@ async fn delete_links_as_group(handle: &Handle, links: &[Link]) -> Result<(), Ne
         match handle.link().set(join_group).execute().await {
             // The kernel has already deleted the veth pair together with the pod's sandbox.
             Err(error) if is_no_such_interface(&error) => {}
-            result => result.map_err(to_network_error(&format!("mark interface {}", link.name)))?,
+            result => result
+                .map_err(to_network_error(&format!("mark interface {} for deletion", link.name)))?,
         }
     }
     delete_link_group(handle, DELETION_GROUP).await

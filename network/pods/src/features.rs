@@ -93,7 +93,9 @@ pub fn missing_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(test_all_modules(cluster))
     });
-    test_thread?.join().map_err(|_| io::Error::other("the trial panicked"))?
+    test_thread?
+        .join()
+        .map_err(|_| io::Error::other("the thread that tests the kernel's modules panicked"))?
 }
 
 /// Tries to use each kernel module in the current network namespace. Returns the names of the

@@ -323,7 +323,10 @@ mod tests {
         let pod: SocketAddr = "10.244.1.7:53".parse().unwrap();
         let forwards = HostPortsByPod::from([("0a1b2c3d4e".into(), vec![on_one_address.clone()])]);
         let destinations = valid_udp_destinations(&forwards, [&on_all_addresses].into_iter());
-        assert!(destinations.node_ports[&53].is_empty(), "its pod has gone");
+        assert!(
+            destinations.node_ports[&53].is_empty(),
+            "no pod has the port on all addresses any more"
+        );
         assert!(destinations.addresses[&"192.0.2.1:53".parse().unwrap()].contains(&pod));
         let port = HostPort { protocol: "tcp", ..on_all_addresses.port.clone() };
         let tcp = HostPortForward { port, ..on_all_addresses };

@@ -109,7 +109,7 @@ pub struct Config {
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// The pod's sandbox has exited. The caller should attach a new sandbox instead.
-    #[error("the sandbox's process {pid} has no network namespace any more")]
+    #[error("cannot open the network namespace of the sandbox's process {pid}")]
     Sandbox {
         /// The process ID of the sandbox.
         pid: u32,
@@ -117,7 +117,7 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// All addresses of the node's podCIDR are assigned. Retry after a pod has been detached.
-    #[error("every address of {pod_cidr} is in use")]
+    #[error("cannot assign an IP address to the pod: every address of {pod_cidr} is in use")]
     NoAddress {
         /// The address range for the pods of this node.
         pod_cidr: IpNet,
@@ -143,7 +143,7 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// nftables rejected the pod network's rules, or `nft` is not installed.
-    #[error("cannot change the pod network's rules")]
+    #[error("cannot change the pod network's nftables rules")]
     Firewall(#[from] NftError),
     /// A kernel setting could not be read or changed.
     #[error(transparent)]
@@ -157,7 +157,7 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// Some parts of the pod network could not be removed.
-    #[error("the pod network is not entirely removed: {}", failures.join("; "))]
+    #[error("cannot remove all parts of the pod network: {}", failures.join("; "))]
     Teardown {
         /// One error message for each object that could not be removed.
         failures: Vec<String>,
@@ -204,7 +204,7 @@ impl PodNetwork {
         // passes through this node are added later, when other nodes are known.
         let accepts_transit = false;
         ensure_accept_rules(config.cluster_cidr, accepts_transit).await?;
-        info!(pod_cidr = %config.pod_cidr, mtu, "pod network open");
+        info!(pod_cidr = %config.pod_cidr, mtu, "the pod network is set up");
         Ok(Self {
             config,
             netlink,

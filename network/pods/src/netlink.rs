@@ -98,7 +98,9 @@ pub(super) async fn connect_netlink_in_namespace(
 
     // Wait for the socket, and serve the connection on the caller's runtime.
     let opened = opened_rx.await.map_err(|_| NetworkError::Socket {
-        source: io::Error::other("the thread in the pod's namespace ended early"),
+        source: io::Error::other(
+            "the thread in the pod's network namespace exited without a result",
+        ),
     })?;
     let (connection, handle, _) = opened.map_err(socket_error)?;
     tokio::spawn(connection);
@@ -262,7 +264,7 @@ pub(super) async fn ensure_neighbour(
     mac: &[u8],
 ) -> Result<(), NetworkError> {
     let request = handle.neighbours().add(link, ip).link_layer_address(mac).replace();
-    request.execute().await.map_err(to_network_error(&format!("set the neighbour {ip}")))
+    request.execute().await.map_err(to_network_error(&format!("set the neighbour entry for {ip}")))
 }
 
 /// Starts building a route of the pod network. `ip route` shows such a route as

@@ -207,7 +207,10 @@ impl Prober {
                 }
             }
         }
-        info!(nodes = self.peers_needing_tunnel().len(), "nodes that need the tunnel");
+        info!(
+            nodes = self.peers_needing_tunnel().len(),
+            "the set of nodes that need the tunnel has changed"
+        );
     }
 
     /// Acknowledges a datagram from a peer, and records the peer's verdict if the datagram contains

@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(
             plan_routes(&through_tunnel, &tunnel_routes, &through_tunnel, cluster),
             [],
-            "laid by us and still there"
+            "this process has set the route, and the route still exists"
         );
         assert_eq!(
             plan_routes(&through_tunnel, &tunnel_routes, &none_applied, cluster).len(),

@@ -71,7 +71,7 @@ impl IpFamilyStack {
 
         // Find the pods that were attached before the agent restarted.
         let adopted = observe_pod_addresses(handle, family).await?;
-        info!(%pod_cidr, adopted = adopted.len(), "pod addresses read");
+        info!(%pod_cidr, adopted = adopted.len(), "adopted the pods that are already attached");
 
         // Add the catch-all route, unless the host talks to other machines in the cluster CIDR.
         let used_ranges = survey::used().await.map_err(|source| NetworkError::Socket { source })?;
@@ -162,7 +162,10 @@ impl IpFamilyStack {
         };
         if let Err(err) = nft::apply(plan_host_port_update(family, &new_table.forwards)).await {
             // Other software may have removed the table, so try to load the whole table.
-            warn!(error = chain(&err), "cannot change host ports alone, loading the whole table");
+            warn!(
+                error = chain(&err),
+                "cannot update the rules for host ports, loading the whole nftables table instead"
+            );
             nft::apply(plan_table(&new_table)).await?;
         }
         *table = new_table;
@@ -254,7 +257,11 @@ async fn delete_stale_udp_flows(
 ) {
     let valid_destinations = valid_udp_destinations(forwards, changed);
     if let Err(err) = flows::forget(family, valid_destinations).await {
-        warn!(error = chain(&err), "UDP clients of a host port may stay with a pod that is gone");
+        warn!(
+            error = chain(&err),
+            "cannot delete the conntrack entries of a host port, so its UDP clients may keep \
+             sending to a pod that no longer exists"
+        );
     }
 }
 

@@ -235,5 +235,5 @@ pub(super) async fn ensure_remote_tunnel_end(
     request
         .execute()
         .await
-        .map_err(to_network_error(&format!("set the tunnel's forwarding to {node_ip}")))
+        .map_err(to_network_error(&format!("set the tunnel's forwarding entry for node {node_ip}")))
 }

@@ -329,11 +329,19 @@ mod tests {
     #[test]
     fn names_are_derived_from_the_uid() {
         let pair = VethPair::for_pod("0d5a7b2e-27a1-4f0c-b8a5-3c1f8a9f2c11");
-        assert_eq!(pair.name.len(), 15, "the kernel's limit");
+        assert_eq!(
+            pair.name.len(),
+            15,
+            "the kernel allows at most 15 characters in an interface name"
+        );
         assert_eq!(VethPair::key_in_interface_name(&pair.name), Some(pair.key.as_str()));
         assert_ne!(pair.node_mac, pair.pod_mac);
         assert_eq!(pair, VethPair::for_pod("0d5a7b2e-27a1-4f0c-b8a5-3c1f8a9f2c11"));
-        assert_eq!(VethPair::from_key(&pair.key), Some(pair.clone()), "the key tells all of it");
+        assert_eq!(
+            VethPair::from_key(&pair.key),
+            Some(pair.clone()),
+            "the key determines the name and the MAC addresses"
+        );
         assert_ne!(pair.name, VethPair::for_pod("another").name);
     }
 
@@ -392,7 +400,7 @@ mod tests {
         assert!(are_ends_connected(&pair, Some(&node), Some(&pod)));
         assert!(
             !are_ends_connected(&pair, Some(&node), Some(&other)),
-            "plugged into another sandbox"
+            "the veth pair leads to another sandbox"
         );
         assert!(!are_ends_connected(&pair, None, Some(&pod)));
         assert!(!are_ends_connected(&pair, Some(&node), None));

@@ -55,7 +55,7 @@ pub fn start(
     };
     let task = async move {
         if let Err(error) = enforcer.run(requests_rx, cancel).await {
-            error!(%error, "cannot listen for changed nftables tables and routes");
+            error!(%error, "cannot watch for changes to nftables tables and routes");
         }
     };
     (Gate { client, requests_tx, failures_rx }, task)
@@ -158,7 +158,10 @@ impl PolicyEnforcer {
         let is_certain = !old.is_some_and(|old| old.has_overflowed());
         if is_certain || table::has_rules().await != self.view.has_policies() {
             self.table.force_full_reload();
-            warn!("another program changed rules of NetworkPolicies, loading them again");
+            warn!(
+                "another program changed the nftables rules for NetworkPolicies, so Skiff loads \
+                 them again"
+            );
             let repair_at = self.next_repair.max(Instant::now());
             self.next_repair = skiff_clock::after(repair_at, MIN_REPAIR_INTERVAL);
             self.not_before = Some(repair_at);
@@ -189,7 +192,10 @@ impl PolicyEnforcer {
         }
         let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));
         if let Err(error) = &loaded {
-            warn!(error, "cannot load NetworkPolicies, will load them all again");
+            warn!(
+                error,
+                "cannot load the rules for NetworkPolicies, will retry with a complete reload"
+            );
             self.not_before = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
             self.table.sync_allowed_sources().await;
         }

@@ -89,7 +89,8 @@ impl Watches {
         if refusal.is_some() && self.refused.insert(kind) {
             warn!(
                 error = refusal,
-                "NetworkPolicies are not enforced on this node; upgrade the masters"
+                "NetworkPolicies are not enforced on this node, because the API server refused \
+                 a watch; upgrade the masters"
             );
         }
         match change {

@@ -39,7 +39,7 @@ static OWN_NFT_PROCESSES: Mutex<VecDeque<(u32, Option<Instant>)>> = Mutex::new(V
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
     /// `nft` or the kernel rejected the transaction, so none of its commands took effect.
-    #[error("nft refused {commands} commands: {said}")]
+    #[error("nft refused a transaction of {commands} commands: {said}")]
     Refused {
         /// The number of commands in the rejected transaction.
         commands: usize,
@@ -47,7 +47,7 @@ pub enum NftError {
         said: String,
     },
     /// Listing nftables objects failed. An object that does not exist does not cause this error.
-    #[error("nft cannot list: {said}")]
+    #[error("nft cannot list the rules: {said}")]
     List {
         /// nft's error message.
         said: String,
@@ -56,7 +56,7 @@ pub enum NftError {
     #[error("cannot run nft")]
     Run(#[source] io::Error),
     /// The output of `nft` is not JSON.
-    #[error("nft's listing is not JSON")]
+    #[error("cannot parse the output of nft as JSON")]
     Json(#[from] serde_json::Error),
 }
 

@@ -241,7 +241,7 @@ fn packet_enters_chain(packet: &Packet, table_family: &str, base: &Value) -> boo
 /// `back_end`. Returns the tables, translated into `nft`'s JSON format.
 async fn read_iptables_tables(family: Family, back_end: &str) -> io::Result<Vec<Value>> {
     let program = format!("{}tables-{back_end}-save", family.nft());
-    let failed = |why: &str| io::Error::other(format!("{program}: {}", why.trim()));
+    let failed = |why: &str| io::Error::other(format!("{program} failed: {}", why.trim()));
     let output = Command::new(&program).output().await.map_err(|err| failed(&err.to_string()))?;
     if !output.status.success() {
         return Err(failed(&String::from_utf8_lossy(&output.stderr)));

@@ -128,8 +128,11 @@ fn veth_pairs_are_deleted_in_batches() {
             result.unwrap();
         }
     });
-    assert_eq!(pairs(), 1, "the pod that stays");
-    assert!(node.ip("link show eth0").contains("eth0"), "what is not a pod's");
+    assert_eq!(pairs(), 1, "only the veth pair of the remaining pod is left");
+    assert!(
+        node.ip("link show eth0").contains("eth0"),
+        "an interface that belongs to no pod is kept"
+    );
 }
 
 #[test]

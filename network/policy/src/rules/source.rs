@@ -38,7 +38,7 @@ impl AllowedSources {
     /// that each pod may use.
     pub(crate) async fn observe() -> Result<Self, NftError> {
         let listed = route::list_all().await.map_err(|error| NftError::List {
-            said: format!("the routes to the pods are unknown: {error}"),
+            said: format!("cannot read the routes to the pods: {error}"),
         })?;
         // If several routes have the same destination, only the first counts, as in the kernel.
         // Local routes come first, followed by the main table's routes from the lowest metric up.
