@@ -19,104 +19,160 @@ use skiff_client::{Api, Cache, Reflector, warnings};
 use skiff_hostnet::local;
 use socket2::{Domain, Socket, Type};
 
-use crate::view::{ObjectName, Protocol, Rank, Ranks, Service, View};
+use crate::view::{ExternalIpRank, ExternalIpRanks, ObjectName, Protocol, Service, View};
 
-pub(crate) struct ExternalIps {
+pub(crate) struct ExternalIpRanker {
     client: Client,
     /// The Services that have external IPs.
     services: BTreeSet<ObjectName>,
     watches: Option<(Reflector<Node>, Reflector<PartialObjectMeta<Namespace>>)>,
-    nodes: Cache<Vec<IpAddr>>,
-    accounts: Cache<()>,
+    node_ips: Cache<Vec<IpAddr>>,
+    account_namespaces: Cache<()>,
 }
 
-impl ExternalIps {
+impl ExternalIpRanker {
     pub(crate) fn new(client: Client) -> Self {
-        let (services, nodes, accounts) = Default::default();
-        Self { client, services, watches: None, nodes, accounts }
+        Self {
+            client,
+            services: BTreeSet::new(),
+            watches: None,
+            node_ips: Cache::default(),
+            account_namespaces: Cache::default(),
+        }
     }
 
     /// Waits for a change of the nodes' addresses or the accounts. Cancel-safe.
-    pub(crate) async fn changed(&mut self) {
-        let Some((nodes, accounts)) = &mut self.watches else {
+    pub(crate) async fn wait_for_change(&mut self) {
+        let Some((node_watch, account_watch)) = &mut self.watches else {
             return std::future::pending().await;
         };
-        while !tokio::select! {
-            change = nodes.next() => self.nodes.apply(change, |node| Some(node_addresses(&node))),
-            change = accounts.next() => self.accounts.apply(change, |_| Some(())),
-        } {}
+        loop {
+            let has_changed = tokio::select! {
+                change = node_watch.next() => {
+                    self.node_ips.apply(change, |node| Some(node_addresses(&node)))
+                }
+                change = account_watch.next() => {
+                    self.account_namespaces.apply(change, |_| Some(()))
+                }
+            };
+            if has_changed {
+                return;
+            }
+        }
     }
 
     pub(crate) fn is_synced(&self) -> bool {
-        self.watches.is_none() || self.nodes.objects().and(self.accounts.objects()).is_some()
+        if self.watches.is_none() {
+            return true;
+        }
+        self.node_ips.objects().is_some() && self.account_namespaces.objects().is_some()
     }
 
     /// Updates the view's ranks, and adds the Services whose ranks have changed to `dirty`.
-    pub(crate) fn update(&mut self, view: &mut View, dirty: &mut BTreeSet<ObjectName>) {
-        let service = |name: &ObjectName| view.entry(name)?.service.as_ref();
-        let has_any =
-            |name: &ObjectName| service(name).is_some_and(|it| !it.external_ips.is_empty());
-        self.services.retain(has_any);
-        self.services.extend(dirty.iter().filter(|name| has_any(name)).cloned());
+    pub(crate) fn update_ranks(&mut self, view: &mut View, dirty: &mut BTreeSet<ObjectName>) {
+        // Update the set of Services that have external IPs.
+        let has_external_ips = |name: &ObjectName| {
+            view.service(name).is_some_and(|service| !service.external_ips.is_empty())
+        };
+        self.services.retain(has_external_ips);
+        self.services.extend(dirty.iter().filter(|name| has_external_ips(name)).cloned());
+
+        // Without such Services, stop the watches and forget their data.
         if self.services.is_empty() {
-            (self.watches, self.nodes, self.accounts, view.ranks) = Default::default();
+            self.watches = None;
+            self.node_ips = Cache::default();
+            self.account_namespaces = Cache::default();
+            view.ranks.clear();
             return;
         }
-        self.watches.get_or_insert_with(|| {
-            let nodes = Reflector::new(Api::all(self.client.clone()), Config::default());
-            let labelled = Config::default().labels("skiff.dev/user");
-            let accounts = Reflector::new(Api::all(self.client.clone()), labelled);
-            (nodes.logging(warnings!()), accounts.logging(warnings!()))
-        });
-        let mut node_ports = HashMap::new();
-        for one in view.entries().filter_map(|(_, entry)| entry.service.as_ref()) {
-            node_ports.extend(
-                one.ports.iter().filter_map(|it| Some(((it.protocol, it.node_port?), one))),
-            );
+        self.ensure_watches();
+
+        // Find the Service that owns each node port.
+        let mut node_port_owners = HashMap::new();
+        for service in view.entries().filter_map(|(_, entry)| entry.service.as_ref()) {
+            for port in &service.ports {
+                if let Some(node_port) = port.node_port {
+                    node_port_owners.insert((port.protocol, node_port), service);
+                }
+            }
         }
+
         let mut desired = BTreeMap::new();
-        for (name, one) in self.services.iter().filter_map(|name| Some((name, service(name)?))) {
+        for name in &self.services {
+            let Some(service) = view.service(name) else { continue };
             let observed = view.ranks.get(name);
-            let ranks = self.rank(name, one, &node_ports, observed);
-            dirty.extend((observed != Some(&ranks)).then(|| name.clone()));
+            let ranks = self.rank_service_ports(name, service, &node_port_owners, observed);
+            if observed != Some(&ranks) {
+                dirty.insert(name.clone());
+            }
             desired.insert(name.clone(), ranks);
         }
         view.ranks = desired;
     }
 
-    fn rank(
+    /// Starts the watches of Nodes and of the accounts' namespaces, unless they already run.
+    fn ensure_watches(&mut self) {
+        if self.watches.is_some() {
+            return;
+        }
+        let nodes = Reflector::new(Api::all(self.client.clone()), Config::default());
+        let only_accounts = Config::default().labels("skiff.dev/user");
+        let accounts = Reflector::new(Api::all(self.client.clone()), only_accounts);
+        self.watches = Some((nodes.logging(warnings!()), accounts.logging(warnings!())));
+    }
+
+    fn rank_service_ports(
         &self,
         name: &ObjectName,
         service: &Service,
-        node_ports: &HashMap<(Protocol, u16), &Service>,
-        observed: Option<&Ranks>,
-    ) -> Ranks {
+        node_port_owners: &HashMap<(Protocol, u16), &Service>,
+        observed: Option<&ExternalIpRanks>,
+    ) -> ExternalIpRanks {
         let namespace = skiff_client::Key::new("", &name.namespace);
-        let is_account = self.accounts.objects().is_some_and(|all| all.contains_key(&namespace));
-        let mut ranks = Ranks::new();
+        let is_account = self
+            .account_namespaces
+            .objects()
+            .is_some_and(|namespaces| namespaces.contains_key(&namespace));
+
+        let mut ranks = ExternalIpRanks::new();
         for &ip in service.external_ips.difference(&service.balancer_ips) {
-            // A local route, as for a load balancer on Google Cloud, is on no interface.
-            let is_here = bind(ip, Protocol::Tcp, 0).is_ok()
-                && (!binds_anywhere(ip) || local::interface_with(ip).is_ok_and(|it| it.is_some()));
-            let is_node = is_here || self.nodes.values().any(|own| own.contains(&ip));
-            for (protocol, port) in service.ports.iter().map(|it| (it.protocol, it.port)) {
+            let is_on_this_node = is_address_of_this_node(ip);
+            let is_on_any_node =
+                is_on_this_node || self.node_ips.values().any(|addresses| addresses.contains(&ip));
+
+            for service_port in &service.ports {
+                let protocol = service_port.protocol;
+                let port = service_port.port;
                 let key = (ip, protocol, port);
-                let is_node_port = node_ports.get(&(protocol, port)).is_some_and(|owner| {
-                    *owner != service && (is_account || owner.created_at <= service.created_at)
-                });
-                // A server keeps its port while it restarts.
-                let is_served = || {
-                    observed.is_some_and(|ranks| ranks.get(&key) == Some(&Rank::Served))
-                        || bind(ip, protocol, port)
-                            .is_err_and(|it| it.kind() == ErrorKind::AddrInUse)
+
+                // An account's Service yields to every node port of another Service. Any other
+                // Service yields only if the node port's Service is at least as old.
+                let yields_to_node_port =
+                    node_port_owners.get(&(protocol, port)).is_some_and(|owner| {
+                        *owner != service && (is_account || owner.created_at <= service.created_at)
+                    });
+                // Once a server was seen on the port, the rank remains `Served`. Otherwise, the
+                // Service could take the port while the server restarts.
+                let is_used_by_local_server = || {
+                    let previous_rank = observed.and_then(|previous| previous.get(&key));
+                    previous_rank == Some(&ExternalIpRank::Served)
+                        || is_port_in_use(ip, protocol, port)
                 };
-                let rank = match (is_node, is_here) {
-                    (true, _) if is_node_port => Rank::Ignored,
-                    _ if !is_account => continue,
-                    (_, true) if is_served() => Rank::Served,
-                    (_, true) => Rank::AfterNode,
-                    (true, false) => Rank::Ignored,
-                    (false, false) => Rank::AfterServices,
+
+                let rank = if is_on_any_node && yields_to_node_port {
+                    ExternalIpRank::Ignored
+                } else if !is_account {
+                    // An administrator's Service has normal priority on all other ports.
+                    continue;
+                } else if is_on_this_node && is_used_by_local_server() {
+                    ExternalIpRank::Served
+                } else if is_on_this_node {
+                    ExternalIpRank::AfterNode
+                } else if is_on_any_node {
+                    // The address belongs to another node, which decides about the port.
+                    ExternalIpRank::Ignored
+                } else {
+                    ExternalIpRank::AfterServices
                 };
                 ranks.insert(key, rank);
             }
@@ -125,15 +181,34 @@ impl ExternalIps {
     }
 }
 
+/// Returns `true` if `ip` is a local address of this node.
+fn is_address_of_this_node(ip: IpAddr) -> bool {
+    // Binding also detects an address that is on no interface, but that a route makes local. Load
+    // balancers on Google Cloud use such routes.
+    if try_bind(ip, Protocol::Tcp, 0).is_err() {
+        return false;
+    }
+    // If the kernel allows binding to any address, the test above proves nothing.
+    if allows_nonlocal_bind(ip) {
+        return local::interface_with(ip).is_ok_and(|interface| interface.is_some());
+    }
+    true
+}
+
+/// Returns `true` if a socket on this machine is already bound to this address and port.
+fn is_port_in_use(ip: IpAddr, protocol: Protocol, port: u16) -> bool {
+    try_bind(ip, protocol, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
 /// Whether every address of this one's family can be bound.
-fn binds_anywhere(ip: IpAddr) -> bool {
+fn allows_nonlocal_bind(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     let setting = std::fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
-    setting.is_ok_and(|it| it.trim() != "0")
+    setting.is_ok_and(|value| value.trim() != "0")
 }
 
 /// Tests an address and port of this machine. The socket never listens.
-fn bind(ip: IpAddr, protocol: Protocol, port: u16) -> io::Result<()> {
+fn try_bind(ip: IpAddr, protocol: Protocol, port: u16) -> io::Result<()> {
     let address = SocketAddr::new(ip, port);
     let kind = if protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
     let sctp = (protocol == Protocol::Sctp).then_some(socket2::Protocol::SCTP);

@@ -25,10 +25,10 @@ use tracing::warn;
 use crate::view::{Entry, ObjectName, View};
 
 /// Connections that one port serves at a time; more wait in the kernel's queue.
-const CONNECTIONS: usize = 32;
+const MAX_CONCURRENT_CONNECTIONS: usize = 32;
 /// Limits of one request.
-const REQUEST_BYTES: u64 = 8192;
-const REQUEST_TIME: Duration = Duration::from_secs(2);
+const MAX_REQUEST_BYTES: u64 = 8192;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed `bind` or `accept`. For `bind` it doubles up to the maximum.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -37,11 +37,11 @@ const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(crate) struct HealthChecks {
     node_name: String,
     address: IpAddr,
-    open: HashMap<ObjectName, Check>,
+    servers: HashMap<ObjectName, HealthCheckServer>,
     tasks: JoinSet<()>,
 }
 
-struct Check {
+struct HealthCheckServer {
     port: u16,
     response_tx: watch::Sender<String>,
     task: AbortHandle,
@@ -50,11 +50,12 @@ struct Check {
 impl HealthChecks {
     pub(crate) fn new(node_name: &str, service_cidr: Cidrs) -> Self {
         // An IPv6 socket accepts both families.
-        let address = service_cidr.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
+        let family = service_cidr.get(Family::V6).map_or(Family::V4, Family::of);
+        let address = family.unspecified();
         Self {
             node_name: node_name.to_owned(),
             address,
-            open: HashMap::new(),
+            servers: HashMap::new(),
             tasks: JoinSet::new(),
         }
     }
@@ -65,39 +66,52 @@ impl HealthChecks {
         view: &View,
         changed: impl Iterator<Item = &'a ObjectName>,
     ) {
+        // Forget the tasks of the servers that were stopped.
         while self.tasks.try_join_next().is_some() {}
+
         for name in changed {
             let desired =
-                view.entry(name).and_then(|entry| plan_check(name, entry, &self.node_name));
-            if let (Some(check), Some((port, response))) = (self.open.get(name), &desired)
-                && check.port == *port
+                view.entry(name).and_then(|entry| plan_health_check(name, entry, &self.node_name));
+
+            // If the port is the same, the running server only needs the new response.
+            if let Some(server) = self.servers.get(name)
+                && let Some((port, response)) = &desired
+                && server.port == *port
             {
-                check.response_tx.send_replace(response.clone());
+                server.response_tx.send_replace(response.clone());
                 continue;
             }
-            if let Some(check) = self.open.remove(name) {
-                check.task.abort();
+
+            // Otherwise, stop the old server, and start a new server if one is needed.
+            if let Some(server) = self.servers.remove(name) {
+                server.task.abort();
             }
             if let Some((port, response)) = desired {
                 let (response_tx, response_rx) = watch::channel(response);
-                let server = serve(name.clone(), (self.address, port).into(), response_rx);
-                let task = self.tasks.spawn(server.boxed());
-                self.open.insert(name.clone(), Check { port, response_tx, task });
+                let address = SocketAddr::new(self.address, port);
+                let serving = serve_health_check_port(name.clone(), address, response_rx);
+                let task = self.tasks.spawn(serving.boxed());
+                self.servers.insert(name.clone(), HealthCheckServer { port, response_tx, task });
             }
         }
     }
 }
 
 /// The port and the HTTP response of a Service that has a health check.
-fn plan_check(name: &ObjectName, entry: &Entry, node_name: &str) -> Option<(u16, String)> {
+fn plan_health_check(name: &ObjectName, entry: &Entry, node_name: &str) -> Option<(u16, String)> {
     let port = entry.service.as_ref().filter(|service| !service.foreign_proxy)?.health_check_port?;
-    let local: HashSet<_> = (entry.slices.values().flat_map(|slice| &slice.endpoints))
+
+    let endpoints = entry.slices.values().flat_map(|slice| &slice.endpoints);
+    let local_ips: HashSet<_> = endpoints
         .filter(|endpoint| endpoint.ready && endpoint.node.as_deref() == Some(node_name))
         .filter_map(|endpoint| endpoint.addresses.first())
         .collect();
-    // A pod has an endpoint in each family.
-    let ipv4 = local.iter().filter(|ip| ip.is_ipv4()).count();
-    let count = ipv4.max(local.len() - ipv4);
+
+    // A dual-stack pod has an endpoint in each IP family. Count only the family with more
+    // endpoints, so that no pod counts twice.
+    let ipv4_count = local_ips.iter().filter(|ip| ip.is_ipv4()).count();
+    let ipv6_count = local_ips.len() - ipv4_count;
+    let count = ipv4_count.max(ipv6_count);
     let status = if count > 0 { "200 OK" } else { "503 Service Unavailable" };
     let service = json!({"namespace": name.namespace, "name": name.name});
     let body = json!({"service": service, "localEndpoints": count, "serviceProxyHealthy": true})
@@ -110,7 +124,11 @@ fn plan_check(name: &ObjectName, entry: &Entry, node_name: &str) -> Option<(u16,
     Some((port, response))
 }
 
-async fn serve(service: ObjectName, address: SocketAddr, response_rx: watch::Receiver<String>) {
+async fn serve_health_check_port(
+    service: ObjectName,
+    address: SocketAddr,
+    response_rx: watch::Receiver<String>,
+) {
     let mut delay = RETRY_DELAY;
     let listener = loop {
         match TcpListener::bind(address).await {
@@ -123,22 +141,25 @@ async fn serve(service: ObjectName, address: SocketAddr, response_rx: watch::Rec
         delay = (delay * 2).min(LONGEST_RETRY_DELAY);
     };
     let clients = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
-    let answered = clients.for_each_concurrent(CONNECTIONS, |client| {
+    let serving = clients.for_each_concurrent(MAX_CONCURRENT_CONNECTIONS, |client| {
         let response = response_rx.borrow().clone();
         async move {
             match client {
-                // A failure concerns only this client.
-                Ok((stream, _)) => drop(timeout(REQUEST_TIME, answer(stream, response)).await),
+                Ok((stream, _)) => {
+                    // Errors and timeouts are ignored, because they affect only this client.
+                    let _ =
+                        timeout(REQUEST_TIMEOUT, read_request_and_respond(stream, response)).await;
+                }
                 Err(_) => sleep(RETRY_DELAY).await,
             }
         }
     });
-    answered.await;
+    serving.await;
 }
 
-async fn answer(mut stream: TcpStream, response: String) -> io::Result<()> {
+async fn read_request_and_respond(mut stream: TcpStream, response: String) -> io::Result<()> {
     // Closing with an unread request would reset the connection.
-    let mut lines = BufReader::new((&mut stream).take(REQUEST_BYTES)).lines();
+    let mut lines = BufReader::new((&mut stream).take(MAX_REQUEST_BYTES)).lines();
     while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
     stream.write_all(response.as_bytes()).await
 }

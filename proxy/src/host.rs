@@ -53,10 +53,10 @@ pub use crate::loopback::{close_loopback, former_settings, open_loopback, restor
 const ROUTE_PROTOCOL: u8 = route::SERVICE_PROTOCOL;
 
 /// `lo` has this index in every network namespace.
-const LOOPBACK: u32 = 1;
+const LOOPBACK_INDEX: u32 = 1;
 
 /// Delay between the first change of a burst and the check.
-pub(crate) const QUIET: Duration = Duration::from_millis(50);
+pub(crate) const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 
 /// Retry delay after a failure, unless netlink reports a change before.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -77,7 +77,7 @@ pub enum HostError {
     },
 }
 
-fn connect() -> Result<Handle, HostError> {
+fn connect_to_netlink() -> Result<Handle, HostError> {
     let (connection, handle, _) = rtnetlink::new_connection().map_err(HostError::Socket)?;
     tokio::spawn(connection.boxed());
     Ok(handle)
@@ -85,27 +85,35 @@ fn connect() -> Result<Handle, HostError> {
 
 /// Reconciles the routes for one service range. Returns whether any was missing.
 pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, HostError> {
-    let handle = connect()?;
+    let handle = connect_to_netlink()?;
     let routes = observe_routes(&handle, Family::of(service_cidr)).await?;
-    let (observed, foreign): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_ours);
-    let mut missing = desired_routes(service_cidr, node_ips).map_err(HostError::Socket)?;
-    let is_needed = !is_routed(service_cidr, &foreign);
-    let is_range = |route: &RouteMessage| route::destination(route) == Some(service_cidr.trunc());
-    missing.retain(|desired| is_needed || !is_range(desired));
-    missing.retain(|desired| {
-        !observed.iter().any(|route| {
+    let (observed, other_routes): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_proxy_route);
+    let needs_range_route = !has_usable_route_to(service_cidr, &other_routes);
+    let is_range_route =
+        |route: &RouteMessage| route::destination(route) == Some(service_cidr.trunc());
+    let already_exists = |desired: &RouteMessage| {
+        observed.iter().any(|route| {
             route::destination(route) == route::destination(desired)
-                && desired.attributes.iter().all(|wanted| route.attributes.contains(wanted))
+                && desired.attributes.iter().all(|attribute| route.attributes.contains(attribute))
         })
-    });
+    };
+
+    // Add the routes that are needed but do not exist.
+    let mut missing = desired_routes(service_cidr, node_ips).map_err(HostError::Socket)?;
+    missing.retain(|desired| needs_range_route || !is_range_route(desired));
+    missing.retain(|desired| !already_exists(desired));
     for route in &missing {
         let added = handle.route().add(route.clone()).replace().execute().await;
         added.map_err(|source| HostError::Route { action: "add", source })?;
     }
+
+    // Remove the route to the range if it is not needed. Also remove such a route if it has
+    // another metric, because the kernel replaces only a route with the same metric.
     for route in observed {
-        // One with another metric was not replaced above.
-        let is_current = route.attributes.contains(&RouteAttribute::Priority(route::LAST_RESORT));
-        if is_range(&route) && !(is_needed && is_current) {
+        let has_current_metric =
+            route.attributes.contains(&RouteAttribute::Priority(route::LAST_RESORT));
+        let is_desired = needs_range_route && has_current_metric;
+        if is_range_route(&route) && !is_desired {
             remove_route(&handle, route).await?;
         }
     }
@@ -113,34 +121,53 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
 }
 
 /// Reconciles the routes to the service addresses that this machine serves itself.
-pub(crate) async fn ensure_own_routes(own: &[IpAddr]) -> Result<(), HostError> {
-    ensure_routes_from(Family::V4.private(), LOOPBACK, own).await?;
-    let offline = Family::V6.offline();
-    let name = local::interface_with(offline).map_err(HostError::Socket)?;
-    let link = name.and_then(|name| nix::net::if_::if_nametoindex(name.as_str()).ok());
-    let Some(link) = link else { return Ok(()) };
-    ensure_routes_from(offline, link, own).await
+pub(crate) async fn ensure_local_service_routes(service_ips: &[IpAddr]) -> Result<(), HostError> {
+    ensure_routes_with_source(Family::V4.private(), LOOPBACK_INDEX, service_ips).await?;
+
+    // The IPv6 routes need a source address that is on an interface. Skip them if no interface has
+    // the offline address.
+    let offline_ip = Family::V6.offline();
+    let interface = local::interface_with(offline_ip).map_err(HostError::Socket)?;
+    let Some(interface) = interface else { return Ok(()) };
+    let Ok(interface_index) = nix::net::if_::if_nametoindex(interface.as_str()) else {
+        return Ok(());
+    };
+    ensure_routes_with_source(offline_ip, interface_index, service_ips).await
 }
 
-async fn ensure_routes_from(source: IpAddr, link: u32, own: &[IpAddr]) -> Result<(), HostError> {
-    let family = Family::of(source);
-    let handle = connect()?;
-    let source = RouteAttribute::PrefSource(source.into());
-    let mut missing = BTreeSet::from_iter(own.iter().copied().map(IpNet::from));
-    missing.retain(|net| Family::of(*net) == family);
+/// Ensures a route with the source address `source_ip` to each of the `service_ips` of the same IP
+/// family. Removes the proxy's routes with that source to all other single addresses.
+async fn ensure_routes_with_source(
+    source_ip: IpAddr,
+    interface_index: u32,
+    service_ips: &[IpAddr],
+) -> Result<(), HostError> {
+    let family = Family::of(source_ip);
+    let handle = connect_to_netlink()?;
+    let source_attribute = RouteAttribute::PrefSource(source_ip.into());
+    let mut missing = BTreeSet::from_iter(service_ips.iter().copied().map(IpNet::from));
+    missing.retain(|network| Family::of(*network) == family);
+
     for route in observe_routes(&handle, family).await? {
-        let net = route::network(&route);
-        // Offline, the route to the range has this source too.
-        let is_single = net.prefix_len() == net.max_prefix_len();
-        let is_own = is_single && is_ours(&route) && route.attributes.contains(&source);
-        if is_own && !missing.remove(&net) {
+        let destination = route::network(&route);
+        // On a machine without a network, the route to the whole service range has the same source
+        // address. Only routes to single addresses are managed here.
+        let is_single_address = destination.prefix_len() == destination.max_prefix_len();
+        let is_managed_here = is_single_address
+            && is_proxy_route(&route)
+            && route.attributes.contains(&source_attribute);
+        if !is_managed_here {
+            continue;
+        }
+        let is_desired = missing.remove(&destination);
+        if !is_desired {
             remove_route(&handle, route).await?;
         }
     }
     for address in missing {
-        let route = route::to(address, None, ROUTE_PROTOCOL).output_interface(link);
-        let mut route = route.scope(RouteScope::Link).build();
-        route.attributes.push(source.clone());
+        let builder = route::to(address, None, ROUTE_PROTOCOL).output_interface(interface_index);
+        let mut route = builder.scope(RouteScope::Link).build();
+        route.attributes.push(source_attribute.clone());
         let added = handle.route().add(route).execute().await;
         added.map_err(|source| HostError::Route { action: "add", source })?;
     }
@@ -148,23 +175,30 @@ async fn ensure_routes_from(source: IpAddr, link: u32, own: &[IpAddr]) -> Result
 }
 
 /// Whether the best of the host's routes for the whole range leads somewhere.
-fn is_routed(range: IpNet, routes: &[RouteMessage]) -> bool {
-    let covering = routes.iter().filter(|one| route::is_main(one) && route::covers(one, range));
-    // The kernel lists routes to one destination by their metric.
-    let best = covering.min_by_key(|one| std::cmp::Reverse(one.header.destination_prefix_length));
-    best.is_some_and(|one| one.header.kind == RouteType::Unicast)
+fn has_usable_route_to(range: IpNet, routes: &[RouteMessage]) -> bool {
+    let covering_routes =
+        routes.iter().filter(|route| route::is_main(route) && route::covers(route, range));
+    // The route with the longest prefix wins. Among equal prefixes, `min_by_key` returns the first
+    // route. That route has the lowest metric, because the kernel lists routes in this order.
+    let best_route = covering_routes
+        .min_by_key(|route| std::cmp::Reverse(route.header.destination_prefix_length));
+    best_route.is_some_and(|route| route.header.kind == RouteType::Unicast)
 }
 
 /// The networks of the host that lie within a service range, and its addresses of that family.
-pub(crate) async fn observe(range: IpNet) -> Result<(Vec<IpNet>, LocalSets), HostError> {
-    let routes = observe_routes(&connect()?, Family::of(range)).await?;
+pub(crate) async fn observe_host_networks(
+    range: IpNet,
+) -> Result<(Vec<IpNet>, LocalSets), HostError> {
+    let handle = connect_to_netlink()?;
+    let routes = observe_routes(&handle, Family::of(range)).await?;
     let networks = routes.iter().filter_map(survey::network).map(|used| used.net());
-    let within = IpNet::aggregate(&networks.filter(|net| range.contains(net)).collect());
-    Ok((within, LocalSets::of(&routes)))
+    let networks_in_range: Vec<IpNet> =
+        networks.filter(|network| range.contains(network)).collect();
+    Ok((IpNet::aggregate(&networks_in_range), LocalSets::of(&routes)))
 }
 
 /// Subscribes to changes of the host's addresses and of the routes into the service ranges.
-pub(crate) fn route_notices(networks: Vec<IpNet>) -> anyhow::Result<RouteNotices> {
+pub(crate) fn subscribe_to_route_changes(networks: Vec<IpNet>) -> anyhow::Result<RouteNotices> {
     // The interfaces of pods and containers are irrelevant.
     let interest = Interest {
         protocol: ROUTE_PROTOCOL,
@@ -176,37 +210,57 @@ pub(crate) fn route_notices(networks: Vec<IpNet>) -> anyhow::Result<RouteNotices
 
 fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMessage>> {
     let family = Family::of(service_cidr);
-    let to = |network, link| route::to(network, None, ROUTE_PROTOCOL).output_interface(link);
+    let route_to = |network, interface_index| {
+        route::to(network, None, ROUTE_PROTOCOL).output_interface(interface_index)
+    };
     let mut routes = Vec::new();
-    let mut link = LOOPBACK;
+
+    // IPv4 routes the range over `lo`. IPv6 needs a real interface.
+    let mut interface_index = LOOPBACK_INDEX;
     if family == Family::V6 {
-        routes.push(to(local::loopback(family), LOOPBACK).kind(RouteType::Local).build());
-        let uplink = uplink(family, node_ips)?.or(uplink(family, family.offline().into())?);
-        let Some(uplink) = uplink else { return Ok(routes) };
-        link = nix::net::if_::if_nametoindex(uplink.as_str())?;
+        // This route makes the private IPv6 address local, although no interface has the address.
+        routes
+            .push(route_to(local::loopback(family), LOOPBACK_INDEX).kind(RouteType::Local).build());
+
+        let node_interface = interface_with_node_ip(family, node_ips)?;
+        let offline_interface = interface_with_node_ip(family, family.offline().into())?;
+        let Some(interface) = node_interface.or(offline_interface) else { return Ok(routes) };
+        interface_index = nix::net::if_::if_nametoindex(interface.as_str())?;
     }
-    let mut route =
-        to(service_cidr, link).scope(RouteScope::Link).priority(route::LAST_RESORT).build();
-    // Without the node's address the kernel picks another source.
-    let source = uplink(family, node_ips)?.and(node_ips.get(family));
-    route.attributes.extend(source.map(|ip| RouteAttribute::PrefSource(ip.into())));
-    routes.push(route);
+
+    let mut range_route = route_to(service_cidr, interface_index)
+        .scope(RouteScope::Link)
+        .priority(route::LAST_RESORT)
+        .build();
+
+    // Use the node's address as the source if an interface has that address. Otherwise, the kernel
+    // picks another source address.
+    let is_node_ip_assigned = interface_with_node_ip(family, node_ips)?.is_some();
+    if is_node_ip_assigned && let Some(node_ip) = node_ips.get(family) {
+        range_route.attributes.push(RouteAttribute::PrefSource(node_ip.into()));
+    }
+    routes.push(range_route);
     Ok(routes)
 }
 
 /// The interface with the node's address of this family, or else with its only one.
-pub(crate) fn uplink(family: Family, node_ips: Ips) -> io::Result<Option<String>> {
+pub(crate) fn interface_with_node_ip(family: Family, node_ips: Ips) -> io::Result<Option<String>> {
     local::interface_with(node_ips.get(family).unwrap_or(node_ips.primary()))
 }
 
 /// The addresses of the host's point-to-point interfaces.
 pub(crate) fn vpn_addresses(family: Family) -> Vec<IpAddr> {
-    let links = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let vpns = links.filter(|link| link.flags.contains(InterfaceFlags::IFF_POINTOPOINT));
-    let vpns = Vec::from_iter(vpns.map(|link| link.interface_name));
-    let all = local::addresses().unwrap_or_default().into_iter();
-    all.filter(|(name, ip)| vpns.contains(name) && Family::of(*ip) == family)
-        .map(|it| it.1)
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let vpn_names: Vec<String> = interfaces
+        .filter(|interface| interface.flags.contains(InterfaceFlags::IFF_POINTOPOINT))
+        .map(|interface| interface.interface_name)
+        .collect();
+
+    let all_addresses = local::addresses().unwrap_or_default();
+    all_addresses
+        .into_iter()
+        .filter(|(name, ip)| vpn_names.contains(name) && Family::of(*ip) == family)
+        .map(|(_, ip)| ip)
         .collect()
 }
 
@@ -216,29 +270,33 @@ pub async fn keep_routes(
     node_ips: Ips,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut notices = route_notices(service_cidr.iter().collect())?;
+    let mut notices = subscribe_to_route_changes(service_cidr.iter().collect())?;
     let mut pace = Pace::new("the route to the service range");
     // The route may have changed before the subscription.
-    let mut due = Some(Instant::now());
+    let mut next_check = Some(Instant::now());
     loop {
         // Every arm is cancel-safe. A pass, once begun, finishes.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
             changed = notices.changed() => {
                 changed.context("the kernel no longer tells of routes")?;
-                let next = pace.next(Instant::now()).max(skiff_clock::after(Instant::now(), QUIET));
-                due = Some(due.map_or(next, |at| at.min(next)));
+                // Wait for the end of the burst, and for the back-off after recent repairs.
+                let back_off_ends = pace.next(Instant::now());
+                let burst_ends = skiff_clock::after(Instant::now(), DEBOUNCE_DELAY);
+                let check_at = back_off_ends.max(burst_ends);
+                // Never postpone a check that is already planned.
+                next_check = Some(next_check.map_or(check_at, |planned| planned.min(check_at)));
                 continue;
             }
-            () = skiff_clock::sleep_until(due) => due = None,
+            () = skiff_clock::sleep_until(next_check) => next_check = None,
         }
         let mut repaired = false;
         for range in service_cidr.iter() {
             match ensure_routes(range, node_ips).await {
-                Ok(missing) => repaired |= missing,
+                Ok(was_missing) => repaired |= was_missing,
                 Err(err) => {
                     warn!(error = chain(&err), %range, "this host has no way to service addresses");
-                    due = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
+                    next_check = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
                 }
             }
         }
@@ -253,7 +311,7 @@ async fn observe_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMess
     routes.map_err(|source| HostError::Route { action: "look for", source })
 }
 
-fn is_ours(route: &RouteMessage) -> bool {
+fn is_proxy_route(route: &RouteMessage) -> bool {
     route.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
 }
 
@@ -264,9 +322,9 @@ async fn remove_route(handle: &Handle, route: RouteMessage) -> Result<(), HostEr
 
 /// Removes our routes.
 pub async fn remove_service_routes() -> Result<(), HostError> {
-    let handle = connect()?;
+    let handle = connect_to_netlink()?;
     for family in Family::ALL {
-        for route in observe_routes(&handle, family).await?.into_iter().filter(is_ours) {
+        for route in observe_routes(&handle, family).await?.into_iter().filter(is_proxy_route) {
             remove_route(&handle, route).await?;
         }
     }

@@ -81,61 +81,72 @@ pub async fn run(
     ready: tokio::sync::watch::Sender<bool>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let ended = serve(&config, client, ready, cancel).await;
-    ended.and(loopback::leave_to_pods(&config.data_dir).await)
+    let serve_result = serve_until_cancelled(&config, client, ready, cancel).await;
+
+    // Restore the kernel's loopback setting even if the proxy has failed.
+    let restore_result = loopback::restore_settings_except_for_pods(&config.data_dir).await;
+    serve_result.and(restore_result)
 }
 
-async fn serve(
+async fn serve_until_cancelled(
     config: &Config,
     client: Client,
     ready: tokio::sync::watch::Sender<bool>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
+    // The main loop writes the view, and the DNS server reads the view.
     let view = Arc::new(RwLock::new(View::default()));
+
+    // Bind the DNS server first, because the rules contain its address.
     let zone = Zone::new(
         &config.cluster_domain,
         config.cluster_dns,
         config.cluster_cidr,
         config.service_cidr,
     );
-    let (listed, listed_rx) = tokio::sync::watch::channel(false);
+    let (listed_tx, listed_rx) = tokio::sync::watch::channel(false);
     let server = DnsServer::bind(zone, Arc::clone(&view), listed_rx)
         .context("cannot start the DNS server")?;
+
+    // Each IP family gets a separate nftables table.
     let mut tables = Vec::new();
     for family in config.service_cidr.families() {
-        tables.push(start_family(config, family, server.address()).await?);
+        let rules = set_up_ip_family(config, family, server.address()).await?;
+        tables.push(rules);
     }
     let health = HealthChecks::new(&config.node_name, config.service_cidr);
     info!(service_cidr = %config.service_cidr, dns = %server.address(), "proxy started");
 
-    // If one part ends, all end: a node without DNS or without updates should restart.
+    // When one task stops, it cancels the other two tasks, because a node without DNS or
+    // without updates of its rules should restart.
     let cancel = cancel.child_token();
-    let copy = config.data_dir.join("network/dns.json");
-    let serving = server.serve_cluster(client.clone(), Some(copy), cancel.clone());
-    let names = async {
-        let ended = serving.await.context("the DNS server ended");
+    let dns_settings_file = config.data_dir.join("network/dns.json");
+    let serving =
+        server.serve_with_custom_names(client.clone(), Some(dns_settings_file), cancel.clone());
+    let dns_task = async {
+        let result = serving.await.context("the DNS server ended");
         cancel.cancel();
-        ended
+        result
     };
-    let packets = async {
-        let stages = watch::Stages { listed, ready };
-        let ended =
-            watch::run(&config.node_name, tables, health, view, client, stages, cancel.clone())
+    let rules_task = async {
+        let signals = watch::StartupSignals { listed_tx, ready_tx: ready };
+        let result =
+            watch::run(&config.node_name, tables, health, view, client, signals, cancel.clone())
                 .await;
         cancel.cancel();
-        ended
+        result
     };
-    let route = async {
-        let kept = host::keep_routes(config.service_cidr, config.node_ips, cancel.clone()).await;
+    let routes_task = async {
+        let result = host::keep_routes(config.service_cidr, config.node_ips, cancel.clone()).await;
         cancel.cancel();
-        kept
+        result
     };
-    let (names, packets, route) = tokio::join!(names, packets, route);
-    names.and(packets).and(route)
+    let (dns_result, rules_result, routes_result) = tokio::join!(dns_task, rules_task, routes_task);
+    dns_result.and(rules_result).and(routes_result)
 }
 
 /// Loads the base rules and adds the routes of one IP family.
-async fn start_family(
+async fn set_up_ip_family(
     config: &Config,
     family: Family,
     dns_server: SocketAddr,
@@ -143,6 +154,8 @@ async fn start_family(
     let ranges = config.cluster_cidr.get(family).zip(config.service_cidr.get(family));
     let (cluster_cidr, service_cidr) = ranges
         .with_context(|| format!("the cluster has {family} services but no {family} pods"))?;
+
+    // Collect the parameters of the rules. Only IPv4 needs a changed kernel setting.
     let saved = match family {
         Family::V4 => host::former_settings(&config.data_dir).await?,
         Family::V6 => Vec::new(),
@@ -158,18 +171,24 @@ async fn start_family(
         cluster_dns,
         agent_port: config.agent_port,
     };
+
+    // An interface of this machine must have the node's address.
     let is_loopback = family == Family::V4 && config.node_ips.primary().is_loopback();
-    if !is_loopback && host::uplink(family, config.node_ips)?.is_none() {
+    if !is_loopback && host::interface_with_node_ip(family, config.node_ips)?.is_none() {
         anyhow::bail!("this machine lacks an address of {}; correct --node-ip", config.node_ips);
     }
+
+    // Load the rules that do not depend on any Service.
     let mut rules = Rules::new(base, node);
-    rules.follow_host().await;
+    rules.refresh_host_networks().await;
     rules.apply_base().await.context("cannot load the proxy's rules")?;
-    let routed = host::ensure_routes(service_cidr, config.node_ips).await;
-    // An IPv6 route fails during duplicate address detection; `keep_routes` retries.
+
+    // Add the routes. A failure is ignored for IPv6, because an IPv6 route cannot be added during
+    // duplicate address detection. `keep_routes` tries again later.
+    let routes_result = host::ensure_routes(service_cidr, config.node_ips).await;
     if family == Family::V4 {
-        routed?;
-        // The table that was just loaded has the guard rules for this setting.
+        routes_result?;
+        // Routing loopback addresses is safe now, because the chain `loopback-guard` is loaded.
         host::open_loopback()?;
     }
     Ok(rules)
@@ -178,16 +197,18 @@ async fn start_family(
 /// Removes the tables and the routes, and restores the kernel settings from before the
 /// proxy with this data directory. Does nothing if they are missing.
 pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
-    let route = host::remove_service_routes().await.context("the service route stays");
-    let rules = remove_rules(data_dir).await.context("the proxy's rules stay");
-    route.and(rules)
+    let routes_result = host::remove_service_routes().await.context("the service route stays");
+    let rules_result = remove_rules(data_dir).await.context("the proxy's rules stay");
+    routes_result.and(rules_result)
 }
 
 async fn remove_rules(data_dir: &Path) -> anyhow::Result<()> {
     host::restore_settings(data_dir).await?;
     for family in Family::ALL.map(Family::nft) {
-        if nft::observe(&["list", "chain", family, TABLE, "saved"]).await?.is_some() {
-            nft::apply(vec![nft::Table { family, name: TABLE }.itself("delete")]).await?;
+        let saved_chain = nft::observe(&["list", "chain", family, TABLE, "saved"]).await?;
+        if saved_chain.is_some() {
+            let table = nft::Table { family, name: TABLE };
+            nft::apply(vec![table.itself("delete")]).await?;
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ const ROUTE_LOCALNET: &str = "net.ipv4.conf.all.route_localnet";
 /// rules.
 pub fn open_loopback() -> Result<(), SettingError> {
     Setting::new(ROUTE_LOCALNET, "1").apply()?;
-    set_for_pods("0");
+    set_route_localnet_for_pods("0");
     Ok(())
 }
 
@@ -30,22 +30,27 @@ pub fn close_loopback() -> Result<(), SettingError> {
 }
 
 /// Restores the earlier setting, except for the present pods, whose ports stay on `localhost`.
-pub(crate) async fn leave_to_pods(data_dir: &Path) -> anyhow::Result<()> {
-    for setting in noted(&former_file(data_dir)).await?.unwrap_or_default() {
+pub(crate) async fn restore_settings_except_for_pods(data_dir: &Path) -> anyhow::Result<()> {
+    let saved_settings = read_saved_settings(&former_settings_file(data_dir)).await?;
+    for setting in saved_settings.unwrap_or_default() {
         if Setting::observe(ROUTE_LOCALNET)?.value == "1" {
-            set_for_pods("1");
+            set_route_localnet_for_pods("1");
         }
         setting.apply()?;
     }
     Ok(())
 }
 
-fn set_for_pods(value: &str) {
-    let is_key = |key: &str| key.len() == 10 && key.bytes().all(|byte| byte.is_ascii_hexdigit());
-    for entry in std::fs::read_dir("/proc/sys/net/ipv4/conf").into_iter().flatten().flatten() {
+fn set_route_localnet_for_pods(value: &str) {
+    // The name of a pod's interface is `skiff`, followed by ten hexadecimal digits.
+    let is_pod_suffix =
+        |suffix: &str| suffix.len() == 10 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
+
+    let Ok(entries) = std::fs::read_dir("/proc/sys/net/ipv4/conf") else { return };
+    for entry in entries.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.strip_prefix("skiff").is_some_and(is_key) {
-            // The pod may end meanwhile.
+        if name.strip_prefix("skiff").is_some_and(is_pod_suffix) {
+            // This may fail, because the pod and its interface can be deleted at any time.
             let _ = Setting::new(&format!("net.ipv4.conf.{name}.route_localnet"), value).apply();
         }
     }
@@ -55,9 +60,9 @@ fn set_for_pods(value: &str) {
 /// Stored in the data directory, because other programs can remove the table that has
 /// them too.
 pub async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
-    let file = former_file(data_dir);
-    let former = match noted(&file).await? {
-        Some(noted) => noted,
+    let file = former_settings_file(data_dir);
+    let former = match read_saved_settings(&file).await? {
+        Some(saved) => saved,
         None => vec![Setting::observe(ROUTE_LOCALNET)?],
     };
     note_former(&file, &former).with_context(|| format!("cannot write {}", file.display()))?;
@@ -66,9 +71,9 @@ pub async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
 
 /// Restores the settings. Must run before the guard rules are removed.
 pub async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
-    let file = former_file(data_dir);
-    set_for_pods("0");
-    for setting in noted(&file).await?.unwrap_or_default() {
+    let file = former_settings_file(data_dir);
+    set_route_localnet_for_pods("0");
+    for setting in read_saved_settings(&file).await?.unwrap_or_default() {
         setting.apply()?;
     }
     match std::fs::remove_file(&file) {
@@ -80,7 +85,7 @@ pub async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// The earlier values in the table or in the file.
-async fn noted(file: &Path) -> anyhow::Result<Option<Vec<Setting>>> {
+async fn read_saved_settings(file: &Path) -> anyhow::Result<Option<Vec<Setting>>> {
     let Some(listing) = nft::observe(&["list", "chain", "ip", TABLE, "saved"]).await? else {
         return Ok(noted_former(file));
     };
@@ -88,6 +93,6 @@ async fn noted(file: &Path) -> anyhow::Result<Option<Vec<Setting>>> {
     Ok(Some(comments.filter_map(Setting::parse).collect()))
 }
 
-fn former_file(data_dir: &Path) -> PathBuf {
+fn former_settings_file(data_dir: &Path) -> PathBuf {
     data_dir.join("network").join("proxy-former-settings")
 }

@@ -20,7 +20,7 @@ use crate::dns::{DnsServer, PREFERRED_PORT};
 /// The server's port, for UDP and TCP.
 pub const PORT: u16 = PREFERRED_PORT;
 
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Serves `zone` at `address` whenever `kubelets` has addresses.
 pub async fn run(
@@ -29,18 +29,18 @@ pub async fn run(
     client: Client,
     mut kubelets: watch::Receiver<BTreeSet<IpAddr>>,
 ) {
-    while kubelets.wait_for(|all| !all.is_empty()).await.is_ok() {
-        let serving = serve(zone.clone(), address, client.clone(), kubelets.clone());
+    while kubelets.wait_for(|addresses| !addresses.is_empty()).await.is_ok() {
+        let serving = run_dns_server(zone.clone(), address, client.clone(), kubelets.clone());
         let error = tokio::select! {
             Err(error) = serving => error,
             _ = kubelets.wait_for(BTreeSet::is_empty) => continue,
         };
         warn!(%address, %error, "kubelets' pods have no DNS, will try again");
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn serve(
+async fn run_dns_server(
     zone: Zone,
     address: SocketAddr,
     client: Client,
@@ -51,7 +51,7 @@ async fn serve(
     let server = DnsServer::bind_at(address, zone, Arc::clone(&view), listed_rx, Some(kubelets))?;
     info!(%address, "serving cluster DNS for kubelets");
     tokio::select! {
-        ended = server.serve_cluster(client.clone(), None, CancellationToken::new()) => ended?,
+        result = server.serve_with_custom_names(client.clone(), None, CancellationToken::new()) => result?,
         never = crate::watch::follow_services(client, view, listed_tx) => match never {},
     }
     anyhow::bail!("the server ended")

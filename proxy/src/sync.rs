@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
 
 use ipnet::IpNet;
 use serde_json::Value as Json;
@@ -17,38 +17,45 @@ use skiff_hostnet::nft::{self, NftError, Table};
 use skiff_ip::Family;
 use tracing::{debug, warn};
 
-use crate::applied::{Applied, judge_all, plan_all};
+use crate::applied::{AppliedRules, FullPlan, all_flows_to_check, plan_full_load};
 use crate::host;
-use crate::rules::base::{BaseConfig, hide, plan_base, spare};
+use crate::rules::base::{BaseConfig, exempt_host_networks, masquerade_vpn_addresses, plan_base};
 use crate::rules::reserved::{api_service, observe_masters};
-use crate::rules::reserved::{needs_late_chains, plan_socket_rule};
+use crate::rules::reserved::{needs_late_chains, plan_local_server_rule};
 use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, SetType, TABLE, plan_changes, plan_reload, plan_replacement};
-use crate::view::{ObjectName, View};
+use crate::view::{ObjectName, View, lock_for_reading};
 
 /// The desired table of one IP family and the last applied one.
 #[derive(Debug)]
 pub struct Rules {
-    base: BaseConfig,
+    /// The parameters of the chains that do not depend on Services.
+    base_config: BaseConfig,
+    /// The facts about this node that the rules of Services depend on.
     node: NodeContext,
-    /// The host's own networks within the service range.
-    spared: Vec<IpNet>,
-    /// The host's addresses; `None` until they are read.
-    local: Option<LocalSets>,
-    /// `None` if everything must be loaded.
-    applied: Option<Applied>,
+    /// The networks of the host that lie within the service range.
+    host_networks: Vec<IpNet>,
+    /// The IP addresses of the host, or `None` if they have not been read yet.
+    host_addresses: Option<LocalSets>,
+    /// The rules that are in the kernel, or `None` if the next pass must load the whole table.
+    applied: Option<AppliedRules>,
 }
 
 /// The complete ruleset for a view.
 pub fn plan_ruleset(view: &View, base: &BaseConfig, node: &NodeContext) -> Fragment {
-    let (fragment, _) = plan_all(view, base, node);
-    fragment
+    plan_full_load(view, base, node).ruleset
 }
 
 impl Rules {
     /// Creates the state before the first load.
     pub fn new(base: BaseConfig, node: NodeContext) -> Self {
-        Self { base, node, spared: Vec::new(), local: None, applied: None }
+        Self {
+            base_config: base,
+            node,
+            host_networks: Vec::new(),
+            host_addresses: None,
+            applied: None,
+        }
     }
 
     /// Whether the next pass loads everything.
@@ -70,39 +77,59 @@ impl Rules {
     }
 
     pub(crate) fn service_cidr(&self) -> IpNet {
-        self.base.service_cidr
+        self.base_config.service_cidr
     }
 
     /// Reads the host's networks and addresses. A change makes the next pass load everything,
     /// and so delete the UDP flows that began before the rules knew an address.
-    pub(crate) async fn follow_host(&mut self) {
-        let (networks, local) = match host::observe(self.base.service_cidr).await {
-            Ok(observed) => observed,
-            Err(err) => return warn!(error = chain(&err), "cannot read the host's networks"),
-        };
-        let is_first = self.local.is_none();
-        if networks == self.spared && self.local.as_ref() == Some(&local) {
+    pub(crate) async fn refresh_host_networks(&mut self) {
+        let (networks, addresses) =
+            match host::observe_host_networks(self.base_config.service_cidr).await {
+                Ok(observed) => observed,
+                Err(err) => return warn!(error = chain(&err), "cannot read the host's networks"),
+            };
+        if networks == self.host_networks && self.host_addresses.as_ref() == Some(&addresses) {
             return;
         }
-        (self.spared, self.local) = (networks, Some(local));
+
+        // Record the change, and request a full load.
+        let is_first_read = self.host_addresses.is_none();
+        self.host_networks = networks;
+        self.host_addresses = Some(addresses);
         self.distrust();
-        if is_first && self.spared.is_empty() {
+        if is_first_read && self.host_networks.is_empty() {
             return;
         }
-        // That pass waits for the masters, which may be in one of these networks.
+
+        // The full load has to wait for the Services from the masters, and the masters may be in
+        // one of these networks. So update the base rules now, to keep the masters reachable.
         if let Err(err) = self.apply_base().await {
             warn!(error = chain(&err), "cannot load the host's networks yet");
         }
     }
 
-    /// The service addresses that lead to this machine only, and that no network of the host has.
-    pub(crate) fn own_services(&self, view: &View) -> Vec<IpAddr> {
-        let is_here = observe_masters(view).iter().all(|master| self.node.has(master.ip()));
-        let api = view.entry(&api_service()).and_then(|entry| entry.service.as_ref());
-        let api = api.and_then(|api| api.cluster_ips.first().copied()).filter(|_| is_here);
-        let is_free = |ip: &IpAddr| !self.spared.iter().any(|net| net.contains(ip));
-        let is_served = |ip: &IpAddr| self.service_cidr().contains(ip);
-        api.into_iter().chain([self.node.cluster_dns]).filter(is_served).filter(is_free).collect()
+    /// Returns the cluster IPs whose connections never leave this machine.
+    ///
+    /// These are the DNS address, and the address of the API if this machine is the only master.
+    /// An address is left out if it belongs to another IP family or to a network of the host.
+    pub(crate) fn locally_served_ips(&self, view: &View) -> Vec<IpAddr> {
+        let masters = observe_masters(view);
+        let all_masters_are_local = masters.iter().all(|master| self.node.has_address(master.ip()));
+
+        let mut ips = Vec::new();
+        if all_masters_are_local
+            && let Some(api) = view.service(&api_service())
+            && let Some(api_ip) = api.cluster_ips.first()
+        {
+            ips.push(*api_ip);
+        }
+        ips.push(self.node.cluster_dns);
+
+        ips.retain(|ip| {
+            let is_in_host_network = self.host_networks.iter().any(|network| network.contains(ip));
+            self.service_cidr().contains(ip) && !is_in_host_network
+        });
+        ips
     }
 
     /// Makes the next pass load everything.
@@ -114,28 +141,57 @@ impl Rules {
     /// are rejected. A table from an earlier run stays in place; only its rules for the
     /// DNS server, the loopback and the host's networks and addresses are updated.
     pub async fn apply_base(&self) -> Result<(), NftError> {
-        let family = self.node.family();
-        let base = spare(plan_base(&self.base), &self.spared);
-        if nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?.is_none() {
-            return self.apply_with_addresses(plan_replacement(family, &base)).await;
+        let family = self.family();
+        let mut base = plan_base(&self.base_config);
+        exempt_host_networks(&mut base, &self.host_networks);
+
+        // Every table of the proxy has the chain `saved`.
+        let table_exists =
+            nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?.is_some();
+        if table_exists {
+            nft::apply(self.plan_base_update(base)).await
+        } else {
+            self.apply_with_host_addresses(plan_replacement(family, &base)).await
         }
-        // The table may have this chain under either name; see `spare`.
-        let dns = plan_base(&self.base).chains.remove_entry("dns");
-        let mut commands = Vec::new();
+    }
+
+    /// Plans the commands that update the host-specific parts of an existing table to `base`.
+    fn plan_base_update(&self, base: Fragment) -> Vec<Json> {
+        let family = self.family();
         let table = Table::of(family, TABLE);
+
+        // `exempt_host_networks` may have renamed the chain `dns` in `base`. The existing table
+        // can use either name, so the chain is also updated under its original name.
+        let dns_chain = plan_base(&self.base_config).chains.remove_entry("dns");
+
+        // Ensure that each chain exists. `observed` lists the chain without rules, so that
+        // `plan_changes` flushes the chain and adds the desired rules.
+        let mut commands = Vec::new();
         let mut observed = Fragment::default();
         let mut desired = Fragment::default();
-        for (name, chain) in base.chains.into_iter().chain(dns) {
-            let refuses = matches!(&*name, "refuse" | "rejection") && !self.spared.is_empty();
-            if name.starts_with("dns") || name == "loopback-guard" || refuses {
+        for (name, chain) in base.chains.into_iter().chain(dns_chain) {
+            if self.is_host_specific_chain(&name) {
                 commands.push(table.add_chain(&name, None));
                 observed.chains.insert(name.clone(), Chain::default());
                 desired.chains.insert(name, chain);
             }
         }
         commands.extend(plan_changes(family, &observed, &desired));
-        commands.extend(self.local.iter().flat_map(|local| local.plan_refill(table, family)));
-        nft::apply(commands).await
+
+        // Replace the host's addresses in the sets.
+        if let Some(addresses) = &self.host_addresses {
+            commands.extend(addresses.plan_refill(table, family));
+        }
+        commands
+    }
+
+    /// Returns whether `apply_base` must update the chain with this name in an existing table.
+    fn is_host_specific_chain(&self, name: &str) -> bool {
+        match name {
+            "loopback-guard" => true,
+            "refuse" | "rejection" => !self.host_networks.is_empty(),
+            _ => name.starts_with("dns"),
+        }
     }
 
     /// Applies changes of the services in `dirty`, or loads everything if the current
@@ -145,66 +201,108 @@ impl Rules {
         view: &RwLock<View>,
         dirty: BTreeSet<ObjectName>,
     ) -> Result<(), NftError> {
-        if self.local.is_none() {
-            self.follow_host().await;
+        if self.host_addresses.is_none() {
+            self.refresh_host_networks().await;
         }
-        // The lock is held only for planning, so that DNS can read during the
-        // transaction.
-        let lock = || view.read().unwrap_or_else(PoisonError::into_inner);
-        let is_late = needs_late_chains(&lock());
-        let (applied, judged) = match self.applied.take().filter(|it| it.has_late_chains == is_late)
-        {
-            Some(mut applied) => {
-                let change = applied.plan_update(&lock(), &self.node, dirty);
-                nft::apply(change.commands).await?;
-                (applied, change.judged)
+
+        // Take the record of the applied rules out of `self`. If the transaction fails, the record
+        // is not put back, so the next pass loads the whole table.
+        let previous = self.applied.take();
+
+        // Update the table. Only a full load can add or remove the late chains.
+        let with_late_chains = needs_late_chains(&lock_for_reading(view));
+        let flows_to_check = match previous {
+            Some(applied) if applied.has_late_chains == with_late_chains => {
+                self.apply_difference(applied, view, dirty).await?
             }
-            None => {
-                let (whole, applied) = plan_all(&lock(), &self.base, &self.node);
-                let whole = hide(spare(whole, &self.spared), &host::vpn_addresses(self.family()));
-                self.load(&whole).await?;
-                if is_late && let Err(err) = nft::apply(plan_socket_rule(self.family())).await {
-                    debug!(
-                        error = chain(&err),
-                        "new servers are found only when a Service changes"
-                    );
-                }
-                (applied, judge_all(&whole, &self.node))
-            }
+            _ => self.apply_full_load(view, with_late_chains).await?,
         };
-        self.applied = Some(applied);
-        forget(self.node.family(), judged).await;
+
+        // New rules do not affect existing UDP flows, so delete the flows that are now wrong.
+        delete_outdated_flows(self.family(), flows_to_check).await;
         Ok(())
     }
 
+    /// Applies only the changes of the Services in `dirty`. Returns the UDP flows to check.
+    async fn apply_difference(
+        &mut self,
+        mut applied: AppliedRules,
+        view: &RwLock<View>,
+        dirty: BTreeSet<ObjectName>,
+    ) -> Result<Judged, NftError> {
+        // The view is locked only for planning, so that DNS can read it during the transaction.
+        let change = applied.plan_update(&lock_for_reading(view), &self.node, dirty);
+
+        nft::apply(change.commands).await?;
+        self.applied = Some(applied);
+        Ok(change.flows_to_check)
+    }
+
+    /// Plans and loads the rules of all Services. Returns the UDP flows to check.
+    async fn apply_full_load(
+        &mut self,
+        view: &RwLock<View>,
+        with_late_chains: bool,
+    ) -> Result<Judged, NftError> {
+        // Plan the ruleset, and adapt it to the networks of this host.
+        let FullPlan { mut ruleset, applied } =
+            plan_full_load(&lock_for_reading(view), &self.base_config, &self.node);
+        exempt_host_networks(&mut ruleset, &self.host_networks);
+        masquerade_vpn_addresses(&mut ruleset, &host::vpn_addresses(self.family()));
+
+        self.replace_table(&ruleset).await?;
+        if with_late_chains {
+            self.add_local_server_rule().await;
+        }
+
+        let flows_to_check = all_flows_to_check(&ruleset, &self.node);
+        self.applied = Some(applied);
+        Ok(flows_to_check)
+    }
+
+    /// Adds the rule that gives servers on this host priority over the late chains. A failure is
+    /// only logged, because the rule needs an optional feature of the kernel.
+    async fn add_local_server_rule(&self) {
+        if let Err(err) = nft::apply(plan_local_server_rule(self.family())).await {
+            debug!(
+                error = chain(&err),
+                "cannot add the nftables rule that detects servers on this host, so new servers \
+                 are found only when a Service changes"
+            );
+        }
+    }
+
     /// Loads the whole table. Session affinity from an earlier table is kept.
-    async fn load(&self, whole: &Fragment) -> Result<(), NftError> {
+    async fn replace_table(&self, ruleset: &Fragment) -> Result<(), NftError> {
         let family = self.family();
-        let remembers = whole.sets.values().any(|set| matches!(set, SetType::Clients(_)));
-        if remembers
-            && let Some(earlier) =
+        let uses_affinity = ruleset.sets.values().any(|set| matches!(set, SetType::Clients(_)));
+        if uses_affinity
+            && let Some(old_table) =
                 nft::observe(&["-t", "list", "table", family.nft(), TABLE]).await?
         {
-            match self.apply_with_addresses(plan_reload(family, whole, &earlier)).await {
+            let commands = plan_reload(family, ruleset, &old_table);
+            match self.apply_with_host_addresses(commands).await {
                 Ok(()) => return Ok(()),
-                // For example a set of an earlier version with another type.
+                // This happens, for example, if an older version gave a set another type.
                 Err(err) => warn!(error = chain(&err), "session affinity is reset"),
             }
         }
-        self.apply_with_addresses(plan_replacement(family, whole)).await
+        self.apply_with_host_addresses(plan_replacement(family, ruleset)).await
     }
 
     /// Runs commands that make the sets anew, and fills in the host's addresses.
-    async fn apply_with_addresses(&self, mut commands: Vec<Json>) -> Result<(), NftError> {
-        let table = Table::of(self.family(), TABLE);
-        commands.extend(self.local.iter().flat_map(|local| local.plan_fill(table)));
+    async fn apply_with_host_addresses(&self, mut commands: Vec<Json>) -> Result<(), NftError> {
+        if let Some(addresses) = &self.host_addresses {
+            let table = Table::of(self.family(), TABLE);
+            commands.extend(addresses.plan_fill(table));
+        }
         nft::apply(commands).await
     }
 }
 
 /// Best effort: a remaining flow only costs its client a time-out.
-async fn forget(family: Family, judged: Judged) {
-    match flows::forget(family, judged).await {
+async fn delete_outdated_flows(family: Family, flows_to_check: Judged) {
+    match flows::forget(family, flows_to_check).await {
         Ok(0) => {}
         Ok(count) => debug!(count, "deleted outdated UDP flows"),
         Err(err) => warn!(error = chain(&err), "cannot delete outdated UDP flows"),

@@ -11,16 +11,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use skiff_ip::Family;
 
-const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+/// The annotation that is the older form of the field `loadBalancerSourceRanges`.
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+/// The time-out of session affinity if a Service specifies no valid time-out: three hours.
+const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
 /// Labels of Services that get no rules.
-const NOT_PROXIED: [&str; 2] =
+const NOT_PROXIED_LABELS: [&str; 2] =
     ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 
 /// Namespace and name of an object.
@@ -177,10 +182,10 @@ pub struct Entry {
 }
 
 /// The external frontends of a Service that give way to others.
-pub(crate) type Ranks = BTreeMap<(IpAddr, Protocol, u16), Rank>;
+pub(crate) type ExternalIpRanks = BTreeMap<(IpAddr, Protocol, u16), ExternalIpRank>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rank {
+pub(crate) enum ExternalIpRank {
     /// The Services of administrators come first, even younger ones.
     AfterServices,
     /// So does everything on this node.
@@ -196,15 +201,15 @@ pub(crate) enum Rank {
 pub struct View {
     entries: BTreeMap<ObjectName, Entry>,
     /// The service of each slice, which may change with the slice's label.
-    owners: HashMap<ObjectName, ObjectName>,
+    service_by_slice: HashMap<ObjectName, ObjectName>,
     /// The services at each cluster IP, for reverse lookups.
     by_cluster_ip: HashMap<IpAddr, ObjectName>,
     /// The services with an endpoint at each address.
     by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// Number of services by namespace.
-    namespaces: HashMap<String, u32>,
+    services_per_namespace: HashMap<String, u32>,
     /// The frontends that give way, for each service with external IPs.
-    pub(crate) ranks: BTreeMap<ObjectName, Ranks>,
+    pub(crate) ranks: BTreeMap<ObjectName, ExternalIpRanks>,
 }
 
 impl View {
@@ -213,7 +218,12 @@ impl View {
         self.entries.get(name)
     }
 
-    /// All entries in the order of their names.
+    /// Returns the Service with this name, without its EndpointSlices.
+    pub(crate) fn service(&self, name: &ObjectName) -> Option<&Service> {
+        self.entries.get(name)?.service.as_ref()
+    }
+
+    /// Returns all Services with their EndpointSlices, sorted by namespace and name.
     pub fn entries(&self) -> impl Iterator<Item = (&ObjectName, &Entry)> {
         self.entries.iter()
     }
@@ -230,7 +240,7 @@ impl View {
 
     /// Whether the namespace has a service.
     pub fn has_namespace(&self, namespace: &str) -> bool {
-        self.namespaces.contains_key(namespace)
+        self.services_per_namespace.contains_key(namespace)
     }
 
     /// Adds or updates a Service. Returns whether anything changed.
@@ -239,12 +249,19 @@ impl View {
         if entry.service.as_ref() == Some(&service) {
             return false;
         }
+
+        // Store the Service. A new Service is counted, and a changed Service loses the index
+        // entries of its previous cluster IPs.
         let cluster_ips = service.cluster_ips.clone();
-        match entry.service.replace(service) {
-            None => *self.namespaces.entry(name.namespace.clone()).or_default() += 1,
-            Some(earlier) => self.forget_cluster_ips(name, &earlier),
+        let previous = entry.service.replace(service);
+        match previous {
+            None => *self.services_per_namespace.entry(name.namespace.clone()).or_default() += 1,
+            Some(previous) => self.unindex_cluster_ips(name, &previous),
         }
-        self.by_cluster_ip.extend(cluster_ips.into_iter().map(|ip| (ip, name.clone())));
+
+        for ip in cluster_ips {
+            self.by_cluster_ip.insert(ip, name.clone());
+        }
         true
     }
 
@@ -252,20 +269,24 @@ impl View {
     pub fn remove_service(&mut self, name: &ObjectName) -> bool {
         let Some(entry) = self.entries.get_mut(name) else { return false };
         let Some(service) = entry.service.take() else { return false };
+
+        // The entry is kept as long as it contains EndpointSlices.
         if entry.slices.is_empty() {
             self.entries.remove(name);
         }
-        self.forget_cluster_ips(name, &service);
-        if let Some(count) = self.namespaces.get_mut(&name.namespace) {
+
+        // Update the indexes.
+        self.unindex_cluster_ips(name, &service);
+        if let Some(count) = self.services_per_namespace.get_mut(&name.namespace) {
             *count -= 1;
             if *count == 0 {
-                self.namespaces.remove(&name.namespace);
+                self.services_per_namespace.remove(&name.namespace);
             }
         }
         true
     }
 
-    fn forget_cluster_ips(&mut self, name: &ObjectName, service: &Service) {
+    fn unindex_cluster_ips(&mut self, name: &ObjectName, service: &Service) {
         for ip in &service.cluster_ips {
             if self.by_cluster_ip.get(ip) == Some(name) {
                 self.by_cluster_ip.remove(ip);
@@ -280,40 +301,54 @@ impl View {
         service: &ObjectName,
         slice: Slice,
     ) -> Vec<ObjectName> {
-        let mut touched = Vec::new();
-        if self.owners.get(name).is_some_and(|owner| owner != service) {
-            touched.extend(self.remove_slice(name));
+        let mut affected = Vec::new();
+
+        // If the slice's label now refers to another Service, the old Service loses the slice.
+        let has_moved = self.service_by_slice.get(name).is_some_and(|owner| owner != service);
+        if has_moved {
+            let old_service = self.remove_slice(name);
+            affected.extend(old_service);
         }
-        self.owners.insert(name.clone(), service.clone());
+
+        // Store the slice.
+        self.service_by_slice.insert(name.clone(), service.clone());
         let entry = self.entries.entry(service.clone()).or_default();
-        let earlier = entry.slices.insert(name.name.clone(), slice.clone());
-        if earlier.as_ref() == Some(&slice) {
-            return touched;
+        let previous = entry.slices.insert(name.name.clone(), slice.clone());
+        if previous.as_ref() == Some(&slice) {
+            return affected;
         }
-        if let Some(earlier) = earlier {
-            self.forget_endpoint_ips(service, &earlier);
+
+        // The slice has changed, so replace its addresses in the index.
+        if let Some(previous) = previous {
+            self.unindex_endpoint_ips(service, &previous);
         }
-        for ip in slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses) {
-            let services = self.by_endpoint_ip.entry(*ip).or_default();
-            *services.entry(service.clone()).or_default() += 1;
-        }
-        touched.push(service.clone());
-        touched
+        self.index_endpoint_ips(service, &slice);
+        affected.push(service.clone());
+        affected
     }
 
     /// Removes a slice. Returns its service.
     pub fn remove_slice(&mut self, name: &ObjectName) -> Option<ObjectName> {
-        let owner = self.owners.remove(name)?;
+        let owner = self.service_by_slice.remove(name)?;
         let entry = self.entries.get_mut(&owner)?;
         let slice = entry.slices.remove(&name.name)?;
         if entry.slices.is_empty() && entry.service.is_none() {
             self.entries.remove(&owner);
         }
-        self.forget_endpoint_ips(&owner, &slice);
+        self.unindex_endpoint_ips(&owner, &slice);
         Some(owner)
     }
 
-    fn forget_endpoint_ips(&mut self, service: &ObjectName, slice: &Slice) {
+    /// Records in the index that `service` has endpoints at the addresses of `slice`.
+    fn index_endpoint_ips(&mut self, service: &ObjectName, slice: &Slice) {
+        for ip in slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses) {
+            let services = self.by_endpoint_ip.entry(*ip).or_default();
+            *services.entry(service.clone()).or_default() += 1;
+        }
+    }
+
+    /// Removes from the index what `index_endpoint_ips` has recorded for this EndpointSlice.
+    fn unindex_endpoint_ips(&mut self, service: &ObjectName, slice: &Slice) {
         for ip in slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses) {
             let Some(services) = self.by_endpoint_ip.get_mut(ip) else { continue };
             if let Some(count) = services.get_mut(service) {
@@ -330,82 +365,122 @@ impl View {
 
     /// Removes services that are missing in a new list. Returns the affected ones.
     pub fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
-        let gone = |(name, entry): (&ObjectName, &Entry)| {
-            (entry.service.is_some() && !listed.contains(name)).then(|| name.clone())
-        };
-        let gone: Vec<_> = self.entries.iter().filter_map(gone).collect();
-        gone.into_iter().filter(|name| self.remove_service(name)).collect()
+        let mut deleted = Vec::new();
+        for (name, entry) in &self.entries {
+            if entry.service.is_some() && !listed.contains(name) {
+                deleted.push(name.clone());
+            }
+        }
+
+        for name in &deleted {
+            self.remove_service(name);
+        }
+        deleted
     }
 
     /// Removes slices that are missing in a new list. Returns the affected services.
     pub fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
-        let mut gone: Vec<_> =
-            self.owners.keys().filter(|name| !listed.contains(name)).cloned().collect();
-        gone.sort();
-        gone.into_iter().filter_map(|name| self.remove_slice(&name)).collect()
+        let known = self.service_by_slice.keys();
+        let mut deleted: Vec<_> = known.filter(|name| !listed.contains(name)).cloned().collect();
+        deleted.sort();
+
+        let mut affected = Vec::new();
+        for name in deleted {
+            let service = self.remove_slice(&name);
+            affected.extend(service);
+        }
+        affected
     }
 }
 
-/// Extracts the used fields of a Service.
+/// Locks the shared view for reading, even if the lock is poisoned.
+pub(crate) fn lock_for_reading(view: &RwLock<View>) -> RwLockReadGuard<'_, View> {
+    view.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Locks the shared view for writing, even if the lock is poisoned.
+pub(crate) fn lock_for_writing(view: &RwLock<View>) -> RwLockWriteGuard<'_, View> {
+    view.write().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Extracts the fields that the proxy uses from a Service of the API.
 pub fn read_service(service: &core::Service) -> Service {
     let Some(spec) = &service.spec else { return Service::default() };
-    let type_ = spec.type_.as_deref().unwrap_or("ClusterIP");
-    if type_ == "ExternalName" {
+
+    // An ExternalName Service is only an alias in DNS, so it needs no other field.
+    if spec.type_.as_deref() == Some("ExternalName") {
         return Service { external_name: spec.external_name.clone(), ..Service::default() };
     }
-    let cluster_ip = spec.cluster_ip.iter();
-    let cluster_ips: BTreeSet<IpAddr> = spec
-        .cluster_ips
-        .iter()
-        .flatten()
-        .chain(cluster_ip)
-        .filter_map(|ip| ip.parse().ok())
-        .collect();
-    let ingress = service
-        .status
-        .as_ref()
-        .and_then(|status| status.load_balancer.as_ref())
-        .and_then(|balancer| balancer.ingress.as_ref())
-        .into_iter()
-        .flatten()
-        // `Proxy` means that packets must pass the load balancer.
-        .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
-        .filter(|ingress| has_all_ports(ingress, spec))
-        .filter_map(|ingress| ingress.ip.as_ref()?.parse().ok());
-    let timeout = spec
-        .session_affinity_config
-        .as_ref()
-        .and_then(|config| config.client_ip.as_ref())
-        .and_then(|client_ip| client_ip.timeout_seconds);
-    let sticky = spec.session_affinity.as_deref() == Some("ClientIP");
-    let labels = service.metadata.labels.as_ref();
+
     let created = service.metadata.creation_timestamp.as_ref();
     Service {
         created_at: created.map_or(0, |time| time.0.as_second()),
         headless: spec.cluster_ip.as_deref() == Some("None"),
-        cluster_ips: cluster_ips.into_iter().collect(),
+        cluster_ips: read_cluster_ips(spec),
         external_name: None,
         ports: spec.ports.iter().flatten().filter_map(read_service_port).collect(),
         external_ips: spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect(),
-        balancer_ips: ingress.filter(|_| type_ == "LoadBalancer").collect(),
+        balancer_ips: read_balancer_ips(service, spec),
         source_ranges: read_source_ranges(service, spec),
-        health_check_port: spec
-            .health_check_node_port
-            .and_then(|port| u16::try_from(port).ok())
-            .filter(|port| *port != 0),
-        affinity_seconds: sticky
-            .then(|| timeout.and_then(|seconds| u32::try_from(seconds).ok()).unwrap_or(10_800)),
+        health_check_port: nonzero_port_number(spec.health_check_node_port),
+        affinity_seconds: read_affinity_seconds(spec),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         external_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         publish_not_ready: spec.publish_not_ready_addresses.unwrap_or(false),
-        foreign_proxy: labels
-            .is_some_and(|labels| NOT_PROXIED.iter().any(|label| labels.contains_key(*label))),
+        foreign_proxy: has_not_proxied_label(service),
     }
+}
+
+/// Returns the addresses in the fields `clusterIPs` and `clusterIP`, sorted and without duplicates.
+fn read_cluster_ips(spec: &core::ServiceSpec) -> Vec<IpAddr> {
+    let texts = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+    let unique_ips: BTreeSet<IpAddr> = texts.filter_map(|ip| ip.parse().ok()).collect();
+    unique_ips.into_iter().collect()
+}
+
+/// Returns the load balancer addresses in the Service's status for which the proxy creates rules.
+fn read_balancer_ips(service: &core::Service, spec: &core::ServiceSpec) -> BTreeSet<IpAddr> {
+    let mut ips = BTreeSet::new();
+    if spec.type_.as_deref() != Some("LoadBalancer") {
+        return ips;
+    }
+    let Some(status) = &service.status else { return ips };
+    let Some(balancer) = &status.load_balancer else { return ips };
+
+    for ingress in balancer.ingress.iter().flatten() {
+        // `ipMode: Proxy` means that packets must pass through the load balancer itself.
+        if ingress.ip_mode.as_deref() == Some("Proxy") || !is_granted_for_all_ports(ingress, spec) {
+            continue;
+        }
+        if let Some(text) = &ingress.ip
+            && let Ok(ip) = text.parse::<IpAddr>()
+        {
+            ips.insert(ip);
+        }
+    }
+    ips
+}
+
+/// Returns the time-out of session affinity, or `None` if the Service has no session affinity.
+fn read_affinity_seconds(spec: &core::ServiceSpec) -> Option<u32> {
+    if spec.session_affinity.as_deref() != Some("ClientIP") {
+        return None;
+    }
+    let config = spec.session_affinity_config.as_ref();
+    let timeout = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
+    let valid_timeout = timeout.and_then(|seconds| u32::try_from(seconds).ok());
+    Some(valid_timeout.unwrap_or(DEFAULT_AFFINITY_SECONDS))
+}
+
+/// Returns whether a label of the Service tells the proxy to create no rules for the Service.
+fn has_not_proxied_label(service: &core::Service) -> bool {
+    let Some(labels) = &service.metadata.labels else { return false };
+    NOT_PROXIED_LABELS.iter().any(|label| labels.contains_key(*label))
 }
 
 /// Whether an address was granted for the current ports. It may be a node's own, so a
 /// changed port must wait for the controller. An entry without ports has all.
-fn has_all_ports(ingress: &core::LoadBalancerIngress, spec: &core::ServiceSpec) -> bool {
+fn is_granted_for_all_ports(ingress: &core::LoadBalancerIngress, spec: &core::ServiceSpec) -> bool {
     let granted: BTreeSet<_> =
         ingress.ports.iter().flatten().map(|port| (port.port, port.protocol.as_str())).collect();
     let is_granted = |port: &core::ServicePort| {
@@ -416,12 +491,17 @@ fn has_all_ports(ingress: &core::LoadBalancerIngress, spec: &core::ServiceSpec) 
 
 /// `loadBalancerSourceRanges`, or the older annotation. An invalid range admits nobody.
 fn read_source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Option<Vec<IpNet>> {
-    let ranges = match spec.load_balancer_source_ranges.as_deref().unwrap_or_default() {
-        [] => service.metadata.annotations.as_ref()?.get(SOURCE_RANGES)?.clone(),
-        ranges => ranges.join(","),
+    let from_spec = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
+    let ranges = if from_spec.is_empty() {
+        let annotations = service.metadata.annotations.as_ref()?;
+        annotations.get(SOURCE_RANGES_ANNOTATION)?.clone()
+    } else {
+        from_spec.join(",")
     };
-    let parsed = ranges.split(',').filter_map(|range| range.trim().parse().ok());
-    (!ranges.trim().is_empty()).then(|| parsed.collect())
+    if ranges.trim().is_empty() {
+        return None;
+    }
+    Some(ranges.split(',').filter_map(|range| range.trim().parse().ok()).collect())
 }
 
 fn read_service_port(port: &core::ServicePort) -> Option<ServicePort> {
@@ -429,8 +509,14 @@ fn read_service_port(port: &core::ServicePort) -> Option<ServicePort> {
         name: port.name.clone().unwrap_or_default(),
         protocol: Protocol::parse(port.protocol.as_deref())?,
         port: u16::try_from(port.port).ok()?,
-        node_port: port.node_port.and_then(|port| u16::try_from(port).ok()).filter(|p| *p != 0),
+        node_port: nonzero_port_number(port.node_port),
     })
+}
+
+/// Converts an optional port number of the API. Returns `None` if the number is missing, zero or
+/// out of range.
+fn nonzero_port_number(number: Option<i32>) -> Option<u16> {
+    u16::try_from(number?).ok().filter(|port| *port != 0)
 }
 
 /// Extracts the used fields of an EndpointSlice, and its service's name.
@@ -438,32 +524,38 @@ pub fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice
     let namespace = slice.metadata.namespace.as_deref()?;
     let labels = slice.metadata.labels.as_ref()?;
     let service = ObjectName::new(namespace, labels.get("kubernetes.io/service-name")?);
-    let ports = slice.ports.iter().flatten().filter_map(|port| {
-        let protocol = Protocol::parse(port.protocol.as_deref())?;
-        let number = u16::try_from(port.port?).ok().filter(|number| *number != 0)?;
-        Some(((port.name.clone().unwrap_or_default(), protocol), number))
-    });
-    let endpoints = slice.endpoints.iter().map(read_endpoint);
-    Some((service, Slice { ports: ports.collect(), endpoints: endpoints.collect() }))
+
+    // Ports with an unknown protocol or without a valid number are skipped.
+    let mut ports = BTreeMap::new();
+    for port in slice.ports.iter().flatten() {
+        let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
+        let Some(number) = nonzero_port_number(port.port) else { continue };
+        let name = port.name.clone().unwrap_or_default();
+        ports.insert((name, protocol), number);
+    }
+
+    let endpoints = slice.endpoints.iter().map(read_endpoint).collect();
+    Some((service, Slice { ports, endpoints }))
 }
 
 fn read_endpoint(endpoint: &discovery::Endpoint) -> Endpoint {
+    // The API defines that an endpoint without conditions is ready, serving and not terminating.
     let conditions = endpoint.conditions.as_ref();
-    // A missing condition means ready, as the API defines.
-    let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
     Endpoint {
         addresses: endpoint.addresses.iter().filter_map(|ip| ip.parse().ok()).collect(),
-        ready,
+        ready: conditions.and_then(|conditions| conditions.ready).unwrap_or(true),
         serving: conditions.and_then(|conditions| conditions.serving).unwrap_or(true),
         terminating: conditions.and_then(|conditions| conditions.terminating).unwrap_or(false),
         node: endpoint.node_name.clone(),
         hostname: endpoint.hostname.clone(),
-        hints: endpoint.hints.as_ref().map(|hints| {
-            Box::new(Hints {
-                zones: hints.for_zones.iter().flatten().map(|zone| zone.name.clone()).collect(),
-                nodes: hints.for_nodes.iter().flatten().map(|node| node.name.clone()).collect(),
-            })
-        }),
+        hints: endpoint.hints.as_ref().map(read_topology_hints).map(Box::new),
+    }
+}
+
+fn read_topology_hints(hints: &discovery::EndpointHints) -> Hints {
+    Hints {
+        zones: hints.for_zones.iter().flatten().map(|zone| zone.name.clone()).collect(),
+        nodes: hints.for_nodes.iter().flatten().map(|node| node.name.clone()).collect(),
     }
 }
 
@@ -471,7 +563,7 @@ fn read_endpoint(endpoint: &discovery::Endpoint) -> Endpoint {
 mod tests {
     use super::*;
 
-    fn slice(ip: [u8; 4]) -> Slice {
+    fn slice_with_endpoint(ip: [u8; 4]) -> Slice {
         let endpoint = Endpoint {
             addresses: vec![IpAddr::from(ip)],
             ready: true,
@@ -492,13 +584,13 @@ mod tests {
         let service = Service { cluster_ips: vec![[10, 96, 0, 5].into()], ..Service::default() };
         assert!(view.put_service(&web, service.clone()));
         assert!(!view.put_service(&web, service.clone()));
-        let first = view.put_slice(&web_1, &web, slice([10, 0, 0, 1]));
+        let first = view.put_slice(&web_1, &web, slice_with_endpoint([10, 0, 0, 1]));
         assert_eq!(first.iter().collect::<Vec<_>>(), [&web]);
-        assert!(view.put_slice(&web_1, &web, slice([10, 0, 0, 1])).is_empty());
+        assert!(view.put_slice(&web_1, &web, slice_with_endpoint([10, 0, 0, 1])).is_empty());
         assert_eq!(view.at_cluster_ip([10, 96, 0, 5].into()), Some(&web));
 
         let db = ObjectName::new("a", "db");
-        let moved = view.put_slice(&web_1, &db, slice([10, 0, 0, 2]));
+        let moved = view.put_slice(&web_1, &db, slice_with_endpoint([10, 0, 0, 2]));
         assert_eq!(moved, [web.clone(), db.clone()], "the label changed");
         assert!(view.at_endpoint_ip([10, 0, 0, 1].into()).next().is_none());
         assert_eq!(view.at_endpoint_ip([10, 0, 0, 2].into()).collect::<Vec<_>>(), [&db]);
@@ -534,7 +626,8 @@ mod tests {
         assert_eq!(read.balancer_ips, BTreeSet::from([[192, 0, 2, 8].into()]));
         assert_eq!(read.affinity_seconds, Some(10_800));
         assert!(read.external_local && !read.internal_local);
-        let ports: Vec<_> = read.ports.iter().map(|p| (p.protocol, p.port, p.node_port)).collect();
+        let ports: Vec<_> =
+            read.ports.iter().map(|port| (port.protocol, port.port, port.node_port)).collect();
         assert_eq!(ports, [(Protocol::Tcp, 80, Some(30080)), (Protocol::Udp, 53, None)]);
     }
 

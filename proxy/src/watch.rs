@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -30,138 +30,164 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::external_ips::ExternalIps;
+use crate::external_ips::ExternalIpRanker;
 use crate::health::HealthChecks;
-use crate::host::{self, QUIET};
+use crate::host::{self, DEBOUNCE_DELAY};
 use crate::rules::TABLE;
 use crate::sync::Rules;
-use crate::view::{ObjectName, View, read_service, read_slice};
+use crate::view::{ObjectName, View, lock_for_reading, lock_for_writing, read_service, read_slice};
 
 /// Delay before everything is loaded again after a failed transaction; doubled after
 /// each further failure, up to the maximum.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum number of events in a batch.
-const BATCH: usize = 4096;
+const MAX_BATCH_SIZE: usize = 4096;
 
 /// Label of a node with its zone.
-const ZONE: &str = "topology.kubernetes.io/zone";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// Reports the stages of the start.
-pub(crate) struct Stages {
-    /// The view has all Services.
-    pub(crate) listed: tokio::sync::watch::Sender<bool>,
-    /// The kernel has their rules, too.
-    pub(crate) ready: tokio::sync::watch::Sender<bool>,
+/// The channels through which the main loop reports how far the proxy's start has progressed.
+pub(crate) struct StartupSignals {
+    /// Becomes true when the view contains all Services and EndpointSlices.
+    pub(crate) listed_tx: tokio::sync::watch::Sender<bool>,
+    /// Becomes true when the kernel has the rules of all Services.
+    pub(crate) ready_tx: tokio::sync::watch::Sender<bool>,
 }
 
 /// Applies the changes of the watches to the view, and records the affected services.
-struct Intake {
+struct ClusterWatches {
     view: Arc<RwLock<View>>,
     node: Reflector<PartialObjectMeta<Node>>,
     services: Reflector<Service, ObjectName>,
     slices: Reflector<EndpointSlice, ObjectName>,
-    external_ips: ExternalIps,
-    newest: passes::Revisions,
+    external_ips: ExternalIpRanker,
+    newest_revisions: passes::Revisions,
     dirty: BTreeSet<ObjectName>,
     zone: Option<String>,
 }
 
-impl Intake {
+impl ClusterWatches {
     fn new(client: Client, node_name: &str, view: Arc<RwLock<View>>) -> Self {
-        let own = Config::default().fields(&format!("metadata.name={node_name}"));
+        let only_this_node = Config::default().fields(&format!("metadata.name={node_name}"));
         let services = Reflector::new(Api::all(client.clone()), Config::default());
         let slices = Reflector::new(Api::all(client.clone()), Config::default());
         Self {
             view,
-            external_ips: ExternalIps::new(client.clone()),
-            node: Reflector::new(Api::all(client), own).logging(warnings!()),
-            services: services.keyed(name_of).logging(warnings!()),
-            slices: slices.keyed(name_of).logging(warnings!()),
-            newest: passes::Revisions::default(),
+            external_ips: ExternalIpRanker::new(client.clone()),
+            node: Reflector::new(Api::all(client), only_this_node).logging(warnings!()),
+            services: services.keyed(object_name).logging(warnings!()),
+            slices: slices.keyed(object_name).logging(warnings!()),
+            newest_revisions: passes::Revisions::default(),
             dirty: BTreeSet::new(),
             zone: None,
         }
     }
 
     /// Waits for a change, and applies it and all that are available. Cancel-safe.
-    async fn take_batch(&mut self) {
-        self.take().await;
-        for _ in 1..BATCH {
-            let Some(()) = self.take().now_or_never() else { break };
+    async fn receive_batch(&mut self) {
+        self.receive_change().await;
+        for _ in 1..MAX_BATCH_SIZE {
+            // `now_or_never` returns `None` instead of waiting if no change is available.
+            let received = self.receive_change().now_or_never();
+            if received.is_none() {
+                break;
+            }
         }
         self.rank_external_ips();
     }
 
     fn rank_external_ips(&mut self) {
-        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
-        self.external_ips.update(&mut view, &mut self.dirty);
+        let mut view = lock_for_writing(&self.view);
+        self.external_ips.update_ranks(&mut view, &mut self.dirty);
     }
 
-    async fn take(&mut self) {
+    async fn receive_change(&mut self) {
         tokio::select! {
             change = self.node.next() => if let Change::Put(node) = change {
-                self.zone = node.labels().get(ZONE).cloned();
+                self.zone = node.labels().get(ZONE_LABEL).cloned();
             },
-            change = self.services.next() => self.take_service(change),
-            change = self.slices.next() => self.take_slice(change),
-            () = self.external_ips.changed() => {}
+            change = self.services.next() => self.record_service_change(change),
+            change = self.slices.next() => self.record_slice_change(change),
+            () = self.external_ips.wait_for_change() => {}
         }
     }
 
-    fn take_service(&mut self, change: Change<Service, ObjectName>) {
-        note_revision(&mut self.newest.services, &change);
-        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+    fn record_service_change(&mut self, change: Change<Service, ObjectName>) {
+        record_newest_revision(&mut self.newest_revisions.services, &change);
+
+        let mut view = lock_for_writing(&self.view);
         match change {
             Change::Listing => {}
             Change::Put(service) => {
-                let name = name_of(&service);
-                self.dirty.extend(view.put_service(&name, read_service(&service)).then_some(name));
+                let name = object_name(&service);
+                let has_changed = view.put_service(&name, read_service(&service));
+                if has_changed {
+                    self.dirty.insert(name);
+                }
             }
             Change::Delete(service) => {
-                let name = name_of(&service);
-                self.dirty.extend(view.remove_service(&name).then_some(name));
+                let name = object_name(&service);
+                let existed = view.remove_service(&name);
+                if existed {
+                    self.dirty.insert(name);
+                }
             }
-            Change::Listed(names) => self.dirty.extend(view.retain_services(&names)),
+            Change::Listed(names) => {
+                let removed = view.retain_services(&names);
+                self.dirty.extend(removed);
+            }
         }
     }
 
-    fn take_slice(&mut self, change: Change<EndpointSlice, ObjectName>) {
-        note_revision(&mut self.newest.slices, &change);
-        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+    fn record_slice_change(&mut self, change: Change<EndpointSlice, ObjectName>) {
+        record_newest_revision(&mut self.newest_revisions.slices, &change);
+
+        let mut view = lock_for_writing(&self.view);
         match change {
             Change::Listing => {}
-            Change::Put(slice) => match (name_of(&slice), read_slice(&slice)) {
-                (name, Some((service, slice))) => {
-                    self.dirty.extend(view.put_slice(&name, &service, slice));
+            Change::Put(slice) => {
+                let name = object_name(&slice);
+                if let Some((service, slice)) = read_slice(&slice) {
+                    let affected = view.put_slice(&name, &service, slice);
+                    self.dirty.extend(affected);
+                } else {
+                    // The slice lacks the label with a Service's name, so no Service uses it.
+                    let affected = view.remove_slice(&name);
+                    self.dirty.extend(affected);
                 }
-                // Without the label the slice belongs to no service.
-                (name, None) => self.dirty.extend(view.remove_slice(&name)),
-            },
-            Change::Delete(slice) => self.dirty.extend(view.remove_slice(&name_of(&slice))),
-            Change::Listed(names) => self.dirty.extend(view.retain_slices(&names)),
+            }
+            Change::Delete(slice) => {
+                let affected = view.remove_slice(&object_name(&slice));
+                self.dirty.extend(affected);
+            }
+            Change::Listed(names) => {
+                let affected = view.retain_slices(&names);
+                self.dirty.extend(affected);
+            }
         }
     }
 
-    fn has_services(&self) -> bool {
+    fn has_listed_services(&self) -> bool {
         self.services.is_synced() && self.slices.is_synced()
     }
 
-    fn is_complete(&self) -> bool {
-        self.has_services() && self.node.is_synced() && self.external_ips.is_synced()
+    fn has_listed_everything(&self) -> bool {
+        self.has_listed_services() && self.node.is_synced() && self.external_ips.is_synced()
     }
 }
 
 /// Raises `newest` to the revision of a change, for traces.
-fn note_revision<K: kube::Resource>(newest: &mut u64, change: &Change<K, ObjectName>) {
+fn record_newest_revision<K: kube::Resource>(newest: &mut u64, change: &Change<K, ObjectName>) {
     if let Change::Put(object) | Change::Delete(object) = change {
         let version = object.meta().resource_version.as_deref().unwrap_or_default();
-        *newest = version.parse().unwrap_or(0).max(*newest);
+        let revision: u64 = version.parse().unwrap_or(0);
+        *newest = revision.max(*newest);
     }
 }
 
-fn name_of<K: kube::Resource>(object: &K) -> ObjectName {
+fn object_name<K: kube::Resource>(object: &K) -> ObjectName {
     ObjectName::new(&object.namespace().unwrap_or_default(), &object.name_any())
 }
 
@@ -171,124 +197,289 @@ pub(crate) async fn follow_services(
     view: Arc<RwLock<View>>,
     listed: tokio::sync::watch::Sender<bool>,
 ) -> std::convert::Infallible {
-    let mut intake = Intake::new(client, "", view);
+    let mut watches = ClusterWatches::new(client, "", view);
     loop {
         tokio::select! {
-            change = intake.services.next() => intake.take_service(change),
-            change = intake.slices.next() => intake.take_slice(change),
+            change = watches.services.next() => watches.record_service_change(change),
+            change = watches.slices.next() => watches.record_slice_change(change),
         }
-        intake.dirty.clear();
-        listed.send_replace(intake.has_services());
+        watches.dirty.clear();
+        listed.send_replace(watches.has_listed_services());
     }
 }
 
 /// Runs until cancelled.
 pub(crate) async fn run(
     node_name: &str,
-    mut tables: Vec<Rules>,
-    mut health: HealthChecks,
+    tables: Vec<Rules>,
+    health: HealthChecks,
     view: Arc<RwLock<View>>,
     client: Client,
-    Stages { listed, ready }: Stages,
+    signals: StartupSignals,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let has_ipv4 = tables.iter().any(|rules| rules.family() == Family::V4);
-    let mut intake = Intake::new(client, node_name, Arc::clone(&view));
-    let mut notices = TableNotices::subscribe(TABLE).context("cannot listen for changed tables")?;
-    let mut routes = host::route_notices(tables.iter().map(Rules::service_cidr).collect())?;
-    join_all(tables.iter_mut().map(Rules::follow_host)).await;
-    let mut pace = Pace::new("rules of table skiff-proxy");
-    let mut retry_delay = RETRY_DELAY;
-    let mut removed = false;
-    // Time before which nothing is applied.
-    let mut not_before: Option<Instant> = None;
-    // `None` while the kernel's routes to DNS and the API are unknown.
-    let mut own_routes = None;
+    // Subscribe to changes in the cluster and in the kernel.
+    let watches = ClusterWatches::new(client, node_name, Arc::clone(&view));
+    let mut table_notices =
+        TableNotices::subscribe(TABLE).context("cannot listen for changed tables")?;
+    let service_ranges = tables.iter().map(Rules::service_cidr).collect();
+    let mut network_notices = host::subscribe_to_route_changes(service_ranges)?;
+
+    let schedule = PassSchedule::new();
+    let mut proxy =
+        ProxyState { watches, signals, view, health, tables, schedule, routed_ips: None };
+    proxy.refresh_host_networks().await;
+
     loop {
-        if intake.dirty.is_empty() && not_before.is_none() && *ready.borrow() {
-            passes::applied(intake.newest);
-        }
-        // Wait for changed Services, a damaged table or a retry. Every arm is cancel-safe.
+        proxy.report_applied_revisions();
+
+        // Wait for changed objects, a changed host network, a damaged table, or the end of a
+        // pause. Every arm is cancel-safe.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
-            () = intake.take_batch() => {
-                tables.iter_mut().for_each(|rules| rules.set_zone(intake.zone.clone()));
-                listed.send_replace(intake.has_services());
-            }
-            changed = routes.changed() => {
+            () = proxy.watches.receive_batch() => proxy.handle_changed_objects(),
+            changed = network_notices.changed() => {
                 changed.context("the kernel no longer tells of routes")?;
-                own_routes = None;
-                join_all(tables.iter_mut().map(Rules::follow_host)).await;
-                intake.rank_external_ips();
+                proxy.handle_changed_network().await;
             }
-            touched = notices.changed() => {
+            touched = table_notices.changed() => {
                 if !touched.context("the kernel no longer tells of changed tables")?.own {
+                    // Only the table of another process has changed.
                     continue;
                 }
-                // The guard rules may be missing, so the setting that needs them is
-                // reverted first.
-                if has_ipv4 {
-                    host::close_loopback()?;
-                }
-                tables.iter_mut().for_each(Rules::distrust);
-                removed = true;
-                let now = Instant::now();
-                not_before = not_before.max(Some(pace.next(now).max(skiff_clock::after(now, QUIET))));
+                proxy.handle_damaged_table()?;
             }
-            () = skiff_clock::sleep_until(not_before) => not_before = None,
-        }
-        if intake.is_complete() {
-            route_own(&tables, &view, &mut own_routes).await;
-        }
-        let wanted = intake.is_complete()
-            && (!intake.dirty.is_empty() || tables.iter().any(Rules::is_stale));
-        if not_before.is_some() || !(wanted || removed) {
-            continue;
-        }
-        // Apply the changes. A pass, once begun, finishes.
-        let started = Instant::now();
-        let dirty = intake.is_complete().then(|| std::mem::take(&mut intake.dirty));
-        // Concurrently, so that one family does not wait for the other's `nft` to exit.
-        let passes = tables.iter_mut().map(|rules| apply(rules, &view, dirty.clone()));
-        let applied: Result<(), _> =
-            join_all(passes.collect::<Vec<_>>()).await.into_iter().collect();
-        // After the rules, so that a load balancer sends no packet before they exist.
-        health.update(&view.read().unwrap_or_else(PoisonError::into_inner), dirty.iter().flatten());
-        // Back off after a failure; otherwise report the repair and the start.
-        if let Err(err) = applied {
-            warn!(error = chain(&err), "cannot apply the rules, will load them all again");
-            passes::failed();
-            tables.iter_mut().for_each(Rules::distrust);
-            not_before = Some(skiff_clock::after(Instant::now(), retry_delay));
-            retry_delay = (retry_delay * 2).min(LONGEST_RETRY_DELAY);
-            continue;
-        }
-        retry_delay = RETRY_DELAY;
-        if std::mem::take(&mut removed) {
-            if has_ipv4 {
-                host::open_loopback()?;
+            () = skiff_clock::sleep_until(proxy.schedule.paused_until) => {
+                proxy.schedule.paused_until = None;
             }
-            pace.repaired(Instant::now());
         }
-        if intake.is_complete() && !ready.send_replace(true) {
-            info!(took = ?started.elapsed(), "rules and names of all services are served");
+
+        // Update the routes and the rules. A pass is outside `select!`, so it is never interrupted.
+        if proxy.watches.has_listed_everything() {
+            ensure_routes_to_local_services(&proxy.tables, &proxy.view, &mut proxy.routed_ips)
+                .await;
+        }
+        if proxy.is_pass_due() {
+            proxy.run_pass().await?;
         }
     }
 }
 
+/// The state that the main loop keeps from one iteration to the next.
+struct ProxyState {
+    /// The watches, which update the view and record the changed Services.
+    watches: ClusterWatches,
+    /// The channels that report the progress of the proxy's start.
+    signals: StartupSignals,
+    /// The cache of Services and EndpointSlices.
+    view: Arc<RwLock<View>>,
+    /// The health check node ports, at which load balancers check this node.
+    health: HealthChecks,
+    /// The nftables table of each IP family.
+    tables: Vec<Rules>,
+    /// The delays before retries and repairs.
+    schedule: PassSchedule,
+    /// The locally served cluster IPs for which routes were requested last. `None` means that the
+    /// kernel's routes are unknown, and must be checked again.
+    routed_ips: Option<Vec<IpAddr>>,
+}
+
+/// Delays the next pass after a failed transaction, or after damage to a table.
+struct PassSchedule {
+    /// The time before which no pass starts, or `None` if a pass may start now.
+    paused_until: Option<Instant>,
+    /// The length of the pause after the next failed transaction.
+    retry_delay: Duration,
+    /// Whether another process has damaged a table, and no pass has repaired the table yet.
+    needs_repair: bool,
+    /// The back-off for repairs, in case another process keeps damaging a table.
+    repair_back_off: Pace,
+}
+
+impl PassSchedule {
+    fn new() -> Self {
+        Self {
+            paused_until: None,
+            retry_delay: FIRST_RETRY_DELAY,
+            needs_repair: false,
+            repair_back_off: Pace::new("rules of table skiff-proxy"),
+        }
+    }
+
+    /// Requests a pass that repairs the tables. The pass waits at least for a short time, because
+    /// changes by other processes come in bursts.
+    fn request_repair(&mut self) {
+        self.needs_repair = true;
+
+        let now = Instant::now();
+        let back_off_ends = self.repair_back_off.next(now);
+        let burst_ends = skiff_clock::after(now, DEBOUNCE_DELAY);
+        let repair_time = back_off_ends.max(burst_ends);
+
+        // A longer pause that is already running is not shortened.
+        self.paused_until = self.paused_until.max(Some(repair_time));
+    }
+
+    /// Pauses the passes after a failed transaction, and doubles the length of the next pause.
+    fn pause_after_failure(&mut self) {
+        self.paused_until = Some(skiff_clock::after(Instant::now(), self.retry_delay));
+        self.retry_delay = (self.retry_delay * 2).min(LONGEST_RETRY_DELAY);
+    }
+}
+
+impl ProxyState {
+    /// Passes on the results of a batch: the node's zone to the tables, and the state of the view
+    /// to the DNS server.
+    fn handle_changed_objects(&mut self) {
+        for rules in &mut self.tables {
+            rules.set_zone(self.watches.zone.clone());
+        }
+        self.signals.listed_tx.send_replace(self.watches.has_listed_services());
+    }
+
+    /// Updates everything that depends on the host's addresses and routes.
+    async fn handle_changed_network(&mut self) {
+        self.routed_ips = None;
+        self.refresh_host_networks().await;
+        self.watches.rank_external_ips();
+    }
+
+    /// Prepares the repair of the tables after another process has damaged one of them.
+    fn handle_damaged_table(&mut self) -> anyhow::Result<()> {
+        // Routing loopback addresses is safe only with the chain `loopback-guard`. That chain may
+        // be missing now, so turn the kernel setting off until the table is repaired.
+        if self.has_ipv4_table() {
+            host::close_loopback()?;
+        }
+        self.request_full_load();
+        self.schedule.request_repair();
+        Ok(())
+    }
+
+    /// Returns whether the rules need an update, and no pause delays the update.
+    fn is_pass_due(&self) -> bool {
+        if self.schedule.paused_until.is_some() {
+            return false;
+        }
+        // A repair does not wait for the lists, because a pass can restore the base rules alone.
+        if self.schedule.needs_repair {
+            return true;
+        }
+        if !self.watches.has_listed_everything() {
+            return false;
+        }
+        !self.watches.dirty.is_empty() || self.tables.iter().any(Rules::is_stale)
+    }
+
+    /// Applies the pending changes to the kernel. A failed transaction is retried later, and does
+    /// not make this method return an error.
+    async fn run_pass(&mut self) -> anyhow::Result<()> {
+        let started = Instant::now();
+
+        // Take the changed Services. `None` means that some objects have not been listed yet.
+        let dirty = if self.watches.has_listed_everything() {
+            Some(std::mem::take(&mut self.watches.dirty))
+        } else {
+            None
+        };
+
+        // Update the tables concurrently, so that one IP family does not wait for the `nft`
+        // process of the other family.
+        let mut updates = Vec::new();
+        for rules in &mut self.tables {
+            updates.push(apply_to_table(rules, &self.view, dirty.clone()));
+        }
+        let results = join_all(updates).await;
+        let result: Result<(), NftError> = results.into_iter().collect();
+
+        // Update the health checks after the rules, so that a load balancer sends no packets
+        // before the rules exist.
+        self.health.update(&lock_for_reading(&self.view), dirty.iter().flatten());
+
+        // After a failure, the content of the tables is unknown. Load them again after a pause.
+        if let Err(err) = result {
+            warn!(error = chain(&err), "cannot apply the rules, will load them all again");
+            passes::failed();
+            self.request_full_load();
+            self.schedule.pause_after_failure();
+            return Ok(());
+        }
+        self.schedule.retry_delay = FIRST_RETRY_DELAY;
+
+        if self.schedule.needs_repair {
+            self.finish_repair()?;
+        }
+
+        // The proxy is ready after the first successful pass that includes all Services.
+        if !self.watches.has_listed_everything() {
+            return Ok(());
+        }
+        let was_ready = self.signals.ready_tx.send_replace(true);
+        if !was_ready {
+            info!(took = ?started.elapsed(), "rules and names of all services are served");
+        }
+        Ok(())
+    }
+
+    /// Records that the tables are repaired, and turns the routing of loopback addresses on again.
+    fn finish_repair(&mut self) -> anyhow::Result<()> {
+        self.schedule.needs_repair = false;
+        if self.has_ipv4_table() {
+            host::open_loopback()?;
+        }
+        self.schedule.repair_back_off.repaired(Instant::now());
+        Ok(())
+    }
+
+    /// If the kernel has the rules for all received changes, records their revisions for traces.
+    fn report_applied_revisions(&self) {
+        let is_idle = self.watches.dirty.is_empty() && self.schedule.paused_until.is_none();
+        if is_idle && *self.signals.ready_tx.borrow() {
+            passes::applied(self.watches.newest_revisions);
+        }
+    }
+
+    /// Makes the next pass load every table completely.
+    fn request_full_load(&mut self) {
+        for rules in &mut self.tables {
+            rules.distrust();
+        }
+    }
+
+    /// Reads the host's networks and addresses for all tables concurrently.
+    async fn refresh_host_networks(&mut self) {
+        join_all(self.tables.iter_mut().map(Rules::refresh_host_networks)).await;
+    }
+
+    fn has_ipv4_table(&self) -> bool {
+        self.tables.iter().any(|rules| rules.family() == Family::V4)
+    }
+}
+
 /// Changes the routes to the machine's own services if they differ from those that were `laid`.
-async fn route_own(tables: &[Rules], view: &RwLock<View>, laid: &mut Option<Vec<IpAddr>>) {
-    let read = || view.read().unwrap_or_else(PoisonError::into_inner);
-    let desired = Vec::from_iter(tables.iter().flat_map(|rules| rules.own_services(&read())));
-    if laid.as_ref() != Some(&desired)
-        && let Err(err) = host::ensure_own_routes(laid.insert(desired)).await
-    {
+async fn ensure_routes_to_local_services(
+    tables: &[Rules],
+    view: &RwLock<View>,
+    routed_ips: &mut Option<Vec<IpAddr>>,
+) {
+    let mut desired = Vec::new();
+    for rules in tables {
+        let ips = rules.locally_served_ips(&lock_for_reading(view));
+        desired.extend(ips);
+    }
+    if routed_ips.as_ref() == Some(&desired) {
+        return;
+    }
+
+    // Record the addresses first. A failed attempt is repeated only after the next change.
+    let desired = routed_ips.insert(desired);
+    if let Err(err) = host::ensure_local_service_routes(desired).await {
         warn!(error = chain(&err), "a change of network may stall this host's clients of the API");
     }
 }
 
 /// Applies the changed services, or only the base while they are unknown.
-async fn apply(
+async fn apply_to_table(
     rules: &mut Rules,
     view: &RwLock<View>,
     dirty: Option<BTreeSet<ObjectName>>,

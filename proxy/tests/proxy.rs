@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{dump, plug_pod};
+use crate::support::{create_connected_pod, dump_host_state};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -25,25 +25,25 @@ use skiff_test_netns::{Namespace, echo};
 use tokio_util::sync::CancellationToken;
 
 /// Deadline for a change or a repair, below the 30 s after which the proxy would retry anyway.
-const CHANGE: Duration = Duration::from_secs(25);
+const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
 
-type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;
+type BodySender = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;
 
 /// Fake API server: lists fixed objects and sends watch events on request.
 #[derive(Clone, Default)]
-struct Api {
+struct FakeApiServer {
     services: Vec<Value>,
     slices: Vec<Value>,
     nodes: Vec<Value>,
     accounts: Vec<Value>,
     /// Requests are answered only while nobody holds this lock.
     pause: Arc<tokio::sync::Mutex<()>>,
-    slice_watches: Arc<Mutex<Vec<Frames>>>,
+    slice_watches: Arc<Mutex<Vec<BodySender>>>,
     /// Kept open, because a closed watch would restart.
-    other_watches: Arc<Mutex<Vec<Frames>>>,
+    other_watches: Arc<Mutex<Vec<BodySender>>>,
 }
 
-impl Api {
+impl FakeApiServer {
     fn client(&self) -> kube::Client {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
@@ -57,31 +57,33 @@ impl Api {
     }
 
     fn respond(&self, uri: &http::Uri) -> Response<kube_body::Stream> {
-        let is_slices = uri.path().ends_with("/endpointslices");
+        let path = uri.path();
+        let is_slices = path.ends_with("/endpointslices");
         let query = uri.query().unwrap_or_default();
         let (frames_tx, frames_rx) = mpsc::unbounded();
         if query.contains("watch=true") || query.contains("watch=1") {
             let watches = if is_slices { &self.slice_watches } else { &self.other_watches };
             watches.lock().unwrap().push(frames_tx);
         } else {
-            let (kind, version, items) = match is_slices {
-                true => ("EndpointSliceList", "discovery.k8s.io/v1", &self.slices),
-                _ if uri.path().ends_with("/configmaps") => (
-                    "ConfigMapList",
-                    "v1",
-                    &vec![json!({
-                        "metadata": {"name": "skiff-dns"}, "data": {"hosts": "192.0.2.9 nas.home"},
-                    })],
-                ),
-                _ if uri.path().ends_with("/nodes") => ("NodeList", "v1", &self.nodes),
-                _ if uri.path().ends_with("/namespaces") => ("NamespaceList", "v1", &self.accounts),
-                false => ("ServiceList", "v1", &self.services),
+            let dns_settings = vec![json!({
+                "metadata": {"name": "skiff-dns"}, "data": {"hosts": "192.0.2.9 nas.home"},
+            })];
+            let (kind, version, items) = if is_slices {
+                ("EndpointSliceList", "discovery.k8s.io/v1", &self.slices)
+            } else if path.ends_with("/configmaps") {
+                ("ConfigMapList", "v1", &dns_settings)
+            } else if path.ends_with("/nodes") {
+                ("NodeList", "v1", &self.nodes)
+            } else if path.ends_with("/namespaces") {
+                ("NamespaceList", "v1", &self.accounts)
+            } else {
+                ("ServiceList", "v1", &self.services)
             };
             let list = json!({
                 "kind": kind, "apiVersion": version, "items": items,
                 "metadata": {"resourceVersion": "1"},
             });
-            send(&frames_tx, &list);
+            send_json_line(&frames_tx, &list);
         }
         Response::new(StreamBody::new(frames_rx.boxed()))
     }
@@ -90,7 +92,7 @@ impl Api {
     fn change_slice(&self, slice: &Value) {
         let event = json!({"type": "MODIFIED", "object": slice});
         for watch in self.slice_watches.lock().unwrap().iter() {
-            send(watch, &event);
+            send_json_line(watch, &event);
         }
     }
 }
@@ -103,12 +105,12 @@ mod kube_body {
     >;
 }
 
-fn send(frames: &Frames, value: &Value) {
+fn send_json_line(frames: &BodySender, value: &Value) {
     let line = Bytes::from(format!("{value}\n"));
     frames.unbounded_send(Ok(http_body::Frame::data(line))).unwrap();
 }
 
-fn web() -> Value {
+fn web_service() -> Value {
     json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"namespace": "shop", "name": "web", "resourceVersion": "1"},
@@ -132,7 +134,7 @@ fn web_slice(version: u32, ip: &str) -> Value {
     })
 }
 
-fn config(data_dir: &Path) -> Config {
+fn proxy_config(data_dir: &Path) -> Config {
     Config {
         node_name: "here".to_owned(),
         node_ips: "192.0.2.10".parse().unwrap(),
@@ -145,19 +147,19 @@ fn config(data_dir: &Path) -> Config {
     }
 }
 
-fn question(name: &str) -> Vec<u8> {
+fn encoded_address_query(name: &str) -> Vec<u8> {
     let mut question = Message::new(7, MessageType::Query, OpCode::Query);
     question.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
     question.to_vec().unwrap()
 }
 
-fn answers(message: &Message) -> Vec<String> {
+fn answers_as_text(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| record.data.to_string()).collect()
 }
 
 /// Queries cluster DNS over TCP.
 fn resolve_by_tcp(namespace: &Namespace, name: &str) -> Vec<String> {
-    let bytes = question(name);
+    let bytes = encoded_address_query(name);
     let answer = namespace.enter(move || {
         let mut stream = TcpStream::connect("10.96.0.10:53").unwrap();
         stream.write_all(&u16::try_from(bytes.len()).unwrap().to_be_bytes()).unwrap();
@@ -168,12 +170,12 @@ fn resolve_by_tcp(namespace: &Namespace, name: &str) -> Vec<String> {
         stream.read_exact(&mut answer).unwrap();
         Message::from_vec(&answer).unwrap()
     });
-    answers(&answer)
+    answers_as_text(&answer)
 }
 
 /// Queries cluster DNS from a namespace. Returns response code and answers.
-fn resolve(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
-    let bytes = question(name);
+fn resolve_by_udp(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
+    let bytes = encoded_address_query(name);
     let answer = namespace.enter(move || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         socket.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
@@ -183,7 +185,7 @@ fn resolve(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
         assert_eq!(from.to_string(), "10.96.0.10:53");
         Message::from_vec(&buffer[..length]).unwrap()
     });
-    (answer.metadata.response_code, answers(&answer))
+    (answer.metadata.response_code, answers_as_text(&answer))
 }
 
 #[test]
@@ -197,7 +199,8 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
     node.ip("route add default via 192.0.2.20");
     other.ip("route add default via 192.0.2.10");
     node.exec("sysctl -q -w net.ipv4.ip_forward=1");
-    let [shop, ann] = [1, 2].map(|number| plug_pod(&node, number, [10, 244, 1, number].into()));
+    let [shop, ann] =
+        [1, 2].map(|number| create_connected_pod(&node, number, [10, 244, 1, number].into()));
     shop.serve("shop", 8080);
     ann.serve("ann", 8080);
     node.serve("host", 22);
@@ -208,55 +211,63 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
              tcp dport 81 dnat to 10.244.1.1:8080; }}; }}"
         ));
     }
-    let mut balancer = web();
-    let mut own = web();
+    let mut balancer = web_service();
+    let mut account_service = web_service();
     let mut slice = web_slice(1, "10.244.1.2");
     balancer["spec"]["type"] = "LoadBalancer".into();
     balancer["spec"]["ports"][0]["nodePort"] = 30080.into();
     balancer["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.10"}]}});
     let ports = [22, 80, 81, 82, 83, 30080];
-    own["spec"] = json!({
+    account_service["spec"] = json!({
         "clusterIP": "10.96.0.8", "externalIPs": ["192.0.2.10", "192.0.2.20", "203.0.113.7"],
         "ports": ports.map(|port| json!({"name": format!("p{port}"), "port": port})),
     });
     slice["ports"] = json!(ports.map(|port| json!({"name": format!("p{port}"), "port": 8080})));
-    (own["metadata"]["namespace"], slice["metadata"]["namespace"]) = ("ann".into(), "ann".into());
+    account_service["metadata"]["namespace"] = "ann".into();
+    slice["metadata"]["namespace"] = "ann".into();
     let addresses = json!([{"type": "InternalIP", "address": "192.0.2.20"}]);
-    let api = Api {
-        services: vec![own, balancer],
+    let api = FakeApiServer {
+        services: vec![account_service, balancer],
         slices: vec![slice, web_slice(1, "10.244.1.1")],
         nodes: vec![json!({"metadata": {"name": "other"}, "status": {"addresses": addresses}})],
         accounts: vec![json!({"metadata": {"name": "ann"}})],
-        ..Api::default()
+        ..FakeApiServer::default()
     };
     let dir = tempfile::tempdir().unwrap();
     let cancel = CancellationToken::new();
     let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
-    let config = config(dir.path());
-    let there = Arc::clone(&node);
+    let config = proxy_config(dir.path());
+    let proxy_node = Arc::clone(&node);
     let stop = cancel.clone();
     let run = move || async move { skiff_proxy::run(config, api.client(), ready_tx, stop).await };
-    let proxy = thread::spawn(move || there.block_on(run).unwrap());
+    let proxy = thread::spawn(move || proxy_node.block_on(run).unwrap());
     futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
 
     node.serve("later", 83);
-    let check = |client: &Namespace, to: &str, expected: &str| {
+    let assert_served_by = |client: &Namespace, to: &str, expected: &str| {
         let answer = client.call(to);
-        assert!(answer.as_ref().is_ok_and(|it| it.starts_with(expected)), "{to}: {answer:?}");
+        assert!(
+            answer.as_ref().is_ok_and(|greeting| greeting.starts_with(expected)),
+            "{to}: {answer:?}"
+        );
     };
     for client in [&*node, &other, &ann] {
-        for (port, who) in [(22, "host"), (80, "shop"), (81, "shop"), (82, "ann"), (30080, "shop")]
+        for (port, server_name) in
+            [(22, "host"), (80, "shop"), (81, "shop"), (82, "ann"), (30080, "shop")]
         {
-            check(client, &format!("192.0.2.10:{port}"), who);
+            assert_served_by(client, &format!("192.0.2.10:{port}"), server_name);
         }
-        check(client, "192.0.2.20:22", "other");
-        check(client, "203.0.113.7:22", "ann");
+        assert_served_by(client, "192.0.2.20:22", "other");
+        assert_served_by(client, "203.0.113.7:22", "ann");
     }
-    check(&other, "192.0.2.10:83", "later");
+    assert_served_by(&other, "192.0.2.10:83", "later");
     node.ip("address add 203.0.113.7/32 dev eth0");
     let added = Instant::now();
-    while !other.call("203.0.113.7:22").is_ok_and(|it| it.starts_with("host")) {
-        assert!(added.elapsed() < scaled(CHANGE), "the Service keeps the port of a new address");
+    while !other.call("203.0.113.7:22").is_ok_and(|greeting| greeting.starts_with("host")) {
+        assert!(
+            added.elapsed() < scaled(CHANGE_DEADLINE),
+            "the Service keeps the port of a new address"
+        );
     }
     cancel.cancel();
     proxy.join().unwrap();
@@ -271,16 +282,19 @@ fn watch_events_reach_rules_and_dns() {
     let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
     node.exec("sysctl -q -w net.ipv4.ip_forward=1");
-    let one = plug_pod(&node, 1, [10, 244, 1, 1].into());
-    let two = plug_pod(&node, 2, [10, 244, 1, 2].into());
-    one.serve("one", 8080);
-    two.serve("two", 8080);
-    let before = dump(&node);
+    let pod_one = create_connected_pod(&node, 1, [10, 244, 1, 1].into());
+    let pod_two = create_connected_pod(&node, 2, [10, 244, 1, 2].into());
+    pod_one.serve("one", 8080);
+    pod_two.serve("two", 8080);
+    let before = dump_host_state(&node);
 
-    let api =
-        Api { services: vec![web()], slices: vec![web_slice(1, "10.244.1.1")], ..Api::default() };
+    let api = FakeApiServer {
+        services: vec![web_service()],
+        slices: vec![web_slice(1, "10.244.1.1")],
+        ..FakeApiServer::default()
+    };
     let dir = tempfile::tempdir().unwrap();
-    let config = config(dir.path());
+    let config = proxy_config(dir.path());
     let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
     let cancel = CancellationToken::new();
     let proxy = {
@@ -290,8 +304,8 @@ fn watch_events_reach_rules_and_dns() {
             skiff_proxy::run(config, api.client(), ready_tx, cancel).await.unwrap();
         };
         let namespace = Arc::new(node);
-        let there = Arc::clone(&namespace);
-        let thread = thread::spawn(move || there.block_on(run));
+        let proxy_node = Arc::clone(&namespace);
+        let thread = thread::spawn(move || proxy_node.block_on(run));
         (namespace, thread)
     };
     let (node, thread) = proxy;
@@ -299,15 +313,15 @@ fn watch_events_reach_rules_and_dns() {
     futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
     println!("ready after {:?}", started.elapsed());
 
-    for client in [&*node, &two] {
+    for client in [&*node, &pod_two] {
         assert_eq!(client.call("10.96.0.7:80").unwrap().split(' ').next(), Some("one"));
-        let (code, answers) = resolve(client, "web.shop.svc.cluster.local.");
+        let (code, answers) = resolve_by_udp(client, "web.shop.svc.cluster.local.");
         assert_eq!((code, answers), (ResponseCode::NoError, vec!["10.96.0.7".to_owned()]));
-        let (code, _) = resolve(client, "nothing.shop.svc.cluster.local.");
+        let (code, _) = resolve_by_udp(client, "nothing.shop.svc.cluster.local.");
         assert_eq!(code, ResponseCode::NXDomain);
         // No upstream server is reachable.
         let asked = Instant::now();
-        let (code, _) = resolve(client, "example.org.");
+        let (code, _) = resolve_by_udp(client, "example.org.");
         assert_eq!(code, ResponseCode::ServFail);
         assert!(asked.elapsed() < scaled(Duration::from_secs(4)), "it waited for its time-out");
         assert_eq!(resolve_by_tcp(client, "web.shop.svc.cluster.local."), ["10.96.0.7"]);
@@ -316,7 +330,7 @@ fn watch_events_reach_rules_and_dns() {
     api.change_slice(&web_slice(2, "10.244.1.2"));
     let started = Instant::now();
     while node.call("10.96.0.7:80").unwrap().starts_with("one") {
-        assert!(started.elapsed() < scaled(CHANGE), "the endpoint did not change");
+        assert!(started.elapsed() < scaled(CHANGE_DEADLINE), "the endpoint did not change");
     }
     println!("an endpoint change was in force after {:?}", started.elapsed());
 
@@ -326,31 +340,31 @@ fn watch_events_reach_rules_and_dns() {
         node.exec(removal);
         let removed = Instant::now();
         while node.call("10.96.0.7:80").is_err() {
-            assert!(removed.elapsed() < scaled(CHANGE), "{removal}");
+            assert!(removed.elapsed() < scaled(CHANGE_DEADLINE), "{removal}");
         }
         println!("rules were back after {:?}", removed.elapsed());
-        let switch = || node.exec("sysctl -n net.ipv4.conf.all.route_localnet");
-        while switch().trim() != "1" {
-            assert!(removed.elapsed() < scaled(CHANGE), "the switch stays off");
+        let route_localnet = || node.exec("sysctl -n net.ipv4.conf.all.route_localnet");
+        while route_localnet().trim() != "1" {
+            assert!(removed.elapsed() < scaled(CHANGE_DEADLINE), "the switch stays off");
         }
         assert!(node.exec("nft list ruleset").contains("chain loopback-guard"), "{removal}");
     }
     let route = || node.ip("route show proto 116");
-    let laid = route();
+    let original_routes = route();
     for removal in ["route flush proto 116", "address flush dev eth0", "link set lo down"] {
         node.ip(removal);
         let removed = Instant::now();
         if removal.starts_with("address") {
             while !route().contains("10.96.0.0/") {
-                assert!(removed.elapsed() < scaled(CHANGE), "no route without an address");
+                assert!(removed.elapsed() < scaled(CHANGE_DEADLINE), "no route without an address");
             }
             node.ip("address add 192.0.2.10/24 dev eth0");
         }
         if removal.starts_with("link") {
             node.ip("link set lo up");
         }
-        while route() != laid {
-            assert!(removed.elapsed() < scaled(CHANGE), "{removal}");
+        while route() != original_routes {
+            assert!(removed.elapsed() < scaled(CHANGE_DEADLINE), "{removal}");
         }
     }
 
@@ -360,7 +374,7 @@ fn watch_events_reach_rules_and_dns() {
     assert_eq!(node.exec("sysctl -n net.ipv4.conf.all.route_localnet").trim(), "0");
     let data_dir = dir.path().to_owned();
     node.block_on(move || async move { skiff_proxy::teardown(&data_dir).await.unwrap() });
-    assert_eq!(dump(&node), before);
+    assert_eq!(dump_host_state(&node), before);
 }
 
 #[test]
@@ -373,13 +387,13 @@ fn names_are_not_denied_before_the_services_are_listed() {
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
     let dir = tempfile::tempdir().unwrap();
     let web_name = "web.shop.svc.cluster.local.";
-    let found = (ResponseCode::NoError, vec!["10.96.0.7".to_owned()]);
+    let expected_reply = (ResponseCode::NoError, vec!["10.96.0.7".to_owned()]);
 
     // Starts a proxy whose master answers after `delay`. Returns the reply to an early query.
     let early_reply = |delay: Duration| {
-        let api = Api { services: vec![web()], ..Api::default() };
+        let api = FakeApiServer { services: vec![web_service()], ..FakeApiServer::default() };
         let paused = Arc::clone(&api.pause).try_lock_owned().unwrap();
-        let config = config(dir.path());
+        let config = proxy_config(dir.path());
         let cancel = CancellationToken::new();
         let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
         let stop = cancel.clone();
@@ -396,7 +410,7 @@ fn names_are_not_denied_before_the_services_are_listed() {
                     "the proxy did not start"
                 );
             }
-            let query = scope.spawn(|| resolve(&node, web_name));
+            let query = scope.spawn(|| resolve_by_udp(&node, web_name));
             let asked = Instant::now();
             while !query.is_finished() && asked.elapsed() < delay {
                 thread::sleep(Duration::from_millis(10));
@@ -407,19 +421,26 @@ fn names_are_not_denied_before_the_services_are_listed() {
                     "shop.pod.cluster.local.",
                     "9.2.0.192.in-addr.arpa.",
                 ] {
-                    assert_eq!(resolve(&node, name).0, ResponseCode::ServFail, "{name}");
+                    assert_eq!(resolve_by_udp(&node, name).0, ResponseCode::ServFail, "{name}");
                 }
-                assert_eq!(resolve(&node, "10-244-1-5.shop.pod.cluster.local.").1, ["10.244.1.5"]);
-                assert_eq!(resolve(&node, "nas.home.").1, ["192.0.2.9"], "from the first run");
+                assert_eq!(
+                    resolve_by_udp(&node, "10-244-1-5.shop.pod.cluster.local.").1,
+                    ["10.244.1.5"]
+                );
+                assert_eq!(
+                    resolve_by_udp(&node, "nas.home.").1,
+                    ["192.0.2.9"],
+                    "from the first run"
+                );
             }
             drop(paused);
             let reply = query.join().unwrap();
             futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
-            assert_eq!(resolve(&node, web_name), found);
+            assert_eq!(resolve_by_udp(&node, web_name), expected_reply);
             reply
         })
     };
-    assert_eq!(early_reply(Duration::from_millis(300)), found);
+    assert_eq!(early_reply(Duration::from_millis(300)), expected_reply);
     node.ip("route flush proto 116");
     assert_eq!(early_reply(Duration::MAX), (ResponseCode::ServFail, vec![]));
 }
@@ -440,18 +461,18 @@ fn machines_in_the_service_range_keep_their_connections() {
     outside.serve("endpoint", 8080);
     node.serve("node", 22);
     // Without rules, conntrack does not see this connection.
-    let (_, mut early) = node.connect("10.96.7.7:22").unwrap();
+    let (_, mut early_connection) = node.connect("10.96.7.7:22").unwrap();
 
     let dir = tempfile::tempdir().unwrap();
-    let config = config(dir.path());
+    let config = proxy_config(dir.path());
     let cancel = CancellationToken::new();
     let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
     let stop = cancel.clone();
     let run = move || async move {
-        let api = Api {
-            services: vec![web()],
+        let api = FakeApiServer {
+            services: vec![web_service()],
             slices: vec![web_slice(1, "10.96.7.7")],
-            ..Api::default()
+            ..FakeApiServer::default()
         };
         skiff_proxy::run(config, api.client(), ready_tx, cancel).await.unwrap();
     };
@@ -459,23 +480,25 @@ fn machines_in_the_service_range_keep_their_connections() {
         let _stop = stop.drop_guard();
         scope.spawn(|| node.block_on(run));
         futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
-        assert_eq!(echo(&mut early, "still there"), "still there");
+        assert_eq!(echo(&mut early_connection, "still there"), "still there");
         assert_eq!(outside.call("192.0.2.10:22").unwrap(), "node 10.96.7.7");
         assert_eq!(node.call("10.96.7.7:53").unwrap(), "name server 192.0.2.10");
         assert_eq!(node.call("10.96.0.7:80").unwrap(), "endpoint 192.0.2.10");
         assert_eq!(node.call("10.96.7.7:22"), Err(std::io::ErrorKind::ConnectionRefused));
-        assert_eq!(resolve(&node, "web.shop.svc.cluster.local.").1, ["10.96.0.7"]);
+        assert_eq!(resolve_by_udp(&node, "web.shop.svc.cluster.local.").1, ["10.96.0.7"]);
 
-        let after = |change: &str, holds: &dyn Fn() -> bool| {
+        let change_route_and_wait = |change: &str, condition: &dyn Fn() -> bool| {
             node.ip(change);
             let changed = Instant::now();
-            while !holds() {
+            while !condition() {
                 assert!(changed.elapsed() < scaled(Duration::from_secs(30)), "{change}");
             }
         };
         let has_route = || !node.ip("route show proto 116").is_empty();
-        after("route add 10.96.7.0/24 via 192.0.2.20", &|| node.call("10.96.7.7:22").is_ok());
-        after("route del default", &has_route);
-        after("route add 10.96.0.0/16 via 192.0.2.20", &|| !has_route());
+        change_route_and_wait("route add 10.96.7.0/24 via 192.0.2.20", &|| {
+            node.call("10.96.7.7:22").is_ok()
+        });
+        change_route_and_wait("route del default", &has_route);
+        change_route_and_wait("route add 10.96.0.0/16 via 192.0.2.20", &|| !has_route());
     });
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
-use crate::support::{base, context};
+use crate::support::{base_config, node_context};
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
 use skiff_test_needs::{ROOT, skipped};
@@ -16,7 +16,7 @@ const SERVICES: u32 = 10_000;
 const CHANGES: u32 = 200;
 const ENDPOINTS: u32 = 1000;
 
-fn put(view: &mut View, number: u32, endpoints: u32) -> ObjectName {
+fn put_numbered_service(view: &mut View, number: u32, endpoints: u32) -> ObjectName {
     let name = ObjectName::new("scale", &format!("service-{number}"));
     let address = |base: u32, number: u32| std::net::Ipv4Addr::from(base + number);
     let port =
@@ -55,16 +55,17 @@ fn one_change_among_ten_thousand_services() {
     let mut times: Vec<Duration> = node.block_on(|| async {
         let view = RwLock::new(View::default());
         for number in 0..SERVICES {
-            put(&mut view.write().unwrap(), number, 2);
+            put_numbered_service(&mut view.write().unwrap(), number, 2);
         }
-        let mut rules = Rules::new(base(), context());
+        let mut rules = Rules::new(base_config(), node_context());
         let started = Instant::now();
         rules.apply(&view, BTreeSet::new()).await.unwrap();
         println!("full load of {SERVICES} services: {:?}", started.elapsed());
         let mut times = Vec::new();
         for number in 0..CHANGES {
             let endpoints = 1 + (number % 2) * 2;
-            let name = put(&mut view.write().unwrap(), number * 37 % SERVICES, endpoints);
+            let name =
+                put_numbered_service(&mut view.write().unwrap(), number * 37 % SERVICES, endpoints);
             let started = Instant::now();
             rules.apply(&view, BTreeSet::from([name])).await.unwrap();
             times.push(started.elapsed());
@@ -72,8 +73,13 @@ fn one_change_among_ten_thousand_services() {
         times
     });
     times.sort_unstable();
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100];
-    println!("one change: median {:?}, p90 {:?}, p99 {:?}", at(50), at(90), at(99));
+    let percentile = |percent: usize| times[(times.len() - 1) * percent / 100];
+    println!(
+        "one change: median {:?}, p90 {:?}, p99 {:?}",
+        percentile(50),
+        percentile(90),
+        percentile(99)
+    );
 }
 
 #[test]
@@ -85,11 +91,11 @@ fn one_service_with_a_thousand_endpoints() {
     let node = Namespace::new();
     let steps = node.block_on(|| async {
         let view = RwLock::new(View::default());
-        let mut rules = Rules::new(base(), context());
+        let mut rules = Rules::new(base_config(), node_context());
         rules.apply(&view, BTreeSet::new()).await.unwrap();
         let mut steps = Vec::new();
         for endpoints in (0..=ENDPOINTS).step_by(10) {
-            let name = put(&mut view.write().unwrap(), 0, endpoints);
+            let name = put_numbered_service(&mut view.write().unwrap(), 0, endpoints);
             let started = Instant::now();
             rules.apply(&view, BTreeSet::from([name])).await.unwrap();
             steps.push((endpoints, started.elapsed()));

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use crate::support::{base, context, dump, plug_pod};
+use crate::support::{base_config, create_connected_pod, dump_host_state, node_context};
 use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
@@ -20,16 +20,16 @@ const VIP: &str = "10.96.0.7:80";
 const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 10);
 
 /// A node with two pods, `one` and `two`, and a neighbour on its network.
-struct Scene {
+struct TestNetwork {
     node: Namespace,
     neighbour: Namespace,
-    one: Namespace,
-    two: Namespace,
+    pod_one: Namespace,
+    pod_two: Namespace,
     rules: Arc<Mutex<Rules>>,
     view: Arc<RwLock<View>>,
 }
 
-impl Scene {
+impl TestNetwork {
     fn new() -> Self {
         let node = Namespace::new();
         let neighbour = Namespace::new();
@@ -37,41 +37,42 @@ impl Scene {
         node.exec("sysctl -q -w net.ipv4.ip_forward=1");
         // Another host routes the service range to the node.
         neighbour.ip("route add 10.96.0.0/16 via 192.0.2.10");
-        let one = plug_pod(&node, 1, [10, 244, 1, 1].into());
-        let two = plug_pod(&node, 2, [10, 244, 1, 2].into());
-        one.serve("one", 8080);
-        two.serve("two", 8080);
-        let rules = Rules::new(base(), context());
+        let pod_one = create_connected_pod(&node, 1, [10, 244, 1, 1].into());
+        let pod_two = create_connected_pod(&node, 2, [10, 244, 1, 2].into());
+        pod_one.serve("one", 8080);
+        pod_two.serve("two", 8080);
+        let rules = Rules::new(base_config(), node_context());
         let scene = Self {
             node,
             neighbour,
-            one,
-            two,
+            pod_one,
+            pod_two,
             rules: Arc::new(Mutex::new(rules)),
             view: Arc::default(),
         };
         scene.node.block_on(|| async {
             host::open_loopback().unwrap();
-            host::ensure_routes(base().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
+            host::ensure_routes(base_config().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
         });
-        scene.sync(&[]);
+        scene.apply_rules(&[]);
         scene
     }
 
     /// Changes the service `web` and its endpoints, and applies the change.
-    fn put(&self, service: &Service, endpoints: &[Endpoint]) {
+    fn apply_web_service(&self, service: &Service, endpoints: &[Endpoint]) {
         let name = ObjectName::new("shop", "web");
-        let ports = service.ports.iter().map(|p| ((p.name.clone(), p.protocol), 8080)).collect();
+        let ports =
+            service.ports.iter().map(|port| ((port.name.clone(), port.protocol), 8080)).collect();
         let slice = Slice { ports, endpoints: endpoints.to_vec() };
         {
             let mut view = self.view.write().unwrap();
             view.put_service(&name, service.clone());
             view.put_slice(&name, &name, slice);
         }
-        self.sync(&[name]);
+        self.apply_rules(&[name]);
     }
 
-    fn sync(&self, dirty: &[ObjectName]) {
+    fn apply_rules(&self, dirty: &[ObjectName]) {
         let rules = Arc::clone(&self.rules);
         let view = Arc::clone(&self.view);
         let dirty: BTreeSet<_> = dirty.iter().cloned().collect();
@@ -81,19 +82,19 @@ impl Scene {
     }
 
     /// Loads everything again, as a restarted agent does.
-    fn restart(&self) {
-        *self.rules.blocking_lock() = Rules::new(base(), context());
-        self.sync(&[]);
+    fn simulate_agent_restart(&self) {
+        *self.rules.blocking_lock() = Rules::new(base_config(), node_context());
+        self.apply_rules(&[]);
     }
 
     /// The names of all servers that answer, over many connections.
-    fn who(&self, client: &Namespace, to: &str) -> BTreeSet<String> {
-        let first = |greeting: String| greeting.split(' ').next().unwrap().to_owned();
-        (0..24).map(|_| first(client.call(to).unwrap())).collect()
+    fn responding_servers(&self, client: &Namespace, to: &str) -> BTreeSet<String> {
+        let server_name = |greeting: String| greeting.split(' ').next().unwrap().to_owned();
+        (0..24).map(|_| server_name(client.call(to).unwrap())).collect()
     }
 }
 
-fn service() -> Service {
+fn web_service() -> Service {
     let port = |name: &str, protocol| ServicePort {
         name: name.to_owned(),
         protocol,
@@ -108,9 +109,9 @@ fn service() -> Service {
     }
 }
 
-fn pod(last: u8) -> Endpoint {
+fn local_endpoint(last_octet: u8) -> Endpoint {
     Endpoint {
-        addresses: vec![[10, 244, 1, last].into()],
+        addresses: vec![[10, 244, 1, last_octet].into()],
         ready: true,
         serving: true,
         terminating: false,
@@ -120,7 +121,7 @@ fn pod(last: u8) -> Endpoint {
     }
 }
 
-fn names(list: &[&str]) -> BTreeSet<String> {
+fn name_set(list: &[&str]) -> BTreeSet<String> {
     list.iter().map(|name| (*name).to_owned()).collect()
 }
 
@@ -129,23 +130,23 @@ fn every_frontend_reaches_every_endpoint() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    scene.put(&service(), &[pod(1), pod(2)]);
-    let both = names(&["one", "two"]);
+    let scene = TestNetwork::new();
+    scene.apply_web_service(&web_service(), &[local_endpoint(1), local_endpoint(2)]);
+    let both = name_set(&["one", "two"]);
     let node = &scene.node;
-    let pod = &scene.one;
+    let pod = &scene.pod_one;
     let neighbour = &scene.neighbour;
-    assert_eq!(scene.who(node, VIP), both, "a host without a default route");
+    assert_eq!(scene.responding_servers(node, VIP), both, "a host without a default route");
     neighbour.ip("route add 203.0.113.7/32 via 192.0.2.10");
     node.ip("route add default via 192.0.2.20");
     for (client, name) in [(node, "host"), (pod, "pod"), (neighbour, "neighbour")] {
         for to in [VIP, "192.0.2.10:30080", "203.0.113.7:80"] {
-            assert_eq!(scene.who(client, to), both, "{name} to {to}");
+            assert_eq!(scene.responding_servers(client, to), both, "{name} to {to}");
         }
         let udp = client.udp_client();
         assert!(ask(&udp, VIP).is_ok(), "{name} over UDP");
     }
-    assert_eq!(scene.who(node, "127.0.0.1:30080"), both, "localhost");
+    assert_eq!(scene.responding_servers(node, "127.0.0.1:30080"), both, "localhost");
     // A pod that connects to itself through its Service sees the node's address.
     let greetings: BTreeSet<_> = (0..24).map(|_| pod.call(VIP).unwrap()).collect();
     assert!(greetings.contains("two 10.244.1.1"), "{greetings:?}: pods keep their source");
@@ -157,10 +158,13 @@ fn services_without_endpoints_reject_connections() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
+    let scene = TestNetwork::new();
     scene.node.serve("the host's own", 80);
-    scene.put(&Service { external_ips: BTreeSet::from([NODE.into()]), ..service() }, &[]);
-    for client in [&scene.node, &scene.one] {
+    scene.apply_web_service(
+        &Service { external_ips: BTreeSet::from([NODE.into()]), ..web_service() },
+        &[],
+    );
+    for client in [&scene.node, &scene.pod_one] {
         for to in [VIP, "192.0.2.10:80", "10.96.0.7:81", "10.96.9.9:80", "192.0.2.10:30080"] {
             assert_eq!(client.call(to), Err(ErrorKind::ConnectionRefused), "{to}");
         }
@@ -176,7 +180,7 @@ fn packets_to_an_endpoint_outside_the_pod_network_are_marked_for_the_firewall() 
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
+    let scene = TestNetwork::new();
     let nas = Namespace::new();
     scene.node.join(("eth1", "198.51.100.10/24"), &nas, ("eth0", "198.51.100.1/24"));
     nas.serve("nas", 8080);
@@ -189,8 +193,11 @@ fn packets_to_an_endpoint_outside_the_pod_network_are_marked_for_the_firewall() 
         }",
     );
     let addresses = vec![[198, 51, 100, 1].into()];
-    scene.put(&service(), &[Endpoint { addresses, node: None, ..pod(1) }]);
-    let Scene { neighbour, node, .. } = &scene;
+    scene.apply_web_service(
+        &web_service(),
+        &[Endpoint { addresses, node: None, ..local_endpoint(1) }],
+    );
+    let TestNetwork { neighbour, node, .. } = &scene;
     for (client, to) in [(neighbour, "192.0.2.10:30080"), (neighbour, VIP), (node, VIP)] {
         assert_eq!(client.call(to).as_deref(), Ok("nas 198.51.100.10"), "{to}");
     }
@@ -201,7 +208,7 @@ fn a_published_port_in_the_service_range_is_neither_marked_nor_masqueraded() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
+    let scene = TestNetwork::new();
     let container = Namespace::new();
     scene.node.join(("docker0", "198.51.100.10/24"), &container, ("eth0", "198.51.100.1/24"));
     container.ip("route add default via 198.51.100.10");
@@ -221,16 +228,16 @@ fn dns_queries_during_a_restart_are_dropped_not_refused() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    let clients = [scene.node.udp_client(), scene.one.udp_client()];
+    let scene = TestNetwork::new();
+    let clients = [scene.node.udp_client(), scene.pod_one.udp_client()];
     for client in &clients {
         client.set_read_timeout(Some(scaled(Duration::from_millis(300)))).unwrap();
         assert_eq!(ask(client, "10.96.0.10:53"), Err(ErrorKind::WouldBlock), "nothing is said");
     }
     // A closed port on another address of the host is reported.
-    let refused = ask(&scene.one.udp_client(), "192.0.2.10:10053");
+    let refused = ask(&scene.pod_one.udp_client(), "192.0.2.10:10053");
     assert_eq!(refused, Err(ErrorKind::ConnectionRefused));
-    let server = scene.node.enter(|| UdpSocket::bind(base().dns_server).unwrap());
+    let server = scene.node.enter(|| UdpSocket::bind(base_config().dns_server).unwrap());
     std::thread::spawn(move || {
         for _ in 0..2 {
             let (_, from) = server.recv_from(&mut [0; 64]).unwrap();
@@ -248,24 +255,24 @@ fn removing_an_endpoint_breaks_no_connection() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    scene.put(&service(), &[pod(1)]);
-    let (greeting, mut stream) = scene.two.connect(VIP).unwrap();
+    let scene = TestNetwork::new();
+    scene.apply_web_service(&web_service(), &[local_endpoint(1)]);
+    let (greeting, mut stream) = scene.pod_two.connect(VIP).unwrap();
     assert_eq!(greeting, "one 10.244.1.2");
-    let udp = scene.two.udp_client();
+    let udp = scene.pod_two.udp_client();
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2");
 
     // The pod terminates; only its existing connections remain.
-    let leaving = Endpoint { ready: false, terminating: true, ..pod(1) };
-    scene.put(&service(), &[leaving.clone(), pod(2)]);
-    assert_eq!(scene.who(&scene.neighbour, VIP), names(&["two"]));
+    let leaving = Endpoint { ready: false, terminating: true, ..local_endpoint(1) };
+    scene.apply_web_service(&web_service(), &[leaving.clone(), local_endpoint(2)]);
+    assert_eq!(scene.responding_servers(&scene.neighbour, VIP), name_set(&["two"]));
     assert_eq!(echo(&mut stream, "still there"), "still there");
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2", "a UDP flow stays, too");
 
     // Without other endpoints, a terminating one is used.
-    scene.put(&service(), &[leaving]);
-    assert_eq!(scene.who(&scene.two, VIP), names(&["one"]));
-    scene.put(&service(), &[]);
+    scene.apply_web_service(&web_service(), &[leaving]);
+    assert_eq!(scene.responding_servers(&scene.pod_two, VIP), name_set(&["one"]));
+    scene.apply_web_service(&web_service(), &[]);
     assert_eq!(echo(&mut stream, "still there"), "still there");
 }
 
@@ -274,10 +281,10 @@ fn an_invalid_segment_resets_no_connection() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    scene.put(&service(), &[pod(1)]);
-    for sender in [&scene.two, &scene.one] {
-        let (_, mut stream) = scene.two.connect(VIP).unwrap();
+    let scene = TestNetwork::new();
+    scene.apply_web_service(&web_service(), &[local_endpoint(1)]);
+    for sender in [&scene.pod_two, &scene.pod_one] {
+        let (_, mut stream) = scene.pod_two.connect(VIP).unwrap();
         sender.nft(
             "table ip spoil {
                 chain first-segment {
@@ -295,25 +302,28 @@ fn udp_clients_reach_new_endpoints_after_a_restart() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
+    let scene = TestNetwork::new();
     let node_port = "192.0.2.10:30080";
     let early = scene.neighbour.udp_client();
-    let udp = scene.two.udp_client();
-    scene.put(&service(), &[]);
+    let udp = scene.pod_two.udp_client();
+    scene.apply_web_service(&web_service(), &[]);
     ask(&early, node_port).unwrap_err();
-    scene.put(&service(), &[pod(1)]);
+    scene.apply_web_service(&web_service(), &[local_endpoint(1)]);
     assert!(ask(&early, node_port).unwrap().starts_with("one"), "sent before there was anybody");
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2");
 
-    scene.put(&service(), &[Endpoint { ready: false, terminating: true, ..pod(1) }, pod(2)]);
+    scene.apply_web_service(
+        &web_service(),
+        &[Endpoint { ready: false, terminating: true, ..local_endpoint(1) }, local_endpoint(2)],
+    );
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2", "a terminating endpoint keeps its flows");
 
     // The endpoint changes while no agent is running.
     let name = ObjectName::new("shop", "web");
     let ports = BTreeMap::from([(("udp".to_owned(), Protocol::Udp), 8080)]);
-    let slice = Slice { ports, endpoints: vec![pod(2)] };
+    let slice = Slice { ports, endpoints: vec![local_endpoint(2)] };
     scene.view.write().unwrap().put_slice(&name, &name, slice);
-    scene.restart();
+    scene.simulate_agent_restart();
     for (client, to) in [(&early, node_port), (&udp, VIP)] {
         assert!(ask(client, to).unwrap().starts_with("two"), "{to}");
     }
@@ -324,24 +334,24 @@ fn affinity_survives_a_restart() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    let sticky = Service { affinity_seconds: Some(600), ..service() };
-    scene.put(&sticky, &[pod(1), pod(2)]);
-    let clients = [&scene.neighbour, &scene.node, &scene.one, &scene.two];
-    let who = || clients.map(|client| scene.who(client, VIP));
-    let remembered = || {
+    let scene = TestNetwork::new();
+    let sticky = Service { affinity_seconds: Some(600), ..web_service() };
+    scene.apply_web_service(&sticky, &[local_endpoint(1), local_endpoint(2)]);
+    let clients = [&scene.neighbour, &scene.node, &scene.pod_one, &scene.pod_two];
+    let servers_by_client = || clients.map(|client| scene.responding_servers(client, VIP));
+    let affinity_entry_count = || {
         let ruleset = scene.node.exec("nft list ruleset");
         let sets = ruleset.split("\tset ").filter(|set| !set.starts_with("same-link"));
         sets.map(|set| set.matches("expires").count()).sum::<usize>()
     };
-    let chosen = who();
-    assert_eq!(remembered(), 4);
-    scene.restart();
-    assert_eq!(remembered(), 4);
-    assert_eq!(who(), chosen);
+    let chosen = servers_by_client();
+    assert_eq!(affinity_entry_count(), 4);
+    scene.simulate_agent_restart();
+    assert_eq!(affinity_entry_count(), 4);
+    assert_eq!(servers_by_client(), chosen);
     // Affinity entries of a removed Service are removed as well.
     scene.view.write().unwrap().remove_service(&ObjectName::new("shop", "web"));
-    scene.restart();
+    scene.simulate_agent_restart();
     assert!(!scene.node.exec("nft list ruleset").contains("clients"));
 }
 
@@ -350,20 +360,25 @@ fn affinity_keeps_a_client_with_its_endpoint() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    let sticky = Service { affinity_seconds: Some(600), ..service() };
-    scene.put(&sticky, &[pod(1), pod(2)]);
-    let chosen = scene.who(&scene.neighbour, VIP);
+    let scene = TestNetwork::new();
+    let sticky = Service { affinity_seconds: Some(600), ..web_service() };
+    scene.apply_web_service(&sticky, &[local_endpoint(1), local_endpoint(2)]);
+    let chosen = scene.responding_servers(&scene.neighbour, VIP);
     assert_eq!(chosen.len(), 1);
-    assert_eq!(scene.who(&scene.neighbour, "192.0.2.10:30080"), chosen, "by any frontend");
+    assert_eq!(
+        scene.responding_servers(&scene.neighbour, "192.0.2.10:30080"),
+        chosen,
+        "by any frontend"
+    );
     // An additional endpoint does not affect known clients.
-    let third = Endpoint { addresses: vec![[10, 244, 1, 3].into()], ..pod(3) };
-    scene.put(&sticky, &[pod(1), pod(2), third]);
-    assert_eq!(scene.who(&scene.neighbour, VIP), chosen);
+    let third = Endpoint { addresses: vec![[10, 244, 1, 3].into()], ..local_endpoint(3) };
+    scene.apply_web_service(&sticky, &[local_endpoint(1), local_endpoint(2), third]);
+    assert_eq!(scene.responding_servers(&scene.neighbour, VIP), chosen);
     // If its endpoint is removed, the client gets another one and keeps it.
-    let rest = if chosen.contains("one") { pod(2) } else { pod(1) };
-    scene.put(&sticky, &[rest]);
-    let moved = scene.who(&scene.neighbour, VIP);
+    let remaining_endpoint =
+        if chosen.contains("one") { local_endpoint(2) } else { local_endpoint(1) };
+    scene.apply_web_service(&sticky, &[remaining_endpoint]);
+    let moved = scene.responding_servers(&scene.neighbour, VIP);
     assert!(moved.len() == 1 && moved != chosen);
 }
 
@@ -372,23 +387,31 @@ fn local_policies_stay_on_the_node() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    let remote = Endpoint { node: Some("there".to_owned()), ..pod(2) };
-    let local = Service { internal_local: true, external_local: true, ..service() };
-    scene.put(&local, &[pod(1), remote.clone()]);
-    assert_eq!(scene.who(&scene.two, VIP), names(&["one"]), "internal");
-    assert_eq!(scene.who(&scene.neighbour, "192.0.2.10:30080"), names(&["one"]), "external");
+    let scene = TestNetwork::new();
+    let remote = Endpoint { node: Some("there".to_owned()), ..local_endpoint(2) };
+    let local = Service { internal_local: true, external_local: true, ..web_service() };
+    scene.apply_web_service(&local, &[local_endpoint(1), remote.clone()]);
+    assert_eq!(scene.responding_servers(&scene.pod_two, VIP), name_set(&["one"]), "internal");
+    assert_eq!(
+        scene.responding_servers(&scene.neighbour, "192.0.2.10:30080"),
+        name_set(&["one"]),
+        "external"
+    );
     let greeting = scene.neighbour.call("192.0.2.10:30080").unwrap();
     assert_eq!(greeting, "one 192.0.2.20", "the source is kept");
-    assert_eq!(scene.who(&scene.node, "192.0.2.10:30080"), names(&["one", "two"]), "the host");
-
-    scene.put(&local, &[remote]);
     assert_eq!(
-        scene.one.call("203.0.113.7:80").unwrap(),
+        scene.responding_servers(&scene.node, "192.0.2.10:30080"),
+        name_set(&["one", "two"]),
+        "the host"
+    );
+
+    scene.apply_web_service(&local, &[remote]);
+    assert_eq!(
+        scene.pod_one.call("203.0.113.7:80").unwrap(),
         "two 10.244.1.1",
         "a pod keeps its source"
     );
-    assert_eq!(scene.two.call(VIP), Err(ErrorKind::ConnectionRefused));
+    assert_eq!(scene.pod_two.call(VIP), Err(ErrorKind::ConnectionRefused));
     assert_eq!(scene.neighbour.call("192.0.2.10:30080"), Err(ErrorKind::TimedOut), "dropped");
 }
 
@@ -397,14 +420,14 @@ fn loopback_services_of_the_host_are_not_exposed() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
+    let scene = TestNetwork::new();
     scene.node.serve("private", 9999);
-    scene.one.ip("route add 127.0.0.1/32 via 169.254.1.1 dev eth0 table 100");
-    scene.one.ip("rule add to 127.0.0.1 table 100 pref 1");
-    scene.one.ip("rule del pref 0");
-    scene.one.ip("rule add table local pref 10");
-    scene.one.exec("sysctl -q -w net.ipv4.conf.all.route_localnet=1");
-    let err = scene.one.call("127.0.0.1:9999").unwrap_err();
+    scene.pod_one.ip("route add 127.0.0.1/32 via 169.254.1.1 dev eth0 table 100");
+    scene.pod_one.ip("rule add to 127.0.0.1 table 100 pref 1");
+    scene.pod_one.ip("rule del pref 0");
+    scene.pod_one.ip("rule add table local pref 10");
+    scene.pod_one.exec("sysctl -q -w net.ipv4.conf.all.route_localnet=1");
+    let err = scene.pod_one.call("127.0.0.1:9999").unwrap_err();
     assert!(matches!(err, ErrorKind::TimedOut | ErrorKind::WouldBlock), "{err:?}");
 }
 
@@ -413,25 +436,25 @@ fn teardown_restores_the_host() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
+    let scene = TestNetwork::new();
     scene
         .node
         .block_on(|| async { skiff_proxy::teardown(Path::new("/nonexistent")).await.unwrap() });
     scene.node.exec("nft add table ip somebody-else");
-    let before = dump(&scene.node);
+    let before = dump_host_state(&scene.node);
     scene.node.block_on(|| async {
         host::open_loopback().unwrap();
-        host::ensure_routes(base().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
+        host::ensure_routes(base_config().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
     });
-    *scene.rules.blocking_lock() = Rules::new(base(), context());
-    let sticky = Service { affinity_seconds: Some(60), ..service() };
-    scene.put(&sticky, &[pod(1), pod(2)]);
-    assert_ne!(dump(&scene.node), before);
+    *scene.rules.blocking_lock() = Rules::new(base_config(), node_context());
+    let sticky = Service { affinity_seconds: Some(60), ..web_service() };
+    scene.apply_web_service(&sticky, &[local_endpoint(1), local_endpoint(2)]);
+    assert_ne!(dump_host_state(&scene.node), before);
     for _ in 0..2 {
         scene
             .node
             .block_on(|| async { skiff_proxy::teardown(Path::new("/nonexistent")).await.unwrap() });
-        assert_eq!(dump(&scene.node), before);
+        assert_eq!(dump_host_state(&scene.node), before);
     }
 }
 
@@ -440,10 +463,10 @@ fn reloading_all_rules_interrupts_no_connection() {
     if skipped(ROOT) {
         return;
     }
-    let scene = Scene::new();
-    scene.put(&service(), &[pod(1)]);
-    let (_, mut stream) = scene.two.connect(VIP).unwrap();
-    let rules = Rules::new(base(), context());
+    let scene = TestNetwork::new();
+    scene.apply_web_service(&web_service(), &[local_endpoint(1)]);
+    let (_, mut stream) = scene.pod_two.connect(VIP).unwrap();
+    let rules = Rules::new(base_config(), node_context());
     let view = Arc::clone(&scene.view);
     scene.node.block_on(move || async move {
         let mut rules = rules;
@@ -453,5 +476,5 @@ fn reloading_all_rules_interrupts_no_connection() {
         assert!(!rules.is_stale());
     });
     assert_eq!(echo(&mut stream, "hello"), "hello");
-    assert_eq!(scene.who(&scene.two, VIP), names(&["one"]));
+    assert_eq!(scene.responding_servers(&scene.pod_two, VIP), name_set(&["one"]));
 }

@@ -20,11 +20,11 @@ use crate::rules::{Fragment, Key, plan_changes};
 use crate::view::{ObjectName, Protocol, View};
 
 #[derive(Debug, Default)]
-pub(crate) struct Applied {
-    services: HashMap<ObjectName, Fragment>,
-    shared: SharedChains,
+pub(crate) struct AppliedRules {
+    service_rules: HashMap<ObjectName, Fragment>,
+    shared_chains: SharedChains,
     /// The Service of each frontend.
-    owners: HashMap<Key, ObjectName>,
+    frontend_owners: HashMap<Key, ObjectName>,
     /// Services with a frontend that an older Service has. They are planned again with
     /// every change, since it may be free.
     contested: BTreeSet<ObjectName>,
@@ -34,29 +34,41 @@ pub(crate) struct Applied {
 
 /// A change as nft commands, and the UDP flows to check after it.
 #[derive(Debug, Default)]
-pub(crate) struct Change {
+pub(crate) struct PlannedChange {
     pub(crate) commands: Vec<Json>,
-    pub(crate) judged: Judged,
+    pub(crate) flows_to_check: Judged,
 }
 
-/// The complete ruleset for a view.
-pub(crate) fn plan_all(view: &View, base: &BaseConfig, node: &NodeContext) -> (Fragment, Applied) {
-    let mut applied = Applied { masters: observe_masters(view), ..Applied::default() };
+/// The plan for loading a whole nftables table.
+pub(crate) struct FullPlan {
+    /// The base rules and the rules of all Services.
+    pub(crate) ruleset: Fragment,
+    /// The record that describes the table after `ruleset` is loaded.
+    pub(crate) applied: AppliedRules,
+}
+
+/// Plans the complete ruleset for all Services in the view.
+pub(crate) fn plan_full_load(view: &View, base: &BaseConfig, node: &NodeContext) -> FullPlan {
+    let mut applied = AppliedRules { masters: observe_masters(view), ..AppliedRules::default() };
+
+    // Plan every Service, and the shared chains to which the Services refer.
     let names: BTreeSet<_> = view.entries().map(|(name, _)| name.clone()).collect();
     let services = applied.plan_services(view, node, &names);
-    let added = services.targets();
-    let (_, shared) = applied.shared.replace(std::iter::empty(), added, node.cluster_cidr);
-    let mut whole = plan_base(base);
+    let (_, shared_chains) =
+        applied.shared_chains.replace(std::iter::empty(), services.targets(), node.cluster_cidr);
+
+    // Combine these parts with the rules that do not depend on a single Service.
+    let mut ruleset = plan_base(base);
     applied.has_late_chains = reserved::needs_late_chains(view);
     if applied.has_late_chains {
-        reserved::add_late_chains(&mut whole, node.family());
+        reserved::add_late_chains(&mut ruleset, node.family());
     }
-    whole.merge(shared);
-    whole.merge(services);
-    (whole, applied)
+    ruleset.merge(shared_chains);
+    ruleset.merge(services);
+    FullPlan { ruleset, applied }
 }
 
-impl Applied {
+impl AppliedRules {
     /// Plans these services, assigns their frontends, and merges the results. If two
     /// Services want the same frontend, the older one gets it, on every node and after
     /// every restart.
@@ -66,33 +78,56 @@ impl Applied {
         node: &NodeContext,
         names: &BTreeSet<ObjectName>,
     ) -> Fragment {
-        let mut by_age: Vec<_> = names.iter().map(|name| age(view, name)).collect();
-        by_age.sort_unstable();
+        let mut queue: Vec<_> = names.iter().map(|name| claim_order(view, name)).collect();
+        queue.sort_unstable();
+
         let mut merged = Fragment::default();
-        for (.., name) in by_age {
+        for ClaimOrder { name, .. } in queue {
             self.contested.remove(name);
             let Some(entry) = view.entry(name) else { continue };
-            let refused = Cell::new(false);
-            let mut fragment = plan_service(name, entry, node, |key, external| {
-                let free = self.owners.get(&key).is_none_or(|owner| owner == name)
-                    && !reserved::is_withheld(view, name, &key)
-                    && !is_reserved(&key, external, node, &self.masters);
-                refused.set(refused.get() || !free);
-                free
+
+            // Plan the Service with only the frontends that it may use.
+            let was_refused = Cell::new(false);
+            let mut fragment = plan_service(name, entry, node, |key, is_external| {
+                let is_allowed = self.may_use_frontend(view, node, name, key, is_external);
+                if !is_allowed {
+                    was_refused.set(true);
+                }
+                is_allowed
             });
-            reserved::postpone(view, name, &mut fragment);
-            if refused.get() {
+            reserved::move_to_late_chains(view, name, &mut fragment);
+
+            // If a frontend was refused, the Service tries again in every later pass.
+            if was_refused.get() {
                 debug!(service = %name, "an address and port of the service is reserved or belongs to another one");
                 self.contested.insert(name.clone());
             }
-            let keys = fragment.elements.keys().map(|(_, key)| (*key, name.clone()));
-            self.owners.extend(keys);
+
+            // Record the Service's frontends and rules.
+            for (_, key) in fragment.elements.keys() {
+                self.frontend_owners.insert(*key, name.clone());
+            }
             merged.merge(fragment.clone());
             if fragment != Fragment::default() {
-                self.services.insert(name.clone(), fragment);
+                self.service_rules.insert(name.clone(), fragment);
             }
         }
         merged
+    }
+
+    /// Returns whether the Service `name` may use the frontend `key`.
+    fn may_use_frontend(
+        &self,
+        view: &View,
+        node: &NodeContext,
+        name: &ObjectName,
+        key: Key,
+        is_external: bool,
+    ) -> bool {
+        let has_other_owner = self.frontend_owners.get(&key).is_some_and(|owner| owner != name);
+        !has_other_owner
+            && !reserved::is_excluded_by_rank(view, name, &key)
+            && !is_reserved(&key, is_external, node, &self.masters)
     }
 
     /// Plans the change for these services, and records it as applied.
@@ -101,97 +136,141 @@ impl Applied {
         view: &View,
         node: &NodeContext,
         mut dirty: BTreeSet<ObjectName>,
-    ) -> Change {
+    ) -> PlannedChange {
+        // A change of one Service can move frontends between other Services, so these Services
+        // must also be planned again.
         if dirty.contains(&api_service()) {
-            self.observe_masters(view, &mut dirty);
+            self.update_master_addresses(view, &mut dirty);
         }
         dirty.extend(self.contested.iter().cloned());
-        self.add_younger_owners(view, node.family(), &mut dirty);
-        let mut observed = Fragment::default();
-        for name in &dirty {
-            let Some(fragment) = self.services.remove(name) else { continue };
-            for (_, key) in fragment.elements.keys() {
-                self.owners.remove(key);
-            }
-            observed.merge(fragment);
-        }
+        self.add_displaced_services(view, node.family(), &mut dirty);
+
+        // Collect the old rules of these Services, and plan their new rules.
+        let mut observed = self.take_service_rules(&dirty);
         let mut desired = self.plan_services(view, node, &dirty);
-        let judged = judge_changed(&observed, &desired);
-        let (dropped, added) =
-            self.shared.replace(observed.targets(), desired.targets(), node.cluster_cidr);
-        observed.merge(dropped);
-        desired.merge(added);
-        Change { commands: plan_changes(node.family(), &observed, &desired), judged }
+        let flows_to_check = changed_flows_to_check(&observed, &desired);
+
+        // Include the shared chains that are no longer needed, or that are needed now.
+        let (unused_chains, new_chains) =
+            self.shared_chains.replace(observed.targets(), desired.targets(), node.cluster_cidr);
+        observed.merge(unused_chains);
+        desired.merge(new_chains);
+
+        let commands = plan_changes(node.family(), &observed, &desired);
+        PlannedChange { commands, flows_to_check }
+    }
+
+    /// Removes the Services in `names` from the record, which frees their frontends. Returns the
+    /// rules that these Services had.
+    fn take_service_rules(&mut self, names: &BTreeSet<ObjectName>) -> Fragment {
+        let mut merged = Fragment::default();
+        for name in names {
+            let Some(fragment) = self.service_rules.remove(name) else { continue };
+            for (_, key) in fragment.elements.keys() {
+                self.frontend_owners.remove(key);
+            }
+            merged.merge(fragment);
+        }
+        merged
     }
 
     /// Updates the API server addresses, and adds Services that must give one up. If
     /// the Service `kubernetes` is missing, the last addresses stay.
-    fn observe_masters(&mut self, view: &View, dirty: &mut BTreeSet<ObjectName>) {
+    fn update_master_addresses(&mut self, view: &View, dirty: &mut BTreeSet<ObjectName>) {
         let masters = observe_masters(view);
         if masters.is_empty() {
             return;
         }
         self.masters = masters;
+
         for master in &self.masters {
             let address = Key::Address(master.ip(), Protocol::Tcp, master.port());
             let node_port = Key::NodePort(Protocol::Tcp, master.port());
-            let holders = [address, node_port].into_iter().filter_map(|key| self.owners.get(&key));
-            dirty.extend(holders.cloned());
+            for key in [address, node_port] {
+                if let Some(owner) = self.frontend_owners.get(&key) {
+                    dirty.insert(owner.clone());
+                }
+            }
         }
     }
 
     /// Adds the owners of frontends that an older Service in `dirty` wants.
-    fn add_younger_owners(&self, view: &View, family: Family, dirty: &mut BTreeSet<ObjectName>) {
-        let mut younger = Vec::new();
+    fn add_displaced_services(
+        &self,
+        view: &View,
+        family: Family,
+        dirty: &mut BTreeSet<ObjectName>,
+    ) {
+        let mut displaced = Vec::new();
         for name in dirty.iter() {
-            let Some(service) = view.entry(name).and_then(|entry| entry.service.as_ref()) else {
-                continue;
-            };
-            let owners = claims(service, family).filter_map(|(key, _)| self.owners.get(&key));
-            let is_younger =
-                |owner: &&ObjectName| !dirty.contains(*owner) && age(view, name) < age(view, owner);
-            younger.extend(owners.filter(is_younger).cloned());
+            let Some(service) = view.service(name) else { continue };
+            for (key, _) in claims(service, family) {
+                let Some(owner) = self.frontend_owners.get(&key) else { continue };
+                if !dirty.contains(owner) && claim_order(view, name) < claim_order(view, owner) {
+                    displaced.push(owner.clone());
+                }
+            }
         }
-        dirty.extend(younger);
+        dirty.extend(displaced);
     }
 }
 
-/// Sort key by age, with accounts last; Services of the same second are sorted by name.
-fn age<'a>(view: &View, name: &'a ObjectName) -> (bool, i64, &'a ObjectName) {
-    let service = view.entry(name).and_then(|entry| entry.service.as_ref());
-    (reserved::comes_last(view, name), service.map_or(0, |service| service.created_at), name)
+/// The sort key that decides which of two Services gets a frontend. The Service with the smaller
+/// key wins. The fields are compared from top to bottom.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimOrder<'a> {
+    /// Whether the Service belongs to a `skiff user` account, and must yield to other Services.
+    has_low_priority: bool,
+    /// The Service's creation time in seconds, so that the older Service wins.
+    created_at: i64,
+    /// The Service's name, which decides between Services that were created in the same second.
+    name: &'a ObjectName,
+}
+
+/// Returns the position of a Service in the order in which Services get their frontends.
+fn claim_order<'a>(view: &View, name: &'a ObjectName) -> ClaimOrder<'a> {
+    ClaimOrder {
+        has_low_priority: reserved::has_low_priority(view, name),
+        created_at: view.service(name).map_or(0, |service| service.created_at),
+        name,
+    }
 }
 
 /// Valid destinations of all UDP flows for a new table. Flows to cluster IPs without a
 /// Service are outdated as well.
-pub(crate) fn judge_all(whole: &Fragment, node: &NodeContext) -> Judged {
-    let mut judged = Judged { network: Some(node.service_cidr), ..Judged::default() };
-    whole.datagrams.iter().for_each(|(key, endpoints)| judge(&mut judged, key, endpoints));
-    judged
+pub(crate) fn all_flows_to_check(ruleset: &Fragment, node: &NodeContext) -> Judged {
+    let mut flows = Judged { network: Some(node.service_cidr), ..Judged::default() };
+    for (key, endpoints) in &ruleset.datagrams {
+        add_frontend_to_check(&mut flows, key, endpoints);
+    }
+    flows
 }
 
 /// UDP frontends that lost an endpoint, or got their first one.
-fn judge_changed(observed: &Fragment, desired: &Fragment) -> Judged {
-    let mut judged = Judged::default();
-    let none = BTreeSet::new();
+fn changed_flows_to_check(observed: &Fragment, desired: &Fragment) -> Judged {
+    let mut flows = Judged::default();
+    let no_endpoints = BTreeSet::new();
     let keys: BTreeSet<_> = observed.datagrams.keys().chain(desired.datagrams.keys()).collect();
     for key in keys {
-        let before = observed.datagrams.get(key).unwrap_or(&none);
-        let now = desired.datagrams.get(key).unwrap_or(&none);
-        if !before.is_subset(now) || (before.is_empty() && !now.is_empty()) {
-            judge(&mut judged, key, now);
+        let old_endpoints = observed.datagrams.get(key).unwrap_or(&no_endpoints);
+        let new_endpoints = desired.datagrams.get(key).unwrap_or(&no_endpoints);
+
+        let lost_an_endpoint = !old_endpoints.is_subset(new_endpoints);
+        let got_first_endpoint = old_endpoints.is_empty() && !new_endpoints.is_empty();
+        if lost_an_endpoint || got_first_endpoint {
+            add_frontend_to_check(&mut flows, key, new_endpoints);
         }
     }
-    judged
+    flows
 }
 
-fn judge(judged: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
+fn add_frontend_to_check(flows: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
     match key {
         Key::Address(ip, _, port) => {
-            judged.addresses.insert(SocketAddr::new(*ip, *port), endpoints.clone());
+            flows.addresses.insert(SocketAddr::new(*ip, *port), endpoints.clone());
         }
         Key::NodePort(_, port) => {
-            judged.node_ports.insert(*port, endpoints.clone());
+            flows.node_ports.insert(*port, endpoints.clone());
         }
     }
 }

@@ -6,11 +6,11 @@ use super::*;
 use crate::view::{Endpoint, Service, ServicePort, Slice};
 
 /// A service with one external address and this many endpoints.
-fn put(view: &mut View, name: &str, external: &str, endpoints: u16) -> ObjectName {
-    put_created(view, name, external, endpoints, 0)
+fn put_external_service(view: &mut View, name: &str, external: &str, endpoints: u16) -> ObjectName {
+    put_service_created_at(view, name, external, endpoints, 0)
 }
 
-fn put_created(
+fn put_service_created_at(
     view: &mut View,
     name: &str,
     external: &str,
@@ -54,29 +54,37 @@ fn put_endpoints(view: &mut View, name: &ObjectName, count: u16, port: u16) {
     view.put_slice(name, name, slice);
 }
 
-fn update(applied: &mut Applied, view: &View, names: &[&ObjectName]) -> Change {
+fn plan_update_for(
+    applied: &mut AppliedRules,
+    view: &View,
+    names: &[&ObjectName],
+) -> PlannedChange {
     let dirty = names.iter().map(|name| (*name).clone()).collect();
     applied.plan_update(view, &NodeContext::example(), dirty)
 }
 
-fn owner<'a>(applied: &'a Applied, frontend: &str) -> Option<&'a str> {
-    let at: SocketAddr = frontend.parse().unwrap();
-    let owner = applied.owners.get(&Key::Address(at.ip(), Protocol::Tcp, at.port()));
+fn frontend_owner<'a>(applied: &'a AppliedRules, frontend: &str) -> Option<&'a str> {
+    let address: SocketAddr = frontend.parse().unwrap();
+    let owner =
+        applied.frontend_owners.get(&Key::Address(address.ip(), Protocol::Tcp, address.port()));
     owner.map(|name| name.name.as_str())
 }
 
 #[test]
 fn changes_affect_only_their_service() {
     let mut view = View::default();
-    let mut applied = Applied::default();
-    let one = put(&mut view, "one", "192.0.2.1:80", 2);
-    let two = put(&mut view, "two", "192.0.2.2:80", 2);
-    let first = update(&mut applied, &view, &[&one, &two]);
-    assert!(first.commands.len() > 4, "shared chains and elements");
-    assert!(update(&mut applied, &view, &[&one]).commands.is_empty(), "nothing changed");
+    let mut applied = AppliedRules::default();
+    let first_service = put_external_service(&mut view, "one", "192.0.2.1:80", 2);
+    let second_service = put_external_service(&mut view, "two", "192.0.2.2:80", 2);
+    let first_change = plan_update_for(&mut applied, &view, &[&first_service, &second_service]);
+    assert!(first_change.commands.len() > 4, "shared chains and elements");
+    assert!(
+        plan_update_for(&mut applied, &view, &[&first_service]).commands.is_empty(),
+        "nothing changed"
+    );
 
-    put(&mut view, "one", "192.0.2.1:80", 1);
-    let change = update(&mut applied, &view, &[&one]);
+    put_external_service(&mut view, "one", "192.0.2.1:80", 1);
+    let change = plan_update_for(&mut applied, &view, &[&first_service]);
     let text = serde_json::to_string(&change.commands).unwrap();
     assert!(text.contains("192.0.2.1") && !text.contains("192.0.2.2"), "{text}");
 }
@@ -84,7 +92,7 @@ fn changes_affect_only_their_service() {
 #[test]
 fn flows_are_checked_after_endpoint_changes() {
     let mut view = View::default();
-    let mut applied = Applied::default();
+    let mut applied = AppliedRules::default();
     let frontend: SocketAddr = "192.0.2.1:80".parse().unwrap();
     // Number of endpoints, and number of valid destinations.
     let steps = [
@@ -95,49 +103,52 @@ fn flows_are_checked_after_endpoint_changes() {
         ("all go", 0, Some(0)),
     ];
     for (name, endpoints, expected) in steps {
-        let one = put(&mut view, "one", "192.0.2.1:80", endpoints);
-        let change = update(&mut applied, &view, &[&one]);
-        let judged = change.judged.addresses.get(&frontend).map(BTreeSet::len);
-        assert_eq!(judged, expected, "{name}");
+        let service = put_external_service(&mut view, "one", "192.0.2.1:80", endpoints);
+        let change = plan_update_for(&mut applied, &view, &[&service]);
+        let valid_endpoints = change.flows_to_check.addresses.get(&frontend).map(BTreeSet::len);
+        assert_eq!(valid_endpoints, expected, "{name}");
     }
 }
 
 #[test]
 fn the_older_service_gets_a_contested_frontend() {
     let mut view = View::default();
-    let mut applied = Applied::default();
-    let at = "192.0.2.1:80";
-    let old = put_created(&mut view, "old", at, 1, 100);
-    let new = put_created(&mut view, "new", at, 2, 200);
-    update(&mut applied, &view, &[&new]);
-    assert_eq!(owner(&applied, at), Some("new"), "nobody else is known yet");
-    update(&mut applied, &view, &[&old]);
-    assert_eq!(owner(&applied, at), Some("old"));
+    let mut applied = AppliedRules::default();
+    let frontend = "192.0.2.1:80";
+    let old = put_service_created_at(&mut view, "old", frontend, 1, 100);
+    let new = put_service_created_at(&mut view, "new", frontend, 2, 200);
+    plan_update_for(&mut applied, &view, &[&new]);
+    assert_eq!(frontend_owner(&applied, frontend), Some("new"), "nobody else is known yet");
+    plan_update_for(&mut applied, &view, &[&old]);
+    assert_eq!(frontend_owner(&applied, frontend), Some("old"));
     for round in 1..3 {
-        put_created(&mut view, "old", at, round, 100);
-        update(&mut applied, &view, &[&old]);
-        assert_eq!(owner(&applied, at), Some("old"), "through its own changes, too");
+        put_service_created_at(&mut view, "old", frontend, round, 100);
+        plan_update_for(&mut applied, &view, &[&old]);
+        assert_eq!(frontend_owner(&applied, frontend), Some("old"), "through its own changes, too");
     }
     let base = BaseConfig::example();
-    let (_, restarted) = plan_all(&view, &base, &NodeContext::example());
-    assert_eq!(owner(&restarted, at), Some("old"), "and after a restart");
+    let restarted = plan_full_load(&view, &base, &NodeContext::example()).applied;
+    assert_eq!(frontend_owner(&restarted, frontend), Some("old"), "and after a restart");
 
     view.remove_service(&old);
-    update(&mut applied, &view, &[&old]);
-    assert_eq!(owner(&applied, at), Some("new"));
+    plan_update_for(&mut applied, &view, &[&old]);
+    assert_eq!(frontend_owner(&applied, frontend), Some("new"));
     assert!(applied.contested.is_empty());
 }
 
 #[test]
 fn api_server_addresses_are_released_by_services() {
     let mut view = View::default();
-    let mut applied = Applied::default();
+    let mut applied = AppliedRules::default();
     let master = "192.0.2.77:6443";
     let agent = "192.0.2.77:10250";
-    let thief = put(&mut view, "thief", master, 1);
-    let second = put(&mut view, "second", agent, 1);
-    update(&mut applied, &view, &[&thief, &second]);
-    assert_eq!((owner(&applied, master), owner(&applied, agent)), (Some("thief"), None));
+    let thief = put_external_service(&mut view, "thief", master, 1);
+    let second = put_external_service(&mut view, "second", agent, 1);
+    plan_update_for(&mut applied, &view, &[&thief, &second]);
+    assert_eq!(
+        (frontend_owner(&applied, master), frontend_owner(&applied, agent)),
+        (Some("thief"), None)
+    );
 
     view.put_service(&api_service(), Service::default());
     let endpoint = Endpoint {
@@ -154,26 +165,29 @@ fn api_server_addresses_are_released_by_services() {
         endpoints: vec![endpoint],
     };
     view.put_slice(&api_service(), &api_service(), slice);
-    update(&mut applied, &view, &[&api_service()]);
-    assert_eq!(owner(&applied, master), None);
+    plan_update_for(&mut applied, &view, &[&api_service()]);
+    assert_eq!(frontend_owner(&applied, master), None);
 
     view.remove_slice(&api_service());
-    update(&mut applied, &view, &[&api_service(), &thief]);
-    assert_eq!(owner(&applied, master), None, "the masters are still there");
+    plan_update_for(&mut applied, &view, &[&api_service(), &thief]);
+    assert_eq!(frontend_owner(&applied, master), None, "the masters are still there");
 }
 
 #[test]
 fn adding_an_endpoint_changes_one_verdict_each() {
     let mut view = View::default();
-    let mut applied = Applied::default();
-    let mut last = 0;
+    let mut applied = AppliedRules::default();
+    let mut last_change_bytes = 0;
     for count in (100..=400).step_by(100) {
         for more in 0..3 {
-            let one = put(&mut view, "one", "192.0.2.1:80", count + more);
-            let change = update(&mut applied, &view, &[&one]);
-            last = serde_json::to_string(&change.commands).unwrap().len();
+            let service = put_external_service(&mut view, "one", "192.0.2.1:80", count + more);
+            let change = plan_update_for(&mut applied, &view, &[&service]);
+            last_change_bytes = serde_json::to_string(&change.commands).unwrap().len();
         }
     }
     // Two protocols, and each endpoint has a verdict in one chain.
-    assert!(last < 402 * 120 + 4000, "{last} bytes for one endpoint more of 402");
+    assert!(
+        last_change_bytes < 402 * 120 + 4000,
+        "{last_change_bytes} bytes for one endpoint more of 402"
+    );
 }

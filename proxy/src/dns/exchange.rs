@@ -17,9 +17,9 @@ use tokio::time::timeout;
 use super::forward::Reply;
 
 /// The largest datagram that no common network splits into fragments.
-const PAYLOAD: u16 = 1232;
+const MAX_UDP_PAYLOAD: u16 = 1232;
 /// Time after which a datagram counts as lost.
-const RESEND: Duration = Duration::from_millis(700);
+const RESEND_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The parts of a query on which its response depends.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -31,96 +31,121 @@ pub(super) struct Question {
 }
 
 impl Question {
-    pub(super) fn plain(name: Name, kind: RecordType) -> Self {
+    pub(super) fn without_dnssec(name: Name, kind: RecordType) -> Self {
         Self { name, kind, dnssec_ok: false, checking_disabled: false }
     }
 }
 
 /// A reply, and whether its server has validated it with DNSSEC.
 #[derive(Clone)]
-pub(super) struct Response {
+pub(super) struct DnsResponse {
     pub(super) reply: Reply,
     pub(super) is_authentic: bool,
 }
 
-impl From<Reply> for Response {
+impl From<Reply> for DnsResponse {
     fn from(reply: Reply) -> Self {
         Self { reply, is_authentic: false }
     }
 }
 
-impl From<ResponseCode> for Response {
+impl From<ResponseCode> for DnsResponse {
     fn from(code: ResponseCode) -> Self {
         Reply { code, ..Reply::default() }.into()
     }
 }
 
-impl Response {
-    pub(super) fn is_final(&self) -> bool {
+impl DnsResponse {
+    pub(super) fn is_conclusive(&self) -> bool {
         matches!(self.reply.code, ResponseCode::NoError | ResponseCode::NXDomain)
     }
 
-    pub(super) fn records(&mut self) -> impl Iterator<Item = &mut Record> {
+    pub(super) fn all_records_mut(&mut self) -> impl Iterator<Item = &mut Record> {
         let Reply { answers, authorities, additionals, .. } = &mut self.reply;
         answers.iter_mut().chain(authorities).chain(additionals)
     }
 }
 
 /// The server's response with all its records. The caller sets the time-out.
-pub(super) async fn exchange(server: SocketAddr, question: &Question) -> anyhow::Result<Response> {
+pub(super) async fn query_name_server(
+    server: SocketAddr,
+    question: &Question,
+) -> anyhow::Result<DnsResponse> {
     let mut query = Message::query();
-    query.add_query(Query::query(question.name.clone(), question.kind)).queries[0]
-        .name
-        .set_fqdn(true);
+    query.add_query(Query::query(question.name.clone(), question.kind));
+    query.queries[0].name.set_fqdn(true);
     query.metadata.recursion_desired = true;
     query.metadata.authentic_data = true;
     query.metadata.checking_disabled = question.checking_disabled;
-    query.edns.insert(Edns::new()).set_max_payload(PAYLOAD).set_dnssec_ok(question.dnssec_ok);
-    let mut message = send(server, &query).await?;
+    let edns = query.edns.insert(Edns::new());
+    edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(question.dnssec_ok);
+    let mut message = send_over_udp_or_tcp(server, &query).await?;
     // Old routers do not know EDNS.
     if matches!(message.response_code, ResponseCode::FormErr | ResponseCode::NotImp) {
         query.edns = None;
-        message = send(server, &query).await?;
+        message = send_over_udp_or_tcp(server, &query).await?;
     }
     let Message { metadata, answers, authorities, additionals, .. } = message;
     let code = metadata.response_code;
     let authoritative = metadata.authoritative;
     let reply = Reply { code, authoritative, answers, authorities, additionals };
-    Ok(Response { reply, is_authentic: metadata.authentic_data })
+    Ok(DnsResponse { reply, is_authentic: metadata.authentic_data })
 }
 
-async fn send(server: SocketAddr, query: &Message) -> anyhow::Result<Message> {
-    let read = |bytes: &[u8]| {
-        let message = Message::from_vec(bytes).ok().filter(|message| message.id == query.id)?;
-        // A refusal may omit the question.
-        let is_bare = message.queries.is_empty()
-            && !matches!(message.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
-        let fits = is_bare || message.queries == query.queries;
-        (fits && message.message_type == MessageType::Response).then_some(message)
-    };
+/// Parses `bytes` as a DNS message. Returns `None` unless the message is a response to `query`.
+fn parse_response_to(query: &Message, bytes: &[u8]) -> Option<Message> {
+    let message = Message::from_vec(bytes).ok()?;
+    if message.id != query.id || message.message_type != MessageType::Response {
+        return None;
+    }
+
+    // A response must repeat the question, unless the server rejects the query.
+    let is_rejection =
+        !matches!(message.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
+    let is_rejection_without_question = is_rejection && message.queries.is_empty();
+    let matches_query = is_rejection_without_question || message.queries == query.queries;
+    matches_query.then_some(message)
+}
+
+/// Sends `query` over UDP until a matching response arrives. If that response is truncated, the
+/// query is repeated over TCP.
+async fn send_over_udp_or_tcp(server: SocketAddr, query: &Message) -> anyhow::Result<Message> {
     let bytes = query.to_vec()?;
     let mut buffer = vec![0; 4096];
     let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
     socket.connect(server).await?;
     socket.send(&bytes).await?;
+
     loop {
-        let Ok(length) = timeout(RESEND, socket.recv(&mut buffer)).await else {
+        let Ok(length) = timeout(RESEND_INTERVAL, socket.recv(&mut buffer)).await else {
             socket.send(&bytes).await?;
             continue;
         };
         let datagram = &buffer[..length?];
-        let is_cut = Header::from_bytes(datagram).is_ok_and(|header| header.metadata.truncation);
-        if is_cut || datagram.len() == buffer.len() {
+
+        // Either the server has truncated the response, or the response may not fit the buffer.
+        let is_truncated =
+            Header::from_bytes(datagram).is_ok_and(|header| header.metadata.truncation);
+        let fills_buffer = datagram.len() == buffer.len();
+        if is_truncated || fills_buffer {
             break;
-        } else if let Some(message) = read(datagram) {
+        }
+
+        // Datagrams that do not match the query are ignored.
+        if let Some(message) = parse_response_to(query, datagram) {
             return Ok(message);
         }
     }
-    // The caller has counted one open file for this exchange.
+
+    // Close the UDP socket first, because the caller has reserved only one open file.
     drop(socket);
+
+    // Over TCP, each message begins with its length in two bytes.
     let mut stream = TcpStream::connect(server).await?;
-    stream.write_all(&[&u16::try_from(bytes.len())?.to_be_bytes()[..], &bytes].concat()).await?;
-    buffer.resize(stream.read_u16().await?.into(), 0);
+    let length_prefix = u16::try_from(bytes.len())?.to_be_bytes();
+    stream.write_all(&[&length_prefix[..], &bytes].concat()).await?;
+    let response_length = stream.read_u16().await?;
+    buffer.resize(response_length.into(), 0);
     stream.read_exact(&mut buffer).await?;
     read(&buffer).context("the response does not fit the query")
 }
@@ -134,7 +159,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_response_arrives_whole_after_loss_forgery_and_truncation() {
-        let bind = |_| crate::dns::bind_both(([127, 0, 0, 1], 0).into()).ok();
+        let bind = |_| crate::dns::bind_udp_and_tcp(([127, 0, 0, 1], 0).into()).ok();
         let (udp, tcp, address) = (0..9).find_map(bind).unwrap();
         let name = Name::from_ascii("_sip._tcp.example.onion.").unwrap();
         let signature = RData::Unknown { code: RecordType::RRSIG, rdata: NULL::with(vec![7; 99]) };
@@ -148,13 +173,13 @@ mod tests {
             let mut message = Message::from_vec(&buffer[..length]).unwrap();
             assert!(message.edns.as_ref().unwrap().flags().dnssec_ok && message.checking_disabled);
             message.metadata.message_type = MessageType::Response;
-            let [mut other_id, mut other_name, mut bare, mut cut] =
+            let [mut other_id, mut other_name, mut without_question, mut truncated] =
                 [(); 4].map(|()| message.clone());
             other_id.metadata.id ^= 1;
             other_name.queries[0].set_name(Name::root());
-            bare.queries.clear();
-            cut.metadata.truncation = true;
-            for datagram in [other_id, other_name, bare, cut] {
+            without_question.queries.clear();
+            truncated.metadata.truncation = true;
+            for datagram in [other_id, other_name, without_question, truncated] {
                 udp.send_to(&datagram.to_vec().unwrap(), client).await.unwrap();
             }
             let mut stream = tcp.accept().await.unwrap().0;
@@ -168,7 +193,8 @@ mod tests {
         let question =
             Question { name, kind: RecordType::SRV, dnssec_ok: true, checking_disabled: true };
         let ask = async {
-            let Response { reply, is_authentic } = exchange(address, &question).await.unwrap();
+            let DnsResponse { reply, is_authentic } =
+                query_name_server(address, &question).await.unwrap();
             assert_eq!((reply.code, is_authentic), (ResponseCode::NXDomain, true));
             assert_eq!([reply.answers, reply.authorities, reply.additionals], sections);
         };

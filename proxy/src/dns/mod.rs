@@ -41,9 +41,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::view::View;
 use answer::{Answer, Zone, answer};
-use exchange::{Question, Response};
+use exchange::{DnsResponse, Question};
 use forward::{Forwarder, Reply};
-use places::Places;
+use places::PerClientLimiter;
 
 /// Preferred port on the private address. Any other works as well, but a constant one keeps
 /// flows working after a restart.
@@ -57,7 +57,7 @@ pub struct DnsServer {
     udp: UdpSocket,
     tcp: TcpListener,
     address: SocketAddr,
-    handler: Handler,
+    handler: QueryHandler,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
@@ -73,31 +73,40 @@ impl DnsServer {
         listed: watch::Receiver<bool>,
     ) -> io::Result<Self> {
         let ip = local::loopback(Family::of(zone.cluster_dns)).addr();
-        let bind = |port| {
+        let bind_port = |port| {
             let address = SocketAddr::new(ip, port);
             Self::bind_at(address, zone.clone(), Arc::clone(&view), listed.clone(), None)
         };
-        // The port may be free only for UDP; then another one is tried.
-        (0..4).fold(bind(PREFERRED_PORT), |bound, _| bound.or_else(|_| bind(0)))
+
+        // If the preferred port is taken, port 0 lets the kernel pick a free UDP port. That port
+        // may still be taken for TCP, so there are several attempts.
+        let mut result = bind_port(PREFERRED_PORT);
+        for _ in 0..4 {
+            if result.is_ok() {
+                break;
+            }
+            result = bind_port(0);
+        }
+        result
     }
 
-    /// Binds `address`. With `machines`, the server answers only these and pods.
+    /// Binds `address`. With `allowed_machines`, the server answers only these and pods.
     pub(crate) fn bind_at(
         address: SocketAddr,
         zone: Zone,
         view: Arc<RwLock<View>>,
         listed: watch::Receiver<bool>,
-        machines: Option<watch::Receiver<BTreeSet<IpAddr>>>,
+        allowed_machines: Option<watch::Receiver<BTreeSet<IpAddr>>>,
     ) -> io::Result<Self> {
-        let (udp, tcp, address) = bind_both(address)?;
-        let handler = Handler {
+        let (udp, tcp, address) = bind_udp_and_tcp(address)?;
+        let handler = QueryHandler {
             forwarder: Forwarder::new(zone.cluster_dns, vec![address]),
             zone,
             view,
             listed,
-            grace_ends: skiff_clock::after(Instant::now(), LISTING_GRACE),
-            waiting: Places::default(),
-            machines,
+            listing_deadline: skiff_clock::after(Instant::now(), LISTING_GRACE),
+            waiting_queries: PerClientLimiter::default(),
+            allowed_machines,
         };
         Ok(Self { udp, tcp, address, handler })
     }
@@ -108,16 +117,16 @@ impl DnsServer {
     }
 
     /// Like [`Self::serve`], with the host names and stub zones of the cluster of `client`.
-    pub(crate) async fn serve_cluster(
+    pub(crate) async fn serve_with_custom_names(
         self,
         client: kube::Client,
-        copy: Option<PathBuf>,
+        settings_file: Option<PathBuf>,
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
-        let follow = self.handler.forwarder.follow(client, copy);
+        let watching = self.handler.forwarder.watch_custom_names(client, settings_file);
         tokio::select! {
             ended = self.serve(cancel) => ended,
-            never = follow => match never {},
+            never = watching => match never {},
         }
     }
 
@@ -129,21 +138,21 @@ impl DnsServer {
         tokio::select! {
             () = cancel.cancelled() => server.shutdown_gracefully().await?,
             ended = server.block_until_done() => ended?,
-            never = tcp::serve(self.tcp, handler, Places::for_sockets()) => match never {},
+            never = tcp::serve_tcp_clients(self.tcp, handler, PerClientLimiter::for_sockets()) => match never {},
         }
         Ok(())
     }
 }
 
-fn bind_both(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener, SocketAddr)> {
-    let udp = UdpSocket::from_std(bind(address, Type::DGRAM)?.into())?;
+fn bind_udp_and_tcp(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener, SocketAddr)> {
+    let udp = UdpSocket::from_std(bind_socket(address, Type::DGRAM)?.into())?;
     let address = udp.local_addr()?;
-    let tcp = bind(address, Type::STREAM)?;
+    let tcp = bind_socket(address, Type::STREAM)?;
     tcp.listen(nix::libc::SOMAXCONN)?;
     Ok((udp, TcpListener::from_std(tcp.into())?, address))
 }
 
-fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+fn bind_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
     socket.set_reuse_address(kind == Type::STREAM)?;
     if address.is_ipv6() {
@@ -154,62 +163,75 @@ fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-struct Handler {
+struct QueryHandler {
     zone: Zone,
     view: Arc<RwLock<View>>,
     listed: watch::Receiver<bool>,
-    grace_ends: Instant,
+    listing_deadline: Instant,
     forwarder: Forwarder,
     /// Queries that wait for `listed`.
-    waiting: Places,
+    waiting_queries: PerClientLimiter,
     /// The clients besides pods, for a server that the network can reach.
-    machines: Option<watch::Receiver<BTreeSet<IpAddr>>>,
+    allowed_machines: Option<watch::Receiver<BTreeSet<IpAddr>>>,
 }
 
-impl Handler {
-    fn admits(&self, client: IpAddr) -> bool {
-        self.machines.as_ref().is_none_or(|machines| machines.borrow().contains(&client))
-            || self.zone.cluster_cidr.iter().any(|pods| pods.contains(&client))
+impl QueryHandler {
+    fn is_client_allowed(&self, client: IpAddr) -> bool {
+        let Some(allowed_machines) = &self.allowed_machines else { return true };
+        let is_allowed_machine = allowed_machines.borrow().contains(&client);
+        is_allowed_machine
+            || self.zone.cluster_cidr.iter().any(|pod_range| pod_range.contains(&client))
     }
 
     /// Checks a request, and sends its response.
-    async fn handle(&self, request: &Request, responses: impl ResponseHandler) -> ResponseInfo {
-        let reply = match wire::question(request) {
-            Ok(_) if !self.admits(request.src().ip()) => ResponseCode::Refused.into(),
+    async fn respond_to_request(
+        &self,
+        request: &Request,
+        responses: impl ResponseHandler,
+    ) -> ResponseInfo {
+        let client = request.src().ip();
+        let response: DnsResponse = match wire::parse_question(request) {
+            Err(code) => code.into(),
+            Ok(_) if !self.is_client_allowed(client) => ResponseCode::Refused.into(),
             Ok(question) => {
                 let name = &question.name;
-                let reply = self.respond(request.src().ip(), &question);
-                let reply = guard(Work::Request, || format!("DNS query for {name}"), reply).await;
-                reply.unwrap_or_else(|_| ResponseCode::ServFail.into())
+                let resolving = self.resolve_question(client, &question);
+                // A panic fails only this query.
+                let result =
+                    guard(Work::Request, || format!("DNS query for {name}"), resolving).await;
+                result.unwrap_or_else(|_| ResponseCode::ServFail.into())
             }
-            Err(code) => code.into(),
         };
-        wire::send(request, reply, responses).await
+        wire::send_response_within_limit(request, response, responses).await
     }
 
     /// The complete response to a query.
-    async fn respond(&self, client: IpAddr, question: &Question) -> Response {
-        let is_unknown = || !*self.listed.borrow() && self.zone.needs_services(&question.name);
-        if is_unknown()
-            && let Some(_place) = self.waiting.take(client)
+    async fn resolve_question(&self, client: IpAddr, question: &Question) -> DnsResponse {
+        // After a start, wait for the list of Services if the answer depends on that list.
+        let needs_missing_list =
+            || !*self.listed.borrow() && self.zone.depends_on_services(&question.name);
+        if needs_missing_list()
+            && let Some(_permit) = self.waiting_queries.try_acquire(client)
         {
             let mut listed = self.listed.clone();
-            let _ = timeout_at(self.grace_ends, listed.wait_for(|listed| *listed)).await;
+            let _ = timeout_at(self.listing_deadline, listed.wait_for(|listed| *listed)).await;
         }
-        if is_unknown() {
+        if needs_missing_list() {
             return ResponseCode::ServFail.into();
         }
-        let found = {
+
+        // The block releases the lock before the next `await`.
+        let local_answer = {
             let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
             answer(&question.name, question.kind, &self.zone, &view)
         };
-        let mut response = match found {
+        let mut response = match local_answer {
             Answer::Records { answers, additionals } => {
                 Reply { authoritative: true, answers, additionals, ..Reply::default() }.into()
             }
-            Answer::NoData => self.negative(ResponseCode::NoError),
-            Answer::NoName => self.negative(ResponseCode::NXDomain),
-            Answer::Elsewhere => self.forwarder.relay(client, question).await,
+            Answer::NoData => self.negative_response(ResponseCode::NoError),
+            Answer::NoName => self.negative_response(ResponseCode::NXDomain),
+            Answer::Elsewhere => self.forwarder.forward_question(client, question).await,
             Answer::Alias { records, target } => {
                 // The alias belongs to the cluster, but its target does not.
                 let mut reply = self.forwarder.forward(client, target, question.kind).await;
@@ -221,21 +243,25 @@ impl Handler {
                 reply.into()
             }
         };
-        // Most clients take the first address. Aliases stay in front of them.
+
+        // Most clients use the first address, so shuffle the addresses to spread the load. Other
+        // records, such as aliases, must remain before the addresses.
         let answers = &mut response.reply.answers;
-        let last = answers.iter().rposition(|record| !record.record_type().is_ip_addr());
-        answers[last.map_or(0, |at| at + 1)..].shuffle(&mut rand::rng());
+        let last_other_record =
+            answers.iter().rposition(|record| !record.record_type().is_ip_addr());
+        let first_address = last_other_record.map_or(0, |index| index + 1);
+        answers[first_address..].shuffle(&mut rand::rng());
         response
     }
 
-    fn negative(&self, code: ResponseCode) -> Response {
+    fn negative_response(&self, code: ResponseCode) -> DnsResponse {
         let authorities = vec![self.zone.authority()];
         Reply { authoritative: true, code, authorities, ..Reply::default() }.into()
     }
 }
 
 /// Passes the queries that hickory receives over UDP to the handler, which [`tcp`] uses too.
-struct UdpHandler(Arc<Handler>);
+struct UdpHandler(Arc<QueryHandler>);
 
 #[async_trait::async_trait]
 impl RequestHandler for UdpHandler {
@@ -244,7 +270,7 @@ impl RequestHandler for UdpHandler {
         request: &Request,
         responses: R,
     ) -> ResponseInfo {
-        self.0.handle(request, responses).await
+        self.0.respond_to_request(request, responses).await
     }
 }
 
@@ -260,16 +286,22 @@ mod tests {
         let pods = "10.244.0.0/16".parse().unwrap();
         let services = "10.96.0.0/12".parse().unwrap();
         let zone = Zone::new("cluster.local", [10, 96, 0, 10].into(), pods, services);
-        let own = SocketAddr::from(([127, 0, 0, 1], 0));
+        let local_address = SocketAddr::from(([127, 0, 0, 1], 0));
         let (machines_tx, machines) = watch::channel([].into());
         let bind = |_| {
             let listed = watch::channel(true).1;
-            DnsServer::bind_at(own, zone.clone(), Arc::default(), listed, Some(machines.clone()))
-                .ok()
+            DnsServer::bind_at(
+                local_address,
+                zone.clone(),
+                Arc::default(),
+                listed,
+                Some(machines.clone()),
+            )
+            .ok()
         };
         let server = (0..9).find_map(bind).unwrap();
-        let client = UdpSocket::bind(own).await.unwrap();
-        assert!(server.handler.admits([10, 244, 7, 2].into()));
+        let client = UdpSocket::bind(local_address).await.unwrap();
+        assert!(server.handler.is_client_allowed([10, 244, 7, 2].into()));
         client.connect(server.address()).await.unwrap();
         tokio::spawn(server.serve(CancellationToken::new()));
         let mut question = Message::query();
@@ -279,7 +311,7 @@ mod tests {
             client.send(&question.to_vec().unwrap()).await.unwrap();
             let length = client.recv(&mut answer).await.unwrap();
             assert_eq!(Message::from_vec(&answer[..length]).unwrap().response_code, expected);
-            machines_tx.send_replace([own.ip()].into());
+            machines_tx.send_replace([local_address.ip()].into());
         }
     }
 }

@@ -19,113 +19,149 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::LISTING_GRACE;
-use super::answer::{address_data, lower_case, parse_reversed, record};
+use super::answer::{
+    address_record_data, parse_reverse_name, record_with_default_ttl, to_lowercase_text,
+};
 use super::forward::Reply;
-use super::upstream::Server;
+use super::upstream::UpstreamServer;
 
 /// Pauses after failed lists.
 const LIST_DELAYS: Delays = Delays::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// The state of the settings. Without them any name may be one of the cluster's own.
-pub(super) enum Known {
+pub(super) enum CustomNamesState {
     /// Queries wait.
-    Soon,
+    Loading,
     /// Queries fail.
-    Nothing,
-    Names(Arc<OwnNames>),
+    Unavailable,
+    Loaded(Arc<CustomNames>),
 }
 
 /// The settings, with the name servers of the stub zones.
 #[derive(Default)]
-pub(super) struct OwnNames {
+pub(super) struct CustomNames {
     settings: Settings,
-    servers: HashMap<SocketAddr, Arc<Server>>,
+    servers: HashMap<SocketAddr, Arc<UpstreamServer>>,
 }
 
-impl OwnNames {
-    /// Leaves out the name servers at `own`, which would forward to themselves.
-    fn new(settings: Settings, own: &[SocketAddr]) -> Self {
+impl CustomNames {
+    /// Leaves out the name servers at `own_addresses`, which would forward to themselves.
+    fn new(settings: Settings, own_addresses: &[SocketAddr]) -> Self {
         let addresses = settings.stub_zones.iter().map(|(_, address)| *address);
-        let others = addresses.filter(|address| !own.contains(address));
-        let servers = others.map(|at| (at, Server::new(at))).collect();
+        let other_addresses = addresses.filter(|address| !own_addresses.contains(address));
+        let servers =
+            other_addresses.map(|address| (address, UpstreamServer::new(address))).collect();
         Self { settings, servers }
     }
 
     /// The response for a host name or for the reverse name of its address.
-    pub(super) fn answer(&self, name: &Name, kind: RecordType) -> Option<Reply> {
-        let text = lower_case(name);
-        let mut all = Vec::from_iter(self.settings.addresses(&text).into_iter().map(address_data));
-        if let Some(ip) = parse_reversed(&text) {
+    pub(super) fn reply_for_host_name(&self, name: &Name, kind: RecordType) -> Option<Reply> {
+        let text = to_lowercase_text(name);
+
+        // Collect the records of all types that exist for the name.
+        let addresses = self.settings.addresses(&text);
+        let mut records: Vec<RData> = addresses.into_iter().map(address_record_data).collect();
+        if let Some(ip) = parse_reverse_name(&text) {
             let hosts = self.settings.hosts.iter();
-            let hosts = hosts.filter(|(host, at)| *at == ip && !host.starts_with('*'));
-            let names = hosts.filter_map(|(host, _)| Name::from_ascii(format!("{host}.")).ok());
-            all.extend(names.map(PTR).map(RData::PTR));
+            let hosts_with_ip =
+                hosts.filter(|(host, host_ip)| *host_ip == ip && !host.starts_with('*'));
+            let names =
+                hosts_with_ip.filter_map(|(host, _)| Name::from_ascii(format!("{host}.")).ok());
+            records.extend(names.map(PTR).map(RData::PTR));
         }
-        if all.is_empty() && name.is_localhost() && self.settings.servers(&text).is_empty() {
-            all.extend([Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].map(address_data));
+
+        // Names under `localhost` get the loopback addresses, unless the settings define them.
+        if records.is_empty() && name.is_localhost() && self.settings.servers(&text).is_empty() {
+            records.push(address_record_data(Ipv4Addr::LOCALHOST.into()));
+            records.push(address_record_data(Ipv6Addr::LOCALHOST.into()));
         }
-        // A wildcard must not hide the records of `_acme-challenge` or `_dmarc`.
-        let is_known = !all.is_empty() && (kind.is_ip_addr() || !text.starts_with('_'));
-        let asked = all.into_iter().filter(|data| data.record_type() == kind);
-        let answers = asked.map(|data| record(name, data)).collect();
-        is_known.then(|| Reply { authoritative: true, answers, ..Reply::default() })
+        if records.is_empty() {
+            return None;
+        }
+
+        // A wildcard also matches names such as `_acme-challenge` or `_dmarc`. The wildcard must
+        // not hide their real records, so only queries for addresses are answered here.
+        if text.starts_with('_') && !kind.is_ip_addr() {
+            return None;
+        }
+
+        let requested = records.into_iter().filter(|data| data.record_type() == kind);
+        let answers = requested.map(|data| record_with_default_ttl(name, data)).collect();
+        Some(Reply { authoritative: true, answers, ..Reply::default() })
     }
 
     /// The name servers for a name in a stub zone.
-    pub(super) fn servers(&self, name: &Name) -> Option<Vec<Arc<Server>>> {
-        let addresses = self.settings.servers(&lower_case(name));
+    pub(super) fn stub_zone_servers(&self, name: &Name) -> Option<Vec<Arc<UpstreamServer>>> {
+        let addresses = self.settings.servers(&to_lowercase_text(name));
+        if addresses.is_empty() {
+            return None;
+        }
         let servers = addresses.iter().filter_map(|address| self.servers.get(address).cloned());
-        (!addresses.is_empty()).then(|| servers.collect())
+        Some(servers.collect())
     }
 }
 
-/// Publishes the ConfigMap's settings. The file `copy` keeps them for a start without a master.
-pub(super) async fn follow(
+/// Publishes the ConfigMap's settings. The file `settings_file` keeps them for a start without a master.
+pub(super) async fn watch_dns_settings(
     client: Client,
-    own: Vec<SocketAddr>,
-    copy: Option<PathBuf>,
-    names_tx: watch::Sender<Known>,
+    own_addresses: Vec<SocketAddr>,
+    settings_file: Option<PathBuf>,
+    names_tx: watch::Sender<CustomNamesState>,
 ) -> Infallible {
-    let only = Config::default().fields(&format!("metadata.name={NAME}"));
-    let mut changes = Reflector::new(Api::<ConfigMap>::namespaced(client, NAMESPACE), only)
-        .list_delays(LIST_DELAYS);
-    let grace_ends = skiff_clock::after(Instant::now(), LISTING_GRACE);
-    let read = |data: &BTreeMap<String, String>| {
+    let only_this_config_map = Config::default().fields(&format!("metadata.name={NAME}"));
+    let mut changes =
+        Reflector::new(Api::<ConfigMap>::namespaced(client, NAMESPACE), only_this_config_map)
+            .list_delays(LIST_DELAYS);
+    let loading_deadline = skiff_clock::after(Instant::now(), LISTING_GRACE);
+    let parse_settings = |data: &BTreeMap<String, String>| {
         let data = data.iter().map(|(key, text)| (key.as_str(), text.as_str()));
         let settings = Settings::read(data).unwrap_or_else(|mistake| {
             warn!(%mistake, "the ConfigMap {NAMESPACE}/{NAME} is ignored");
             Settings::default()
         });
-        Known::Names(Arc::new(OwnNames::new(settings, &own)))
+        CustomNamesState::Loaded(Arc::new(CustomNames::new(settings, &own_addresses)))
     };
-    let recall = || serde_json::from_slice(&std::fs::read(copy.as_ref()?).ok()?).ok();
+    let read_saved_data = || -> Option<BTreeMap<String, String>> {
+        let bytes = std::fs::read(settings_file.as_ref()?).ok()?;
+        serde_json::from_slice(&bytes).ok()
+    };
+
     loop {
-        let is_awaited = matches!(*names_tx.borrow(), Known::Soon);
+        let is_loading = matches!(*names_tx.borrow(), CustomNamesState::Loading);
         let change = tokio::select! {
-            () = sleep_until(grace_ends), if is_awaited => {
-                names_tx.send_replace(recall().as_ref().map_or(Known::Nothing, read));
-                continue;
-            }
-            change = changes.next() => change,
+                () = sleep_until(loading_deadline), if is_loading => {
+                    // No master has responded in time, so use the saved settings if there are any.
+                    let state = match read_saved_data() {
+                        Some(data) => parse_settings(&data),
+                        None => CustomNamesState::Unavailable,
+                    };
+                    names_tx.send_replace(state);
+                    continue;
+                }
+                change = changes.next() => change,
         };
         let data = match (change, changes.list_error()) {
-            (Change::Put(map), _) => map.data.unwrap_or_default(),
+            (Change::Put(config_map), _) => config_map.data.unwrap_or_default(),
             (Change::Delete(_), _) => BTreeMap::new(),
-            (Change::Listed(found), _) if found.is_empty() => BTreeMap::new(),
+            (Change::Listed(listed), _) if listed.is_empty() => BTreeMap::new(),
             // A master of a release without these settings refuses the list.
             (_, Some(kube::Error::Api(status))) if status.code == 403 => {
-                recall().unwrap_or_default()
+                read_saved_data().unwrap_or_default()
             }
             _ => continue,
         };
-        names_tx.send_replace(read(&data));
-        let Some(file) = copy.clone() else { continue };
-        let write = move || {
-            file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        names_tx.send_replace(parse_settings(&data));
+
+        // Save the settings for the next start. Writing a file blocks, so another thread does it.
+        let Some(file) = settings_file.clone() else { continue };
+        let save_settings = move || {
+            if let Some(directory) = file.parent() {
+                std::fs::create_dir_all(directory)?;
+            }
             skiff_files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private)
         };
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-            warn!(%error, ?copy, "cannot keep the DNS settings for a start without a master");
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(save_settings).await {
+            warn!(%error, copy = ?settings_file, "cannot keep the DNS settings for a start without a master");
         }
     }
 }
@@ -137,11 +173,14 @@ mod tests {
     #[test]
     fn own_names_have_records_and_stub_zones_never_loop() {
         let data = [("hosts", "10.0.0.1 nas.home *.home"), ("stubZones", "corp 10.96.0.10")];
-        let own = ["10.96.0.10:53".parse().unwrap()];
-        let names = OwnNames::new(Settings::read(data).unwrap(), &own);
+        let own_addresses = ["10.96.0.10:53".parse().unwrap()];
+        let names = CustomNames::new(Settings::read(data).unwrap(), &own_addresses);
         let ask = |name: &str, kind| {
-            let reply = names.answer(&Name::from_ascii(name).unwrap(), kind)?;
-            Some(Vec::from_iter(reply.answers.iter().map(|one| one.data.to_string())).join(" "))
+            let reply = names.reply_for_host_name(&Name::from_ascii(name).unwrap(), kind)?;
+            Some(
+                Vec::from_iter(reply.answers.iter().map(|record| record.data.to_string()))
+                    .join(" "),
+            )
         };
         assert_eq!(ask("NAS.home.", RecordType::A).unwrap(), "10.0.0.1");
         assert_eq!(ask("nas.home.", RecordType::AAAA).unwrap(), "");
@@ -149,7 +188,9 @@ mod tests {
         assert_eq!(ask("app.localhost.", RecordType::AAAA).unwrap(), "::1");
         assert_eq!(ask("_dmarc.home.", RecordType::TXT), None);
         assert_eq!(ask("nas.corp.", RecordType::A), None);
-        let servers = |name: &str| names.servers(&name.parse().unwrap()).map(|all| all.len());
+        let servers = |name: &str| {
+            names.stub_zone_servers(&name.parse().unwrap()).map(|servers| servers.len())
+        };
         assert_eq!((servers("a.corp."), servers("example.")), (Some(0), None));
     }
 }

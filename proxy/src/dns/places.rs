@@ -12,91 +12,96 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 /// Maximum number of pending queries.
-const ALL: usize = 1024;
+const MAX_PENDING_QUERIES: usize = 1024;
 
 /// Maximum number of pending queries per client.
-const OF_ONE: usize = 256;
+const MAX_PENDING_QUERIES_PER_CLIENT: usize = 256;
 
 /// Maximum number of sockets of one kind. A pending query may wait for four name servers at once.
-const MAX_SOCKETS: usize = 4 * ALL;
+const MAX_SOCKETS: usize = 4 * MAX_PENDING_QUERIES;
 
 /// Counts queries or sockets by client. Clones share their counts.
 #[derive(Debug, Clone)]
-pub(super) struct Places {
-    all: usize,
-    of_one: usize,
+pub(super) struct PerClientLimiter {
+    total_limit: usize,
+    per_client_limit: usize,
     /// Locked for look-ups and updates, never across an await.
-    taken: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    permits_by_client: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
 /// One query or socket; released on drop.
 #[derive(Debug)]
-pub(super) struct Place {
-    places: Places,
+pub(super) struct ClientPermit {
+    limiter: PerClientLimiter,
     client: IpAddr,
 }
 
 /// The places as one client may use them.
 #[derive(Debug, Clone)]
-pub(super) struct Share {
-    places: Places,
+pub(super) struct ClientQuota {
+    limiter: PerClientLimiter,
     client: IpAddr,
 }
 
-impl Default for Places {
+impl Default for PerClientLimiter {
     fn default() -> Self {
-        Self::new(ALL, OF_ONE)
+        Self::new(MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT)
     }
 }
 
-impl Places {
-    pub(super) fn new(all: usize, of_one: usize) -> Self {
-        Self { all, of_one, taken: Arc::default() }
+impl PerClientLimiter {
+    pub(super) fn new(total_limit: usize, per_client_limit: usize) -> Self {
+        Self { total_limit, per_client_limit, permits_by_client: Arc::default() }
     }
 
     /// Places for one kind of sockets, within this process's limit of open files.
     pub(super) fn for_sockets() -> Self {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        Self::within(usize::try_from(open_files).unwrap_or(usize::MAX))
+        Self::for_open_file_limit(usize::try_from(open_files).unwrap_or(usize::MAX))
     }
 
     /// A server has two kinds of sockets, and a master may run a second server for kubelets. With
     /// an eighth for each kind, at least half of the open files remain for other work.
-    fn within(open_files: usize) -> Self {
-        let all = (open_files / 8).min(MAX_SOCKETS);
-        Self::new(all, all.div_ceil(4))
+    fn for_open_file_limit(open_files: usize) -> Self {
+        let total_limit = (open_files / 8).min(MAX_SOCKETS);
+        let per_client_limit = total_limit.div_ceil(4);
+        Self::new(total_limit, per_client_limit)
     }
 
-    pub(super) fn share_of(&self, client: IpAddr) -> Share {
-        Share { places: self.clone(), client }
+    pub(super) fn quota_for(&self, client: IpAddr) -> ClientQuota {
+        ClientQuota { limiter: self.clone(), client }
     }
 
     /// Counts a query or socket of `client`; `None` if a limit is reached.
-    pub(super) fn take(&self, client: IpAddr) -> Option<Place> {
-        let mut taken = self.taken.lock();
-        let has = taken.get(&client).copied().unwrap_or_default();
-        if has >= self.of_one || taken.values().sum::<usize>() >= self.all {
+    pub(super) fn try_acquire(&self, client: IpAddr) -> Option<ClientPermit> {
+        let mut permits_by_client = self.permits_by_client.lock();
+        let client_count = permits_by_client.get(&client).copied().unwrap_or_default();
+        if client_count >= self.per_client_limit {
             return None;
         }
-        taken.insert(client, has + 1);
-        Some(Place { places: self.clone(), client })
+        let total_count: usize = permits_by_client.values().sum();
+        if total_count >= self.total_limit {
+            return None;
+        }
+        permits_by_client.insert(client, client_count + 1);
+        Some(ClientPermit { limiter: self.clone(), client })
     }
 }
 
-impl Share {
+impl ClientQuota {
     /// Like [`Places::take`].
-    pub(super) fn take(&self) -> Option<Place> {
-        self.places.take(self.client)
+    pub(super) fn try_acquire(&self) -> Option<ClientPermit> {
+        self.limiter.try_acquire(self.client)
     }
 }
 
-impl Drop for Place {
+impl Drop for ClientPermit {
     fn drop(&mut self) {
-        let mut taken = self.places.taken.lock();
-        let Some(count) = taken.get_mut(&self.client) else { return };
+        let mut permits_by_client = self.limiter.permits_by_client.lock();
+        let Some(count) = permits_by_client.get_mut(&self.client) else { return };
         *count -= 1;
         if *count == 0 {
-            taken.remove(&self.client);
+            permits_by_client.remove(&self.client);
         }
     }
 }
@@ -107,22 +112,22 @@ mod tests {
 
     #[test]
     fn the_limit_applies_per_client() {
-        let places = Places::new(3, 2);
+        let limiter = PerClientLimiter::new(3, 2);
         let [flood, other, late] = [1, 2, 3].map(|last| IpAddr::from([10, 244, 0, last]));
-        let first = places.take(flood);
-        let _second = places.take(flood).unwrap();
-        assert!(first.is_some() && places.take(flood).is_none(), "its share is used up");
-        let _third = places.take(other).unwrap();
-        assert!(places.take(late).is_none(), "all are taken");
+        let first = limiter.try_acquire(flood);
+        let _second = limiter.try_acquire(flood).unwrap();
+        assert!(first.is_some() && limiter.try_acquire(flood).is_none(), "its share is used up");
+        let _third = limiter.try_acquire(other).unwrap();
+        assert!(limiter.try_acquire(late).is_none(), "all are taken");
         drop(first);
-        assert!(places.take(late).is_some(), "one was given back");
+        assert!(limiter.try_acquire(late).is_some(), "one was given back");
     }
 
     #[test]
     fn sockets_take_only_a_part_of_the_open_files() {
         for (open_files, expected) in [(256, (32, 8)), (1024, (128, 32)), (1 << 20, (4096, 1024))] {
-            let places = Places::within(open_files);
-            assert_eq!((places.all, places.of_one), expected, "{open_files}");
+            let limiter = PerClientLimiter::for_open_file_limit(open_files);
+            assert_eq!((limiter.total_limit, limiter.per_client_limit), expected, "{open_files}");
         }
     }
 }

@@ -25,24 +25,24 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use super::Handler;
-use super::places::Places;
+use super::QueryHandler;
+use super::places::PerClientLimiter;
 
 /// Time that a client has to send its next query, and to receive a response.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause after a failed `accept`. The usual cause, a lack of open files, does not end at once.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// All machines whose queries are refused count as this one client, so that they cannot take the
 /// connections of the cluster's own clients.
-const STRANGERS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+const REFUSED_CLIENTS_KEY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Serves the clients of `listener`. Dropping the future closes their connections.
-pub(super) async fn serve(
+pub(super) async fn serve_tcp_clients(
     listener: TcpListener,
-    handler: Arc<Handler>,
-    connections: Places,
+    handler: Arc<QueryHandler>,
+    connection_limiter: PerClientLimiter,
 ) -> Infallible {
     let mut tasks = JoinSet::new();
     loop {
@@ -50,8 +50,9 @@ pub(super) async fn serve(
         // Forget the tasks whose connections have closed.
         while tasks.try_join_next().is_some() {}
 
-        let counted_as = if handler.admits(client.ip()) { client.ip() } else { STRANGERS };
-        let Some(place) = connections.take(counted_as) else {
+        let counted_as =
+            if handler.is_client_allowed(client.ip()) { client.ip() } else { REFUSED_CLIENTS_KEY };
+        let Some(permit) = connection_limiter.try_acquire(counted_as) else {
             debug!(%client, "closing a DNS connection, because too many are open");
             continue;
         };
@@ -59,7 +60,7 @@ pub(super) async fn serve(
         let connection = async move {
             let Err(error) = answer_queries(stream, client, &handler).await;
             debug!(%client, %error, "a DNS connection has ended");
-            drop(place);
+            drop(permit);
         };
         tasks.spawn(guard(Work::Request, move || format!("DNS client {client}"), connection));
     }
@@ -85,18 +86,22 @@ async fn retry_accept<T, F: Future<Output = io::Result<T>>>(mut accept: impl FnM
 async fn answer_queries(
     mut stream: TcpStream,
     client: SocketAddr,
-    handler: &Handler,
+    handler: &QueryHandler,
 ) -> io::Result<Infallible> {
     loop {
-        let query = timeout(IDLE, read_message(&mut stream)).await??;
-        if let Some(response) = respond(query, client, handler).await {
-            timeout(IDLE, write_message(&mut stream, &response)).await??;
+        let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
+        if let Some(response) = encoded_response_for(query, client, handler).await {
+            timeout(IDLE_TIMEOUT, write_message(&mut stream, &response)).await??;
         }
     }
 }
 
 /// The encoded response, or `None` if the message is not a query.
-async fn respond(query: Vec<u8>, client: SocketAddr, handler: &Handler) -> Option<Vec<u8>> {
+async fn encoded_response_for(
+    query: Vec<u8>,
+    client: SocketAddr,
+    handler: &QueryHandler,
+) -> Option<Vec<u8>> {
     let metadata = Header::from_bytes(&query).ok()?.metadata;
     if metadata.message_type == MessageType::Response {
         return None;
@@ -106,7 +111,9 @@ async fn respond(query: Vec<u8>, client: SocketAddr, handler: &Handler) -> Optio
         return refusal.to_vec().ok();
     };
     let (response_tx, mut response_rx) = BufDnsStreamHandle::new(client);
-    handler.handle(&request, ResponseHandle::new(client, response_tx, Protocol::Tcp)).await;
+    handler
+        .respond_to_request(&request, ResponseHandle::new(client, response_tx, Protocol::Tcp))
+        .await;
     let (response, _) = response_rx.next().await?.into_parts();
     Some(response)
 }
@@ -152,26 +159,30 @@ mod tests {
             DnsServer::bind_at(address, zone.clone(), Arc::default(), listed, None).ok()
         };
         let server = (0..9).find_map(bind).unwrap();
-        tokio::spawn(serve(server.tcp, Arc::new(server.handler), Places::new(4, 1)));
+        tokio::spawn(serve_tcp_clients(
+            server.tcp,
+            Arc::new(server.handler),
+            PerClientLimiter::new(4, 1),
+        ));
         server.address
     }
 
-    async fn connect(client: [u8; 4], server: SocketAddr) -> TcpStream {
+    async fn connect_from(client: [u8; 4], server: SocketAddr) -> TcpStream {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((client, 0).into()).unwrap();
         socket.connect(server).await.unwrap()
     }
 
-    fn query() -> Vec<u8> {
+    fn encoded_query() -> Vec<u8> {
         let mut message = Message::query();
         message.add_query(Query::query("ns.dns.cluster.local.".parse().unwrap(), RecordType::A));
         message.to_vec().unwrap()
     }
 
     /// The code of the response, or `None` if the server has closed the connection.
-    async fn ask(stream: &mut TcpStream, query: &[u8]) -> Option<ResponseCode> {
+    async fn response_code_for(stream: &mut TcpStream, query: &[u8]) -> Option<ResponseCode> {
         write_message(stream, query).await.ok()?;
-        let response = timeout(scaled(IDLE), read_message(stream)).await.unwrap().ok()?;
+        let response = timeout(scaled(IDLE_TIMEOUT), read_message(stream)).await.unwrap().ok()?;
         Some(Message::from_vec(&response).unwrap().response_code)
     }
 
@@ -179,26 +190,44 @@ mod tests {
     async fn a_client_with_too_many_connections_does_not_block_others() {
         let server = start_server();
         let greedy = [127, 0, 0, 2];
-        let mut first = connect(greedy, server).await;
-        assert_eq!(ask(&mut first, &query()).await, Some(ResponseCode::NoError));
+        let mut first = connect_from(greedy, server).await;
+        assert_eq!(
+            response_code_for(&mut first, &encoded_query()).await,
+            Some(ResponseCode::NoError)
+        );
         for _ in 0..8 {
-            assert_eq!(ask(&mut connect(greedy, server).await, &query()).await, None);
+            assert_eq!(
+                response_code_for(&mut connect_from(greedy, server).await, &encoded_query()).await,
+                None
+            );
         }
-        let mut other = connect([127, 0, 0, 3], server).await;
-        assert_eq!(ask(&mut other, &query()).await, Some(ResponseCode::NoError));
+        let mut other = connect_from([127, 0, 0, 3], server).await;
+        assert_eq!(
+            response_code_for(&mut other, &encoded_query()).await,
+            Some(ResponseCode::NoError)
+        );
 
         // The client may connect again when the server has closed the first connection.
         first.shutdown().await.unwrap();
         read_message(&mut first).await.unwrap_err();
-        let mut next = connect(greedy, server).await;
-        assert_eq!(ask(&mut next, &query()).await, Some(ResponseCode::NoError));
+        let mut next = connect_from(greedy, server).await;
+        assert_eq!(
+            response_code_for(&mut next, &encoded_query()).await,
+            Some(ResponseCode::NoError)
+        );
     }
 
     #[tokio::test]
     async fn a_malformed_query_is_refused_and_the_connection_stays_open() {
-        let mut stream = connect([127, 0, 0, 1], start_server()).await;
-        assert_eq!(ask(&mut stream, &query()[..14]).await, Some(ResponseCode::FormErr));
-        assert_eq!(ask(&mut stream, &query()).await, Some(ResponseCode::NoError));
+        let mut stream = connect_from([127, 0, 0, 1], start_server()).await;
+        assert_eq!(
+            response_code_for(&mut stream, &encoded_query()[..14]).await,
+            Some(ResponseCode::FormErr)
+        );
+        assert_eq!(
+            response_code_for(&mut stream, &encoded_query()).await,
+            Some(ResponseCode::NoError)
+        );
     }
 
     #[tokio::test]

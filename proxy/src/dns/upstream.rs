@@ -17,89 +17,108 @@ use skiff_panics::{Work, guard};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::exchange::{Question, Response, exchange};
-use super::places::Share;
+use super::exchange::{DnsResponse, Question, query_name_server};
+use super::places::ClientQuota;
 
 /// Time after which the next server is asked as well.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FAILOVER_DELAY: Duration = Duration::from_secs(1);
 /// Time-out of one server. Clients wait for five seconds.
-const TIMEOUT: Duration = Duration::from_secs(4);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Least time between two trials of a silent server.
-const TRIAL_PAUSE: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest time in seconds for which clients keep an answer, as with kubeadm's CoreDNS.
 const MAX_TTL: u32 = 30;
 /// Longest time in seconds in the cache. On a new network the same address has other answers.
-const CACHE_TTL: u32 = 5;
+const MAX_CACHE_AGE_SECONDS: u32 = 5;
 /// Responses in the cache of a server. A full cache is emptied.
-const CACHED: usize = 256;
+const MAX_CACHED_RESPONSES: usize = 256;
 /// Records in the largest cached response.
-const CACHED_RECORDS: usize = 32;
+const MAX_RECORDS_PER_CACHED_RESPONSE: usize = 32;
 
 /// Asks the servers until one knows the name, or knows that it does not exist.
 /// Each server that is being asked takes one of the client's `sockets`.
-pub(super) async fn ask_any(
-    servers: &[Arc<Server>],
+pub(super) async fn query_with_failover(
+    servers: &[Arc<UpstreamServer>],
     question: &Question,
-    sockets: &Share,
-) -> Response {
+    sockets: &ClientQuota,
+) -> DnsResponse {
     let (silent, healthy): (Vec<_>, Vec<_>) =
-        servers.iter().partition(|server| server.silent_at.lock().is_some());
+        servers.iter().partition(|server| server.silent_since.lock().is_some());
+
+    // While a healthy server exists, queries rarely reach the silent servers. Probe them in the
+    // background, so that their recovery is noticed.
     if !healthy.is_empty() {
-        silent.iter().for_each(|server| server.try_again(question, sockets));
+        for server in &silent {
+            server.probe_if_due(question, sockets);
+        }
     }
-    let mut order = healthy.into_iter().chain(silent);
-    let mut asked = FuturesUnordered::new();
-    let mut failure = Response::from(ResponseCode::ServFail);
+
+    let mut remaining_servers = healthy.into_iter().chain(silent);
+    let mut pending_queries = FuturesUnordered::new();
+    let mut last_failure = DnsResponse::from(ResponseCode::ServFail);
     loop {
-        let latest = order.next();
-        if let Some(server) = latest {
-            asked.push(server.ask(question, sockets));
+        // Add the next server. The queries to earlier servers keep running.
+        let newest_server = remaining_servers.next();
+        if let Some(server) = newest_server {
+            pending_queries.push(server.query_or_use_cache(question, sockets));
         }
         tokio::select! {
             biased;
-            reply = asked.next() => match reply {
-                Some(reply) if reply.is_final() => return reply,
-                Some(reply) => failure = reply,
-                None => return failure,
+            response = pending_queries.next() => match response {
+                Some(response) if response.is_conclusive() => return response,
+                Some(response) => last_failure = response,
+                // All servers were tried, and all have failed.
+                None => return last_failure,
             },
-            () = sleep(PATIENCE) => latest.into_iter().for_each(|server| server.mark_silent()),
+            () = sleep(FAILOVER_DELAY) => {
+                if let Some(server) = newest_server {
+                    server.mark_silent();
+                }
+            }
         }
     }
 }
 
 /// A name server with the cache of its answers.
-pub(super) struct Server {
+pub(super) struct UpstreamServer {
     pub(super) address: SocketAddr,
     /// Responses with the time of their arrival.
-    cache: Mutex<HashMap<Question, (Instant, Response)>>,
+    cache: Mutex<HashMap<Question, (Instant, DnsResponse)>>,
     /// The time of its last failure or trial, unless it has answered since.
-    silent_at: Mutex<Option<Instant>>,
+    silent_since: Mutex<Option<Instant>>,
 }
 
-impl Server {
+impl UpstreamServer {
     pub(super) fn new(address: SocketAddr) -> Arc<Self> {
-        Arc::new(Self { address, cache: Mutex::default(), silent_at: Mutex::default() })
+        Arc::new(Self { address, cache: Mutex::default(), silent_since: Mutex::default() })
     }
 
-    async fn ask(&self, question: &Question, sockets: &Share) -> Response {
-        if let Some(response) = self.cached(question) {
+    async fn query_or_use_cache(&self, question: &Question, sockets: &ClientQuota) -> DnsResponse {
+        if let Some(response) = self.cached_response(question) {
             return response;
         }
-        let Some(_socket) = sockets.take() else {
+        let Some(_permit) = sockets.try_acquire() else {
             debug!(address = %self.address, "too many sockets are open to ask a name server");
             return ResponseCode::ServFail.into();
         };
-        let answered = timeout(TIMEOUT, exchange(self.address, question)).await;
-        let Ok(Ok(mut response)) = answered else {
+        let result = timeout(QUERY_TIMEOUT, query_name_server(self.address, question)).await;
+        let Ok(Ok(mut response)) = result else {
             debug!(address = %self.address, "a name server does not answer");
             self.mark_silent();
             return ResponseCode::ServFail.into();
         };
-        *self.silent_at.lock() = None;
-        response.records().for_each(|record| record.ttl = record.ttl.min(MAX_TTL));
-        if response.is_final() && (1..=CACHED_RECORDS).contains(&response.records().count()) {
+        *self.silent_since.lock() = None;
+
+        for record in response.all_records_mut() {
+            record.ttl = record.ttl.min(MAX_TTL);
+        }
+
+        // A response without records has no TTL, so it is not cached.
+        let record_count = response.all_records_mut().count();
+        let has_cacheable_size = (1..=MAX_RECORDS_PER_CACHED_RESPONSE).contains(&record_count);
+        if response.is_conclusive() && has_cacheable_size {
             let mut cache = self.cache.lock();
-            if cache.len() >= CACHED {
+            if cache.len() >= MAX_CACHED_RESPONSES {
                 cache.clear();
             }
             cache.insert(question.clone(), (Instant::now(), response.clone()));
@@ -107,33 +126,41 @@ impl Server {
         response
     }
 
-    fn cached(&self, question: &Question) -> Option<Response> {
+    fn cached_response(&self, question: &Question) -> Option<DnsResponse> {
         let (arrived_at, mut response) = self.cache.lock().get(question)?.clone();
-        let age = u32::try_from(arrived_at.elapsed().as_secs()).ok()?;
-        for record in response.records() {
-            record.ttl = (age < record.ttl.min(CACHE_TTL)).then(|| record.ttl - age)?;
+        let age_seconds = u32::try_from(arrived_at.elapsed().as_secs()).ok()?;
+        for record in response.all_records_mut() {
+            let has_expired = age_seconds >= record.ttl.min(MAX_CACHE_AGE_SECONDS);
+            if has_expired {
+                return None;
+            }
+            record.ttl -= age_seconds;
         }
         Some(response)
     }
 
     /// Sends a copy of a query, if a trial is due. Its task ends within `TIMEOUT`.
-    fn try_again(self: &Arc<Self>, question: &Question, sockets: &Share) {
-        if self.silent_at.lock().is_none_or(|at| at.elapsed() < TRIAL_PAUSE) {
+    fn probe_if_due(self: &Arc<Self>, question: &Question, sockets: &ClientQuota) {
+        let is_due =
+            self.silent_since.lock().is_some_and(|since| since.elapsed() >= PROBE_INTERVAL);
+        if !is_due {
             return;
         }
+
+        // Update the timestamp, so that other queries do not start another probe at once.
         self.mark_silent();
         // A cached answer would prove nothing.
         self.cache.lock().clear();
         let server = self.clone();
         let question = question.clone();
         let sockets = sockets.clone();
-        let trial = async move { server.ask(&question, &sockets).await };
-        let trial = guard(Work::Request, || "trial of a name server".into(), trial);
-        tokio::spawn(trial.map(drop).boxed());
+        let probe = async move { server.query_or_use_cache(&question, &sockets).await };
+        let guarded_probe = guard(Work::Request, || "trial of a name server".into(), probe);
+        tokio::spawn(guarded_probe.map(drop).boxed());
     }
 
     fn mark_silent(&self) {
-        *self.silent_at.lock() = Some(Instant::now());
+        *self.silent_since.lock() = Some(Instant::now());
     }
 }
 
@@ -147,20 +174,20 @@ pub(super) mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::dns::places::Places;
+    use crate::dns::places::PerClientLimiter;
 
     /// More sockets than any test needs.
-    pub(in super::super) fn sockets() -> Share {
-        Places::default().share_of([10, 244, 0, 7].into())
+    pub(in super::super) fn large_socket_quota() -> ClientQuota {
+        PerClientLimiter::default().quota_for([10, 244, 0, 7].into())
     }
 
     /// A server that gives every name this address. `None` silences it.
-    pub(in super::super) async fn fake(
+    pub(in super::super) async fn start_fake_server(
         address: [u8; 4],
         code: Option<ResponseCode>,
-    ) -> (Arc<Server>, watch::Sender<Option<ResponseCode>>) {
+    ) -> (Arc<UpstreamServer>, watch::Sender<Option<ResponseCode>>) {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let server = Server::new(socket.local_addr().unwrap());
+        let server = UpstreamServer::new(socket.local_addr().unwrap());
         let (code_tx, code_rx) = watch::channel(code);
         tokio::spawn(async move {
             let mut buffer = [0; 1500];
@@ -184,9 +211,10 @@ pub(super) mod tests {
         (server, code_tx)
     }
 
-    async fn resolve(servers: &[Arc<Server>]) -> Result<String, ResponseCode> {
-        let question = Question::plain(Name::from_ascii("example.org.").unwrap(), RecordType::A);
-        let reply = ask_any(servers, &question, &sockets()).await.reply;
+    async fn resolve_example_name(servers: &[Arc<UpstreamServer>]) -> Result<String, ResponseCode> {
+        let question =
+            Question::without_dnssec(Name::from_ascii("example.org.").unwrap(), RecordType::A);
+        let reply = query_with_failover(servers, &question, &large_socket_quota()).await.reply;
         assert!(reply.answers.iter().all(|record| record.ttl <= MAX_TTL));
         reply.answers.first().map(|record| record.data.to_string()).ok_or(reply.code)
     }
@@ -202,58 +230,71 @@ pub(super) mod tests {
             (Refused, Refused, Err(Refused)),
         ] {
             let servers = [
-                fake([192, 0, 2, 1], Some(first)).await.0,
-                fake([192, 0, 2, 2], Some(second)).await.0,
+                start_fake_server([192, 0, 2, 1], Some(first)).await.0,
+                start_fake_server([192, 0, 2, 2], Some(second)).await.0,
             ];
-            assert_eq!(resolve(&servers).await, expected.map(String::from), "{first}, {second}");
+            assert_eq!(
+                resolve_example_name(&servers).await,
+                expected.map(String::from),
+                "{first}, {second}"
+            );
         }
     }
 
     #[tokio::test]
     async fn answers_are_cached_for_a_short_time_and_failures_never() {
-        let (server, code_tx) = fake([192, 0, 2, 1], Some(ResponseCode::Refused)).await;
+        let (server, code_tx) =
+            start_fake_server([192, 0, 2, 1], Some(ResponseCode::Refused)).await;
         let servers = [server];
-        assert_eq!(resolve(&servers).await, Err(ResponseCode::Refused));
+        assert_eq!(resolve_example_name(&servers).await, Err(ResponseCode::Refused));
         for code in [ResponseCode::NoError, ResponseCode::NXDomain] {
             code_tx.send_replace(Some(code));
-            assert_eq!(resolve(&servers).await.unwrap(), "192.0.2.1");
+            assert_eq!(resolve_example_name(&servers).await.unwrap(), "192.0.2.1");
         }
         for entry in servers[0].cache.lock().values_mut() {
-            entry.0 -= Duration::from_secs(CACHE_TTL.into());
+            entry.0 -= Duration::from_secs(MAX_CACHE_AGE_SECONDS.into());
         }
-        assert_eq!(resolve(&servers).await, Err(ResponseCode::NXDomain));
+        assert_eq!(resolve_example_name(&servers).await, Err(ResponseCode::NXDomain));
     }
 
     #[tokio::test]
     async fn a_silent_server_is_left_out_until_it_answers() {
-        let (first, code_tx) = fake([192, 0, 2, 1], None).await;
-        let servers = [first, fake([192, 0, 2, 2], Some(ResponseCode::NoError)).await.0];
-        assert_eq!(resolve(&servers).await.unwrap(), "192.0.2.2");
+        let (first, code_tx) = start_fake_server([192, 0, 2, 1], None).await;
+        let servers =
+            [first, start_fake_server([192, 0, 2, 2], Some(ResponseCode::NoError)).await.0];
+        assert_eq!(resolve_example_name(&servers).await.unwrap(), "192.0.2.2");
         code_tx.send_replace(Some(ResponseCode::NoError));
-        assert_eq!(resolve(&servers).await.unwrap(), "192.0.2.2");
-        let back = async {
-            while resolve(&servers).await.unwrap() != "192.0.2.1" {
+        assert_eq!(resolve_example_name(&servers).await.unwrap(), "192.0.2.2");
+        let first_server_recovers = async {
+            while resolve_example_name(&servers).await.unwrap() != "192.0.2.1" {
                 sleep(Duration::from_millis(100)).await;
             }
         };
-        tokio::time::timeout(scaled(Duration::from_secs(60)), back).await.unwrap();
+        tokio::time::timeout(scaled(Duration::from_secs(60)), first_server_recovers).await.unwrap();
     }
 
     #[tokio::test]
     async fn a_client_whose_sockets_wait_for_a_silent_server_does_not_block_others() {
-        let silent = [fake([192, 0, 2, 1], None).await.0];
-        let healthy = [fake([192, 0, 2, 2], Some(ResponseCode::NoError)).await.0];
-        let question = Question::plain(Name::from_ascii("example.org.").unwrap(), RecordType::A);
-        let places = Places::new(4, 1);
-        let greedy = places.share_of([10, 244, 0, 1].into());
-        let other = places.share_of([10, 244, 0, 2].into());
+        let silent = [start_fake_server([192, 0, 2, 1], None).await.0];
+        let healthy = [start_fake_server([192, 0, 2, 2], Some(ResponseCode::NoError)).await.0];
+        let question =
+            Question::without_dnssec(Name::from_ascii("example.org.").unwrap(), RecordType::A);
+        let limiter = PerClientLimiter::new(4, 1);
+        let greedy = limiter.quota_for([10, 244, 0, 1].into());
+        let other = limiter.quota_for([10, 244, 0, 2].into());
 
-        let mut waiting = Box::pin(ask_any(&silent, &question, &greedy));
+        let mut waiting = Box::pin(query_with_failover(&silent, &question, &greedy));
         assert!(waiting.as_mut().now_or_never().is_none());
-        assert_eq!(ask_any(&healthy, &question, &greedy).await.reply.code, ResponseCode::ServFail);
-        assert!(healthy[0].silent_at.lock().is_none(), "the server is not to blame");
-        assert_eq!(ask_any(&healthy, &question, &other).await.reply.code, ResponseCode::NoError);
+        assert_eq!(
+            query_with_failover(&healthy, &question, &greedy).await.reply.code,
+            ResponseCode::ServFail
+        );
+        assert!(healthy[0].silent_since.lock().is_none(), "the server is not to blame");
+        assert_eq!(
+            query_with_failover(&healthy, &question, &other).await.reply.code,
+            ResponseCode::NoError
+        );
         drop(waiting);
-        assert!(greedy.take().is_some(), "the socket was given back");
+        assert!(greedy.try_acquire().is_some(), "the socket was given back");
     }
 }

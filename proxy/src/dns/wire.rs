@@ -9,7 +9,7 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use skiff_client::chain;
 use tracing::warn;
 
-use super::exchange::{Question, Response};
+use super::exchange::{DnsResponse, Question};
 use super::forward::Reply;
 
 /// The largest UDP payload. Fragments are harmless within a node, and clients such as HAProxy
@@ -22,16 +22,17 @@ const EDNS_BYTES: u16 = 11;
 const NO_SOA: [&Record; 0] = [];
 
 /// The question of a request, or the code that rejects it.
-pub(super) fn question(request: &Request) -> Result<Question, ResponseCode> {
+pub(super) fn parse_question(request: &Request) -> Result<Question, ResponseCode> {
     if request.metadata.op_code != OpCode::Query {
         return Err(ResponseCode::NotImp);
     }
     if request.version() != 0 {
         return Err(ResponseCode::BADVERS);
     }
-    let query = request.request_info().map_err(|_| ResponseCode::FormErr)?.query.original();
-    let is_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
-    if is_transfer || query.query_class() != DNSClass::IN {
+    let request_info = request.request_info().map_err(|_| ResponseCode::FormErr)?;
+    let query = request_info.query.original();
+    let is_zone_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
+    if is_zone_transfer || query.query_class() != DNSClass::IN {
         return Err(ResponseCode::Refused);
     }
     let name = query.name().clone();
@@ -45,9 +46,9 @@ fn wants_dnssec(request: &Request) -> bool {
 }
 
 /// Sends as much of `reply` as the client accepts.
-pub(super) async fn send(
+pub(super) async fn send_response_within_limit(
     request: &Request,
-    Response { mut reply, is_authentic }: Response,
+    DnsResponse { mut reply, is_authentic }: DnsResponse,
     mut responses: impl ResponseHandler,
 ) -> ResponseInfo {
     let mut metadata = Metadata::response_from_request(&request.metadata);
@@ -56,16 +57,17 @@ pub(super) async fn send(
     metadata.recursion_available = true;
     metadata.authentic_data =
         is_authentic && (request.metadata.authentic_data || wants_dnssec(request));
-    let payload = request.max_payload().min(MAX_PAYLOAD);
-    let mut room = if request.protocol() == Protocol::Udp { payload } else { u16::MAX };
+    let max_udp_payload = request.max_payload().min(MAX_PAYLOAD);
+    let mut available_bytes =
+        if request.protocol() == Protocol::Udp { max_udp_payload } else { u16::MAX };
     let mut edns = Edns::new();
-    edns.set_max_payload(payload).set_dnssec_ok(wants_dnssec(request));
+    edns.set_max_payload(max_udp_payload).set_dnssec_ok(wants_dnssec(request));
     let mut builder = MessageResponseBuilder::from_message_request(request);
     if request.edns.is_some() {
         builder.edns(&edns);
-        room -= EDNS_BYTES;
+        available_bytes -= EDNS_BYTES;
     }
-    metadata.truncation = truncate(&mut reply, request, room);
+    metadata.truncation = remove_records_beyond_limit(&mut reply, request, available_bytes);
     let response =
         builder.build(metadata, &reply.answers, &reply.authorities, NO_SOA, &reply.additionals);
     responses.send_response(response).await.unwrap_or_else(|err| {
@@ -74,12 +76,12 @@ pub(super) async fn send(
     })
 }
 
-/// Removes the records beyond `room` bytes, and returns whether there were any. The library
+/// Removes the records beyond `available_bytes` bytes, and returns whether there were any. The library
 /// alone would send a partial record and omit that of EDNS.
-fn truncate(reply: &mut Reply, request: &Request, room: u16) -> bool {
+fn remove_records_beyond_limit(reply: &mut Reply, request: &Request, available_bytes: u16) -> bool {
     let mut bytes = Vec::new();
     let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(room);
+    encoder.set_max_size(available_bytes);
     let metadata = Metadata::response_from_request(&request.metadata);
     let trial = MessageResponseBuilder::from_message_request(request)
         .build(metadata, &reply.answers, &reply.authorities, NO_SOA, &reply.additionals)
@@ -104,13 +106,13 @@ mod tests {
 
     use super::*;
 
-    fn name() -> Name {
+    fn service_name() -> Name {
         Name::from_ascii("db.shop.svc.cluster.local.").unwrap()
     }
 
-    fn request(protocol: Protocol, change: impl FnOnce(&mut Message)) -> Request {
+    fn modified_request(protocol: Protocol, change: impl FnOnce(&mut Message)) -> Request {
         let mut message = Message::new(1, MessageType::Query, OpCode::Query);
-        message.add_query(Query::query(name(), RecordType::A));
+        message.add_query(Query::query(service_name(), RecordType::A));
         change(&mut message);
         Request::from_bytes(message.to_vec().unwrap(), ([127, 0, 0, 1], 1).into(), protocol)
             .unwrap()
@@ -118,39 +120,49 @@ mod tests {
 
     #[test]
     fn only_plain_queries_are_answered() {
-        let code = |change: fn(&mut Message)| question(&request(Protocol::Udp, change)).err();
+        let code = |change: fn(&mut Message)| {
+            parse_question(&modified_request(Protocol::Udp, change)).err()
+        };
         assert_eq!(code(|_| {}), None);
-        assert_eq!(code(|m| m.metadata.op_code = OpCode::Update), Some(ResponseCode::NotImp));
         assert_eq!(
-            code(|m| _ = m.edns.insert(Edns::new()).set_version(1)),
+            code(|message| message.metadata.op_code = OpCode::Update),
+            Some(ResponseCode::NotImp)
+        );
+        assert_eq!(
+            code(|message| _ = message.edns.insert(Edns::new()).set_version(1)),
             Some(ResponseCode::BADVERS)
         );
         assert_eq!(
-            code(|m| m.queries[0] = Query::query(name(), RecordType::AXFR)),
+            code(|message| message.queries[0] = Query::query(service_name(), RecordType::AXFR)),
             Some(ResponseCode::Refused)
         );
     }
 
     #[tokio::test]
     async fn a_response_has_the_whole_records_that_the_client_accepts() {
-        for (protocol, payload, least) in [
+        for (protocol, payload, min_answers) in [
             (Protocol::Udp, None, 25),
             (Protocol::Udp, Some(512), 25),
             (Protocol::Udp, Some(8192), 100),
             (Protocol::Tcp, Some(512), 100),
         ] {
             let edns = payload.map(|size| Edns::new().set_max_payload(size).clone());
-            let request = request(protocol, |message| message.edns = edns);
-            let record = |last| Record::from_rdata(name(), 5, RData::A(A::new(10, 244, 0, last)));
+            let request = modified_request(protocol, |message| message.edns = edns);
+            let record =
+                |last| Record::from_rdata(service_name(), 5, RData::A(A::new(10, 244, 0, last)));
             let reply = Reply { answers: (0..100).map(record).collect(), ..Reply::default() };
             let (sent_tx, mut sent_rx) = BufDnsStreamHandle::new(request.src());
-            send(&request, reply.into(), ResponseHandle::new(request.src(), sent_tx, protocol))
-                .await;
+            send_response_within_limit(
+                &request,
+                reply.into(),
+                ResponseHandle::new(request.src(), sent_tx, protocol),
+            )
+            .await;
             let sent = sent_rx.next().await.unwrap();
             let mut decoder = BinDecoder::new(sent.bytes());
             let message = Message::read(&mut decoder).unwrap();
-            assert!(message.answers.len() >= least, "{protocol} {payload:?}");
-            assert_eq!(message.metadata.truncation, least < 100);
+            assert!(message.answers.len() >= min_answers, "{protocol} {payload:?}");
+            assert_eq!(message.metadata.truncation, min_answers < 100);
             assert_eq!(message.edns.is_some(), payload.is_some());
             assert!(decoder.is_empty(), "trailing bytes");
         }

@@ -116,14 +116,17 @@ use skiff_hostnet::nft::expr::{
 };
 use skiff_ip::Family;
 
-use super::expr::{connection_marked, frontend, mark, mark_connection, marked, vmap};
+use super::expr::{
+    connection_is_marked, connection_state, frontend_key, look_up_verdict, mark_connection,
+    mark_packet, packet_is_marked,
+};
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, SetType, TABLE, Value};
 use crate::view::Protocol;
 
 /// Ports that a node must reach at any machine: DNS, the API server, the tunnel, its probe and
 /// the agent.
-const VITAL_PORTS: [u16; 5] = [53, 6443, 8472, 8473, 10250];
+const ALWAYS_ALLOWED_PORTS: [u16; 5] = [53, 6443, 8472, 8473, 10250];
 
 /// Parameters of the base chains.
 #[derive(Debug, Clone)]
@@ -138,6 +141,18 @@ pub struct BaseConfig {
     pub dns_server: SocketAddr,
     /// Earlier values of kernel settings, as `net.…=VALUE`.
     pub saved: Vec<String>,
+}
+
+impl BaseConfig {
+    /// Returns the IP family of the table.
+    fn family(&self) -> Family {
+        Family::of(self.service_cidr)
+    }
+
+    /// Returns whether the cluster's DNS address belongs to the IP family of the table.
+    fn serves_dns(&self) -> bool {
+        Family::of(self.cluster_dns) == self.family()
+    }
 }
 
 #[cfg(test)]
@@ -156,42 +171,58 @@ impl BaseConfig {
 
 /// The chains above, including the translation to the DNS server.
 pub fn plan_base(config: &BaseConfig) -> Fragment {
-    let family = Family::of(config.service_cidr);
-    let has_dns = Family::of(config.cluster_dns) == family;
     let mut fragment = Fragment::default();
-    let hook = |kind, hook, priority| Some(Hook { kind, hook, priority });
-    let only = |statement| vec![Rule::from(vec![statement])];
-    let chains = [
-        // Translate the destination.
-        ("prerouting", hook("nat", "prerouting", -100), prerouting_rules(family, config)),
-        ("output", hook("nat", "output", -100), only(jump("dispatch"))),
-        ("dispatch", None, dispatch_rules(family)),
-        ("check-source", None, only(vmap(family, Scope::Address, MapName::SourceRanges))),
-        ("dns", None, if has_dns { dns_rules(config.dns_server) } else { Vec::new() }),
-        // Translate the source, where the reply would take another way.
-        ("hairpin", hook("filter", "forward", -2), hairpin_rules()),
-        ("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config)),
-        ("transit", hook("filter", "forward", -1), transit_rules()),
-        // Refuse what leads to no endpoint.
-        ("forward", hook("filter", "forward", 0), forward_rules()),
-        ("output-filter", hook("filter", "output", 0), output_rules(family, config)),
-        ("input", hook("filter", "input", 0), input_rules(family)),
-        ("refuse", None, refuse_rules(family, config)),
-        ("rejection", None, reject_rules(family)),
-        // Protect the host's loopback, and remember its settings.
-        ("loopback-guard", hook("filter", "prerouting", -300), guard_rules(family)),
-        ("saved", None, config.saved.iter().cloned().map(Rule::note).collect()),
-    ];
-    fragment.chains.extend(chains.map(|(name, hook, rules)| (name.into(), Chain { hook, rules })));
+    add_base_chains(&mut fragment, config);
 
+    // Declare the maps and the set that the chains look up. The Services add the elements.
     for scope in [Scope::Address, Scope::NodePort] {
         fragment.sets.insert(MapName::Frontends(scope).to_string(), SetType::Verdicts(scope));
     }
     fragment.sets.insert(MapName::Refused.to_string(), SetType::Frontends);
     fragment.sets.insert(MapName::SourceRanges.to_string(), SetType::Verdicts(Scope::Address));
-    if !has_dns {
-        return fragment;
+
+    if config.serves_dns() {
+        add_dns_frontends(&mut fragment, config);
     }
+    fragment
+}
+
+/// Adds the chains that the header of this file shows.
+fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
+    let family = config.family();
+    let hook = |kind, hook, priority| Some(Hook { kind, hook, priority });
+    let mut add_chain = |name: &str, hook: Option<Hook>, rules: Vec<Rule>| {
+        fragment.chains.insert(name.to_owned(), Chain { hook, rules });
+    };
+
+    // These chains replace the destination of a connection by an endpoint (DNAT).
+    add_chain("prerouting", hook("nat", "prerouting", -100), prerouting_rules(family, config));
+    add_chain("output", hook("nat", "output", -100), vec![Rule::from(vec![jump("dispatch")])]);
+    add_chain("dispatch", None, dispatch_rules(family));
+    let check_source = look_up_verdict(family, Scope::Address, MapName::SourceRanges);
+    add_chain("check-source", None, vec![Rule::from(vec![check_source])]);
+    let to_dns_server = if config.serves_dns() { dns_rules(config.dns_server) } else { Vec::new() };
+    add_chain("dns", None, to_dns_server);
+
+    // These chains masquerade a connection if its replies would otherwise take another path.
+    add_chain("hairpin", hook("filter", "forward", -2), hairpin_rules());
+    add_chain("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config));
+    add_chain("transit", hook("filter", "forward", -1), transit_rules());
+
+    // These chains reject connections that lead to no endpoint.
+    add_chain("forward", hook("filter", "forward", 0), forward_rules());
+    add_chain("output-filter", hook("filter", "output", 0), output_filter_rules(family, config));
+    add_chain("input", hook("filter", "input", 0), input_rules(family));
+    add_chain("refuse", None, refuse_rules(family, config));
+    add_chain("rejection", None, rejection_rules(family));
+
+    // These chains protect the host's loopback, and store the original kernel settings.
+    add_chain("loopback-guard", hook("filter", "prerouting", -300), loopback_guard_rules(family));
+    add_chain("saved", None, config.saved.iter().cloned().map(Rule::note).collect());
+}
+
+/// Adds the map elements that send port 53 of the cluster's DNS address to the chain `dns`.
+fn add_dns_frontends(fragment: &mut Fragment, config: &BaseConfig) {
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let key = Key::Address(config.cluster_dns, protocol, 53);
         let comment = Some("the node's DNS server".to_owned());
@@ -201,7 +232,6 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
             fragment.datagrams.insert(key, BTreeSet::from([config.dns_server]));
         }
     }
-    fragment
 }
 
 /// Commands that add the sets whose elements come from the host, not from Services.
@@ -218,151 +248,201 @@ pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
 }
 
 /// Exempts networks of the host from the refusal.
-pub(crate) fn spare(mut fragment: Fragment, networks: &[IpNet]) -> Fragment {
+pub(crate) fn exempt_host_networks(fragment: &mut Fragment, networks: &[IpNet]) {
+    if networks.is_empty() {
+        return;
+    }
     if let Some(refuse) = fragment.chains.get_mut("refuse") {
-        for net in networks {
-            let to_host = matches(ip(Family::of(*net), "daddr"), "==", prefix(*net));
-            refuse.rules.insert(0, vec![to_host, verdict("return")].into());
+        for &network in networks {
+            let to_network = matches(ip(Family::of(network), "daddr"), "==", prefix(network));
+            refuse.rules.insert(0, vec![to_network, verdict("return")].into());
         }
     }
-    // With such networks an earlier release cannot start on a table that has a chain `dns` but
-    // none named `reject`, a keyword of nft. Without `dns` it replaces the table.
-    if !networks.is_empty()
-        && let Some(chain) = fragment.chains.remove("dns")
-    {
-        fragment.chains.insert("dns-server".into(), chain);
-        let to_dns =
-            fragment.elements.values_mut().filter(|it| it.value == Value::Verdict(Target::Dns));
-        to_dns.for_each(|it| it.value = Value::Verdict(Target::Own("dns-server".into())));
+    rename_dns_chain(fragment);
+}
+
+/// Renames the chain `dns` to `dns-server`, so that a downgrade of Skiff works on a host that has
+/// networks within the service range.
+///
+/// On such a host, an older release cannot start if the table has a chain `dns`, but no chain
+/// `reject`. This table has no chain `reject`, because that word is a keyword of `nft`. If the
+/// chain `dns` is missing, the older release replaces the table.
+fn rename_dns_chain(fragment: &mut Fragment) {
+    let Some(chain) = fragment.chains.remove("dns") else { return };
+    fragment.chains.insert("dns-server".into(), chain);
+    for element in fragment.elements.values_mut() {
+        if element.value == Value::Verdict(Target::Dns) {
+            element.value = Value::Verdict(Target::Own("dns-server".into()));
+        }
     }
-    fragment
 }
 
 /// Hides the host's addresses in VPNs from its pods, whose answers to them wg-quick would drop.
-pub(crate) fn hide(mut fragment: Fragment, addresses: &[IpAddr]) -> Fragment {
-    if let Some(postrouting) = fragment.chains.get_mut("postrouting") {
-        for &ip in addresses {
-            let to_pod = matches(meta("oifname"), "==", "skiff*");
-            let rule = vec![translated(), comes_from(ip.into()), to_pod, masquerade()];
-            postrouting.rules.push(rule.into());
-        }
+pub(crate) fn masquerade_vpn_addresses(fragment: &mut Fragment, addresses: &[IpAddr]) {
+    let Some(postrouting) = fragment.chains.get_mut("postrouting") else { return };
+    for &address in addresses {
+        let to_pod = matches(meta("oifname"), "==", "skiff*");
+        let rule = vec![translated(), comes_from(address.into()), to_pod, masquerade()];
+        postrouting.rules.push(rule.into());
     }
-    fragment
 }
 
 /// Notes connections from outside the cluster to a cluster IP, and translates.
 fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
-    let from_outside = vec![
+    let mark_outside_clients = vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
         matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
         is_local(family, "daddr", "!="),
         mark_connection(),
     ];
-    vec![from_outside.into(), vec![jump("dispatch")].into()]
+    vec![mark_outside_clients.into(), vec![jump("dispatch")].into()]
 }
 
 fn transit_rules() -> Vec<Rule> {
-    let of_pod = |side| vec![matches(meta(side), "==", "skiff*"), verdict("return")];
+    let skip_pod_traffic =
+        |interface| vec![matches(meta(interface), "==", "skiff*"), verdict("return")];
     let rules = [
-        of_pod("iifname"),
-        of_pod("oifname"),
-        vec![translated(), marked(), mark_connection()],
-        vec![translated(), connection_marked(), mark()],
+        skip_pod_traffic("iifname"),
+        skip_pod_traffic("oifname"),
+        // Copy the mark from the first packet to the connection.
+        vec![translated(), packet_is_marked(), mark_connection()],
+        // Copy the mark from the connection to every later packet.
+        vec![translated(), connection_is_marked(), mark_packet()],
     ];
     rules.map(Rule::from).into()
 }
 
 fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+    // An endpoint on another interface cannot reply to a loopback address.
     let from_loopback = [comes_from(local::loopback(family)), matches(meta("oifname"), "!=", "lo")];
-    let to_range = matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr));
-    let from_outside = [to_range.clone(), connection_marked()];
+
+    // The chain `prerouting` has marked the connections from outside the cluster to a cluster IP.
+    let to_cluster_ip =
+        matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr));
+    let from_outside = [to_cluster_ip.clone(), connection_is_marked()];
+
+    // A client on this node may use a source address that the outgoing interface does not have.
     let from_node = [
-        to_range,
+        to_cluster_ip,
         matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
         matches(meta("oifname"), "!=", "lo"),
         matches(meta("oifname"), "!=", "skiff*"),
         is_local(family, "saddr", "=="),
         source_is_off_link(family),
     ];
-    let rule = |tests: &[_]| [&[translated()], tests, &[masquerade()]].concat().into();
-    vec![rule(&[marked()]), rule(&from_loopback), rule(&from_outside), rule(&from_node)]
+
+    vec![
+        masquerade_if(&[packet_is_marked()]),
+        masquerade_if(&from_loopback),
+        masquerade_if(&from_outside),
+        masquerade_if(&from_node),
+    ]
+}
+
+/// Returns the rule `ct status dnat CONDITIONS masquerade fully-random`.
+fn masquerade_if(conditions: &[Json]) -> Rule {
+    let mut statements = vec![translated()];
+    statements.extend_from_slice(conditions);
+    statements.push(masquerade());
+    Rule::from(statements)
 }
 
 fn forward_rules() -> Vec<Rule> {
-    let invalid = |side| {
+    let drop_invalid = |interface| {
         vec![
-            matches(json!({"ct": {"key": "state"}}), "in", "invalid"),
+            matches(connection_state(), "in", "invalid"),
             matches(meta("l4proto"), "==", "tcp"),
-            matches(meta(side), "==", "skiff*"),
+            matches(meta(interface), "==", "skiff*"),
             verdict("drop"),
         ]
     };
-    [invalid("iifname"), invalid("oifname"), vec![jump("refuse")]].map(Rule::from).into()
+    let rules = [drop_invalid("iifname"), drop_invalid("oifname"), vec![jump("refuse")]];
+    rules.map(Rule::from).into()
 }
 
-fn output_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
-    let cluster_dns = config.cluster_dns;
-    let dns_error = (Family::of(cluster_dns) == family).then_some(vec![
-        matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
-        matches(ct_ip("original", family, "daddr"), "==", cluster_dns.to_string()),
-        verdict("drop"),
-    ]);
-    let vital = vec![
+fn output_filter_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+    let mut rules = Vec::new();
+
+    // Drop ICMP errors about DNS queries, so that resolvers retry while the DNS server restarts.
+    if config.serves_dns() {
+        rules.push(Rule::from(vec![
+            matches(meta("l4proto"), "==", family.pick(IPPROTO_ICMP, IPPROTO_ICMPV6)),
+            matches(ct_ip("original", family, "daddr"), "==", config.cluster_dns.to_string()),
+            verdict("drop"),
+        ]));
+    }
+
+    // A real machine may have an address in the service range. Allow the ports that a node needs.
+    rules.push(Rule::from(vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
         matches(meta("oifname"), "!=", "lo"),
         has_ports(),
-        matches(header("th", "dport"), "==", json!({"set": VITAL_PORTS})),
+        matches(header("th", "dport"), "==", json!({"set": ALWAYS_ALLOWED_PORTS})),
         verdict("accept"),
-    ];
-    dns_error.into_iter().chain([vital, vec![jump("refuse")]]).map(Rule::from).collect()
+    ]));
+
+    rules.push(Rule::from(vec![jump("refuse")]));
+    rules
 }
 
 /// An external IP may be the node's own. Its clients must not reach a program of the host.
 fn input_rules(family: Family) -> Vec<Rule> {
-    let new = matches(json!({"ct": {"key": "state"}}), "in", "new");
-    let refused = matches(frontend(family, Scope::Address), "==", "@refused");
-    vec![vec![new, refused, goto("rejection")].into()]
+    let is_new = matches(connection_state(), "in", "new");
+    let has_no_endpoints = matches(frontend_key(family, Scope::Address), "==", "@refused");
+    vec![Rule::from(vec![is_new, has_no_endpoints, goto("rejection")])]
 }
 
 fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
-    let known = matches(json!({"ct": {"key": "state"}}), "in", json!(["established", "related"]));
-    let not_a_pod = matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr));
-    let syn = 0x02;
-    let ack = 0x10;
-    let midstream = matches(json!({"&": [header("tcp", "flags"), syn | ack]}), "!=", syn);
-    let untranslated = matches(ip(family, "daddr"), "==", prefix(config.service_cidr));
-    let refused = matches(frontend(family, Scope::Address), "==", "@refused");
+    const SYN: i32 = 0x02;
+    const ACK: i32 = 0x10;
+
+    let is_established = matches(connection_state(), "in", json!(["established", "related"]));
+    let not_from_pod = matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr));
+    let not_first_segment = matches(json!({"&": [header("tcp", "flags"), SYN | ACK]}), "!=", SYN);
+    let to_service_range = matches(ip(family, "daddr"), "==", prefix(config.service_cidr));
+    let has_no_endpoints = matches(frontend_key(family, Scope::Address), "==", "@refused");
     let rules = [
-        vec![known, verdict("return")],
-        vec![not_a_pod, midstream, verdict("return")],
+        // Allow open connections, even if they are so old that conntrack does not know them.
+        vec![is_established, verdict("return")],
+        vec![not_from_pod, not_first_segment, verdict("return")],
+        // Allow connections that DNAT has redirected to an endpoint.
         vec![translated(), matches(meta("oifname"), "!=", "lo"), verdict("return")],
-        vec![untranslated, goto("rejection")],
-        vec![refused, goto("rejection")],
+        // Reject all other connections to cluster IPs, and to external addresses without endpoints.
+        vec![to_service_range, goto("rejection")],
+        vec![has_no_endpoints, goto("rejection")],
     ];
     rules.map(Rule::from).into()
 }
 
-fn guard_rules(family: Family) -> Vec<Rule> {
-    let only_from = |net, interface| {
-        vec![
-            matches(ip(family, "daddr"), "==", prefix(net)),
+fn loopback_guard_rules(family: Family) -> Vec<Rule> {
+    let drop_unless_from = |network: IpNet, interface: &str| {
+        Rule::from(vec![
+            matches(ip(family, "daddr"), "==", prefix(network)),
             matches(meta("iifname"), "!=", "lo"),
             matches(meta("iifname"), "!=", interface),
             verdict("drop"),
-        ]
+        ])
     };
-    let loopback = only_from(local::loopback(family), "loopback0");
-    vec![loopback.into(), only_from(family.offline().into(), "skiff*").into()]
+    vec![
+        drop_unless_from(local::loopback(family), "loopback0"),
+        drop_unless_from(family.offline().into(), "skiff*"),
+    ]
 }
 
 fn dispatch_rules(family: Family) -> Vec<Rule> {
-    let look_up = |scope| vmap(family, scope, MapName::Frontends(scope));
+    let look_up = |scope| look_up_verdict(family, scope, MapName::Frontends(scope));
+
+    // A node port is open only at the addresses of this host.
     let mut node_ports = vec![is_local(family, "daddr", "==")];
-    // Packets from ::1 cannot leave `lo`. A refusal lets clients of `localhost` go on
-    // with 127.0.0.1 at once.
-    node_ports.extend(family.pick(None, Some(matches(ip(family, "daddr"), "!=", "::1"))));
+    if family == Family::V6 {
+        // Packets from ::1 cannot leave `lo`, so node ports are closed at this address. After the
+        // refusal, a client of `localhost` can immediately try 127.0.0.1.
+        node_ports.push(matches(ip(family, "daddr"), "!=", "::1"));
+    }
     node_ports.push(look_up(Scope::NodePort));
-    vec![vec![jump("check-source")].into(), vec![look_up(Scope::Address)].into(), node_ports.into()]
+
+    let rules = [vec![jump("check-source")], vec![look_up(Scope::Address)], node_ports];
+    rules.map(Rule::from).into()
 }
 
 /// The rules of the chain `dns`.
@@ -371,28 +451,27 @@ pub fn dns_rules(server: SocketAddr) -> Vec<Rule> {
 }
 
 fn hairpin_rules() -> Vec<Rule> {
-    let links = |second| json!({"concat": [meta("iifname"), meta(second)]});
-    vec![
-        vec![
-            matches(meta("iifname"), "==", "skiff*"),
-            matches(meta("oifname"), "==", "skiff*"),
-            matches(json!({"ct": {"key": "state"}}), "in", "new"),
-            translated(),
-            json!({"set": {"op": "update", "elem": links("iifname"), "set": "@same-link"}}),
-            matches(links("oifname"), "==", "@same-link"),
-            mark(),
-        ]
-        .into(),
-    ]
+    let input_and = |interface| json!({"concat": [meta("iifname"), meta(interface)]});
+    let statements = vec![
+        matches(meta("iifname"), "==", "skiff*"),
+        matches(meta("oifname"), "==", "skiff*"),
+        matches(connection_state(), "in", "new"),
+        translated(),
+        // nftables cannot compare two fields, so the next two statements use a set to test
+        // whether the input interface equals the output interface.
+        json!({"set": {"op": "update", "elem": input_and("iifname"), "set": "@same-link"}}),
+        matches(input_and("oifname"), "==", "@same-link"),
+        mark_packet(),
+    ];
+    vec![Rule::from(statements)]
 }
 
-fn reject_rules(family: Family) -> Vec<Rule> {
+fn rejection_rules(family: Family) -> Vec<Rule> {
+    let is_tcp = matches(meta("l4proto"), "==", "tcp");
+    let send_reset = json!({"reject": {"type": "tcp reset"}});
     let icmp = family.pick("icmp", "icmpv6");
-    vec![
-        vec![matches(meta("l4proto"), "==", "tcp"), json!({"reject": {"type": "tcp reset"}})]
-            .into(),
-        vec![json!({"reject": {"type": icmp, "expr": "port-unreachable"}})].into(),
-    ]
+    let send_icmp_error = json!({"reject": {"type": icmp, "expr": "port-unreachable"}});
+    vec![Rule::from(vec![is_tcp, send_reset]), Rule::from(vec![send_icmp_error])]
 }
 
 #[cfg(test)]
@@ -402,7 +481,8 @@ mod tests {
     #[test]
     fn every_jump_of_the_base_has_its_chain() {
         let base = plan_base(&BaseConfig::example());
-        let statements = base.chains.values().flat_map(|c| &c.rules).flat_map(|r| &r.statements);
+        let statements =
+            base.chains.values().flat_map(|chain| &chain.rules).flat_map(|rule| &rule.statements);
         for statement in statements {
             let target = statement.get("jump").or(statement.get("goto"));
             if let Some(name) = target.and_then(|target| target["target"].as_str()) {

@@ -7,7 +7,7 @@ use skiff_ip::Family;
 use super::{MASQUERADE_MARK, MapName, Scope};
 
 /// `ip daddr . meta l4proto . th dport`, or without the address.
-pub(super) fn frontend(family: Family, scope: Scope) -> Json {
+pub(super) fn frontend_key(family: Family, scope: Scope) -> Json {
     let dport = header("th", "dport");
     match scope {
         Scope::Address => json!({"concat": [ip(family, "daddr"), meta("l4proto"), dport]}),
@@ -16,8 +16,8 @@ pub(super) fn frontend(family: Family, scope: Scope) -> Json {
 }
 
 /// `FRONTEND vmap @MAP`
-pub(super) fn vmap(family: Family, scope: Scope, map: MapName) -> Json {
-    json!({"vmap": {"key": frontend(family, scope), "data": format!("@{map}")}})
+pub(super) fn look_up_verdict(family: Family, scope: Scope, map: MapName) -> Json {
+    json!({"vmap": {"key": frontend_key(family, scope), "data": format!("@{map}")}})
 }
 
 /// `dnat to FRONTEND map @ADDRESSES : FRONTEND map @PORTS`
@@ -27,17 +27,18 @@ pub(super) fn dnat_to_maps(
     addresses: MapName,
     ports: MapName,
 ) -> Json {
-    let map = |map| json!({"map": {"key": frontend(family, scope), "data": format!("@{map}")}});
-    json!({"dnat": {"addr": map(addresses), "port": map(ports)}})
+    let key = || frontend_key(family, scope);
+    let look_up = |map: MapName| json!({"map": {"key": key(), "data": format!("@{map}")}});
+    json!({"dnat": {"addr": look_up(addresses), "port": look_up(ports)}})
 }
 
 /// `meta mark set meta mark | 0x4000`
-pub(super) fn mark() -> Json {
+pub(super) fn mark_packet() -> Json {
     json!({"mangle": {"key": meta("mark"), "value": {"|": [meta("mark"), MASQUERADE_MARK]}}})
 }
 
 /// `meta mark & 0x4000 == 0x4000`
-pub(super) fn marked() -> Json {
+pub(super) fn packet_is_marked() -> Json {
     has_service_mark(meta("mark"))
 }
 
@@ -48,6 +49,11 @@ pub(super) fn mark_connection() -> Json {
 }
 
 /// `ct mark & 0x4000 == 0x4000`
-pub(super) fn connection_marked() -> Json {
+pub(super) fn connection_is_marked() -> Json {
     has_service_mark(json!({"ct": {"key": "mark"}}))
+}
+
+/// Returns the connection's state in conntrack, such as `new` or `established`: `ct state`.
+pub(super) fn connection_state() -> Json {
+    json!({"ct": {"key": "state"}})
 }

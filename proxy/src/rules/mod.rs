@@ -8,20 +8,20 @@
 //!
 //! ```text
 //! table ip skiff-proxy {
-//!     map services {                       # frontends: who is asked
+//!     map services {                       # the next chain for each frontend
 //!         type ipv4_addr . inet_proto . inet_service : verdict
 //!         elements = { 10.96.0.7 . tcp . 80 : goto service-pick-0-3 }
 //!     }
-//!     map service-address-0 {              # the first endpoint of everybody
+//!     map service-address-0 {              # the first endpoint of each frontend
 //!         type ipv4_addr . inet_proto . inet_service : ipv4_addr
 //!         elements = { 10.96.0.7 . tcp . 80 : 10.244.1.5 }
 //!     }
-//!     map service-port-0 { … : 8080 }      # …, -1, -2 likewise
+//!     map service-port-0 { … : 8080 }      # the maps for endpoints 1 and 2 are similar
 //!
-//!     chain service-pick-0-3 {             # shared by all with three endpoints
+//!     chain service-pick-0-3 {             # shared by all frontends with three endpoints
 //!         jhash meta random mod 3 vmap { 0 : goto service-endpoint-0, … }
 //!     }
-//!     chain service-endpoint-0 {           # shared by all with an endpoint
+//!     chain service-endpoint-0 {           # shared by all frontends with an endpoint
 //!         meta l4proto { tcp, udp, sctp } dnat to
 //!             ip daddr . meta l4proto . th dport map @service-address-0 :
 //!             ip daddr . meta l4proto . th dport map @service-port-0
@@ -56,7 +56,7 @@ pub use skiff_hostnet::nft::{Hook, Rule};
 
 /// Maximum number of clients that session affinity tracks per endpoint. Further ones
 /// are served without affinity. Needs 8 MiB of kernel memory.
-const REMEMBERED_CLIENTS: u32 = 65_536;
+const MAX_AFFINITY_CLIENTS: u32 = 65_536;
 
 /// The name of our tables.
 pub const TABLE: &str = "skiff-proxy";
@@ -74,7 +74,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    fn prefix(self) -> &'static str {
+    fn name_prefix(self) -> &'static str {
         match self {
             Self::Address => "service",
             Self::NodePort => "node-port",
@@ -102,8 +102,10 @@ impl std::fmt::Display for MapName {
         match self {
             Self::Frontends(Scope::Address) => f.write_str("services"),
             Self::Frontends(Scope::NodePort) => f.write_str("node-ports"),
-            Self::EndpointAddress(scope, index) => write!(f, "{}-address-{index}", scope.prefix()),
-            Self::EndpointPort(scope, index) => write!(f, "{}-port-{index}", scope.prefix()),
+            Self::EndpointAddress(scope, index) => {
+                write!(f, "{}-address-{index}", scope.name_prefix())
+            }
+            Self::EndpointPort(scope, index) => write!(f, "{}-port-{index}", scope.name_prefix()),
             Self::Refused => f.write_str("refused"),
             Self::SourceRanges => f.write_str("source-ranges"),
         }
@@ -177,24 +179,31 @@ pub enum SetType {
 
 impl SetType {
     fn plan_add(self, family: Family, name: &str) -> Json {
-        let add = |kind, fields| Table::of(family, TABLE).command("add", kind, fields);
-        let key = |scope| match scope {
+        let table = Table::of(family, TABLE);
+        let key_type = |scope| match scope {
             Scope::Address => json!([family.nft_address(), "inet_proto", "inet_service"]),
             Scope::NodePort => json!(["inet_proto", "inet_service"]),
         };
-        let map = |scope, data| add("map", json!({"name": name, "type": key(scope), "map": data}));
+        let add_map = |scope, value_type| {
+            let fields = json!({"name": name, "type": key_type(scope), "map": value_type});
+            table.command("add", "map", fields)
+        };
+
         match self {
-            Self::Verdicts(scope) => map(scope, "verdict"),
-            Self::Addresses(scope) => map(scope, family.nft_address()),
-            Self::Ports(scope) => map(scope, "inet_service"),
-            Self::Frontends => add("set", json!({"name": name, "type": key(Scope::Address)})),
-            Self::Clients(seconds) => add(
-                "set",
-                json!({
+            Self::Verdicts(scope) => add_map(scope, "verdict"),
+            Self::Addresses(scope) => add_map(scope, family.nft_address()),
+            Self::Ports(scope) => add_map(scope, "inet_service"),
+            Self::Frontends => {
+                let fields = json!({"name": name, "type": key_type(Scope::Address)});
+                table.command("add", "set", fields)
+            }
+            Self::Clients(seconds) => {
+                let fields = json!({
                     "name": name, "type": family.nft_address(),
-                    "flags": ["timeout"], "timeout": seconds, "size": REMEMBERED_CLIENTS,
-                }),
-            ),
+                    "flags": ["timeout"], "timeout": seconds, "size": MAX_AFFINITY_CLIENTS,
+                });
+                table.command("add", "set", fields)
+            }
         }
     }
 }
@@ -245,6 +254,11 @@ impl Fragment {
             _ => None,
         })
     }
+
+    /// Returns whether `map` has an element with this key and value. Comments are not compared.
+    fn has_element(&self, map: MapName, key: Key, value: &Value) -> bool {
+        self.elements.get(&(map, key)).is_some_and(|element| element.value == *value)
+    }
 }
 
 /// Commands that replace our table.
@@ -258,34 +272,52 @@ pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
 /// Commands that replace our table but keep the clients of session affinity. `listing`
 /// is the current table in nft's JSON.
 pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Json> {
-    let names = |kind: &'static str| {
-        nft::objects(listing)
-            .filter_map(move |object| object[kind]["name"].as_str())
-            .map(str::to_owned)
-    };
-    let is_kept = |name: &String| matches!(desired.sets.get(name), Some(SetType::Clients(_)));
-    let (kept, sets): (Vec<_>, Vec<_>) = names("set").partition(is_kept);
-    let chains: Vec<_> = names("chain").collect();
     let table = Table::of(family, TABLE);
-    // Rules refer to sets, and elements of maps to chains.
-    let mut commands: Vec<_> =
-        chains.iter().map(|name| table.named("flush", "chain", name)).collect();
-    commands.extend(sets.iter().map(|name| table.named("delete", "set", name)));
-    commands.extend(names("map").map(|name| table.named("delete", "map", &name)));
-    commands.extend(chains.iter().map(|name| table.named("delete", "chain", name)));
+    let mut commands = Vec::new();
+
+    // nftables cannot delete an object that is still in use. Rules refer to sets and maps, so
+    // delete all rules first.
+    let old_chains: Vec<&str> = names_in_listing(listing, "chain").collect();
+    for name in &old_chains {
+        commands.push(table.named("flush", "chain", name));
+    }
+
+    // Delete the sets, except for the sets of clients that session affinity still needs.
+    let mut observed = Fragment::default();
+    for name in names_in_listing(listing, "set") {
+        if let Some(&SetType::Clients(seconds)) = desired.sets.get(name) {
+            observed.sets.insert(name.to_owned(), SetType::Clients(seconds));
+        } else {
+            commands.push(table.named("delete", "set", name));
+        }
+    }
+
+    // The elements of maps refer to chains, so delete the maps before the chains.
+    for name in names_in_listing(listing, "map") {
+        commands.push(table.named("delete", "map", name));
+    }
+    for name in &old_chains {
+        commands.push(table.named("delete", "chain", name));
+    }
+
+    // Create everything that is missing now.
     commands.extend(base::plan_host_sets(family));
-    let kept = kept.into_iter().filter_map(|name| Some((name.clone(), *desired.sets.get(&name)?)));
-    let observed = Fragment { sets: kept.collect(), ..Fragment::default() };
     commands.extend(plan_changes(family, &observed, desired));
     commands
+}
+
+/// Returns the names of all objects of one kind, such as `chain`, in a JSON listing of `nft`.
+fn names_in_listing<'a>(listing: &'a Json, kind: &'a str) -> impl Iterator<Item = &'a str> {
+    nft::objects(listing).filter_map(move |object| object[kind]["name"].as_str())
 }
 
 /// Commands that change `observed` to `desired`, ordered so that references are always
 /// valid. Equal parts need no command.
 pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> Vec<Json> {
-    let mut commands = Vec::new();
     let table = Table::of(family, TABLE);
+    let mut commands = Vec::new();
 
+    // Create the new sets, maps and chains. They are still empty.
     for (name, set) in &desired.sets {
         if !observed.sets.contains_key(name) {
             commands.push(set.plan_add(family, name));
@@ -296,47 +328,80 @@ pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> 
             commands.push(table.add_chain(name, chain.hook));
         }
     }
-    let changed = |name: &String, chain: &Chain| observed.chains.get(name) != Some(chain);
-    for (name, chain) in desired.chains.iter().filter(|(name, chain)| changed(name, chain)) {
-        if observed.chains.contains_key(name) {
+
+    // Write the rules of each new or changed chain.
+    for (name, chain) in &desired.chains {
+        let observed_chain = observed.chains.get(name);
+        if observed_chain == Some(chain) {
+            continue;
+        }
+        if observed_chain.is_some() {
             commands.push(table.named("flush", "chain", name));
         }
-        commands.extend(chain.rules.iter().map(|rule| table.rule("add", name, rule)));
+        for rule in &chain.rules {
+            commands.push(table.rule("add", name, rule));
+        }
     }
 
-    let gone = observed.elements.iter().filter(|(at, element)| {
-        desired.elements.get(at).is_none_or(|desired| desired.value != element.value)
-    });
-    commands.extend(element_commands(table, "delete", gone, |(_, key), _| key.to_json()));
-    let new = desired.elements.iter().filter(|(at, element)| {
-        observed.elements.get(at).is_none_or(|observed| observed.value != element.value)
-    });
-    commands.extend(element_commands(table, "add", new, |(_, key), element| {
-        element_json(key, element)
-    }));
-
-    // Flushed first, since they may refer to each other.
-    let unused: Vec<_> =
-        observed.chains.keys().filter(|name| !desired.chains.contains_key(*name)).collect();
-    commands.extend(unused.iter().map(|name| table.named("flush", "chain", name)));
-    commands.extend(unused.iter().map(|name| table.named("delete", "chain", name)));
-    let unused = observed.sets.keys().filter(|name| !desired.sets.contains_key(*name));
-    commands.extend(unused.map(|name| table.named("delete", "set", name)));
+    plan_element_changes(&mut commands, table, observed, desired);
+    plan_deletion_of_unused(&mut commands, table, observed, desired);
     commands
 }
 
-/// One command per map, with all its elements.
-fn element_commands<'a>(
+/// Appends the commands that change the elements of maps and sets from `observed` to `desired`.
+///
+/// An element whose value changes is deleted and added again. Each map gets at most one command
+/// for all deletions, and one command for all additions.
+fn plan_element_changes(
+    commands: &mut Vec<Json>,
     table: Table<'_>,
-    verb: &'static str,
-    elements: impl Iterator<Item = (&'a (MapName, Key), &'a Element)>,
-    to_json: impl Fn(&(MapName, Key), &Element) -> Json,
-) -> Vec<Json> {
-    let mut by_map: BTreeMap<MapName, Vec<Json>> = BTreeMap::new();
-    for (at, element) in elements {
-        by_map.entry(at.0).or_default().push(to_json(at, element));
+    observed: &Fragment,
+    desired: &Fragment,
+) {
+    let mut deletions: BTreeMap<MapName, Vec<Json>> = BTreeMap::new();
+    for (&(map, key), element) in &observed.elements {
+        if !desired.has_element(map, key, &element.value) {
+            deletions.entry(map).or_default().push(key.to_json());
+        }
     }
-    by_map.into_iter().map(|(map, all)| table.elements(verb, &map.to_string(), all)).collect()
+    for (map, keys) in deletions {
+        commands.push(table.elements("delete", &map.to_string(), keys));
+    }
+
+    let mut additions: BTreeMap<MapName, Vec<Json>> = BTreeMap::new();
+    for (&(map, key), element) in &desired.elements {
+        if !observed.has_element(map, key, &element.value) {
+            additions.entry(map).or_default().push(element_json(&key, element));
+        }
+    }
+    for (map, elements) in additions {
+        commands.push(table.elements("add", &map.to_string(), elements));
+    }
+}
+
+/// Appends the commands that delete the chains and sets that are in `observed`, but not in
+/// `desired`.
+fn plan_deletion_of_unused(
+    commands: &mut Vec<Json>,
+    table: Table<'_>,
+    observed: &Fragment,
+    desired: &Fragment,
+) {
+    // The unused chains may refer to each other, so flush all of them before deleting any.
+    let unused_chains: Vec<_> =
+        observed.chains.keys().filter(|name| !desired.chains.contains_key(*name)).collect();
+    for name in &unused_chains {
+        commands.push(table.named("flush", "chain", name));
+    }
+    for name in &unused_chains {
+        commands.push(table.named("delete", "chain", name));
+    }
+
+    for name in observed.sets.keys() {
+        if !desired.sets.contains_key(name) {
+            commands.push(table.named("delete", "set", name));
+        }
+    }
 }
 
 fn element_json(key: &Key, element: &Element) -> Json {
@@ -357,16 +422,16 @@ mod tests {
     use super::shared::Target;
     use super::*;
 
-    fn at(last: u8) -> (MapName, Key) {
-        let key = Key::Address(IpAddr::from([10, 96, 0, last]), Protocol::Tcp, 80);
+    fn frontend_in_services_map(last_byte: u8) -> (MapName, Key) {
+        let key = Key::Address(IpAddr::from([10, 96, 0, last_byte]), Protocol::Tcp, 80);
         (MapName::Frontends(Scope::Address), key)
     }
 
-    fn element(target: &str) -> Element {
+    fn goto_element(target: &str) -> Element {
         Element { value: Value::Verdict(Target::Own(target.into())), comment: None }
     }
 
-    fn verbs(commands: &[Json]) -> Vec<String> {
+    fn summarize_commands(commands: &[Json]) -> Vec<String> {
         commands
             .iter()
             .map(|command| {
@@ -380,8 +445,10 @@ mod tests {
 
     #[test]
     fn equal_rulesets_need_no_commands() {
-        let fragment =
-            Fragment { elements: BTreeMap::from([(at(1), element("a"))]), ..Fragment::default() };
+        let fragment = Fragment {
+            elements: BTreeMap::from([(frontend_in_services_map(1), goto_element("a"))]),
+            ..Fragment::default()
+        };
         assert_eq!(plan_changes(Family::V4, &fragment, &fragment), Vec::<Json>::new());
     }
 
@@ -394,7 +461,10 @@ mod tests {
                 ("kept".into(), Chain::regular(vec![rule("old")])),
                 ("old".into(), Chain::default()),
             ]),
-            elements: BTreeMap::from([(at(1), element("old")), (at(2), element("kept"))]),
+            elements: BTreeMap::from([
+                (frontend_in_services_map(1), goto_element("old")),
+                (frontend_in_services_map(2), goto_element("kept")),
+            ]),
             ..Fragment::default()
         };
         let desired = Fragment {
@@ -403,11 +473,14 @@ mod tests {
                 ("kept".into(), Chain::regular(vec![rule("new")])),
                 ("new".into(), Chain::default()),
             ]),
-            elements: BTreeMap::from([(at(1), element("new")), (at(2), element("kept"))]),
+            elements: BTreeMap::from([
+                (frontend_in_services_map(1), goto_element("new")),
+                (frontend_in_services_map(2), goto_element("kept")),
+            ]),
             ..Fragment::default()
         };
         assert_eq!(
-            verbs(&plan_changes(Family::V4, &observed, &desired)),
+            summarize_commands(&plan_changes(Family::V4, &observed, &desired)),
             [
                 "add set new-set",
                 "add chain new",
@@ -425,7 +498,10 @@ mod tests {
     #[test]
     fn elements_of_one_map_share_a_command() {
         let desired = Fragment {
-            elements: BTreeMap::from([(at(1), element("a")), (at(2), element("b"))]),
+            elements: BTreeMap::from([
+                (frontend_in_services_map(1), goto_element("a")),
+                (frontend_in_services_map(2), goto_element("b")),
+            ]),
             ..Fragment::default()
         };
         let commands = plan_changes(Family::V4, &Fragment::default(), &desired);

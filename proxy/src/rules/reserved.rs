@@ -12,7 +12,7 @@
 //! Docker's ports. Those chains run `socket transparent 0 accept; … vmap @services`.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value as Json, json};
 use skiff_hostnet::local;
@@ -20,11 +20,11 @@ use skiff_hostnet::nft::Table;
 use skiff_hostnet::nft::expr::{matches, verdict};
 use skiff_ip::Family;
 
-use super::expr::vmap;
+use super::expr::look_up_verdict;
 use super::service::NodeContext;
 use super::shared::Target;
-use super::{Chain, Element, Fragment, Hook, Key, MapName, Scope, TABLE, Value};
-use crate::view::{ObjectName, Protocol, Rank, Ranks, View};
+use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, TABLE, Value};
+use crate::view::{ExternalIpRank, ExternalIpRanks, ObjectName, Protocol, View};
 
 /// The Service of the API servers.
 pub fn api_service() -> ObjectName {
@@ -36,9 +36,10 @@ pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
     let Some(entry) = view.entry(&api_service()) else { return BTreeSet::new() };
     let mut masters = BTreeSet::new();
     for slice in entry.slices.values() {
-        let ips = || slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
-        for port in slice.ports.values() {
-            masters.extend(ips().map(|ip| SocketAddr::new(*ip, *port)));
+        for ip in slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses) {
+            for port in slice.ports.values() {
+                masters.insert(SocketAddr::new(*ip, *port));
+            }
         }
     }
     masters
@@ -52,71 +53,98 @@ pub fn is_reserved(
     node: &NodeContext,
     masters: &BTreeSet<SocketAddr>,
 ) -> bool {
-    match key {
-        Key::Address(ip, _, 53) if *ip == node.cluster_dns => true,
+    match *key {
+        // This node's DNS server uses port 53 of the cluster's DNS address.
+        Key::Address(ip, _, 53) if ip == node.cluster_dns => true,
+        // The API server allocates cluster IPs, so they cannot take over other traffic.
+        Key::Address(..) if !external => false,
         Key::Address(ip, protocol, port) => {
-            let is_agent = *protocol == Protocol::Tcp && *port == node.agent_port;
-            let is_master =
-                *protocol == Protocol::Tcp && masters.contains(&SocketAddr::new(*ip, *port));
-            let inside = [node.service_cidr, node.cluster_cidr, local::loopback(node.family())];
-            let is_inside = ip.is_loopback() || inside.iter().any(|net| net.contains(ip));
-            external && (is_inside || is_agent || is_master)
+            let is_tcp = protocol == Protocol::Tcp;
+            let is_agent = is_tcp && port == node.agent_port;
+            let is_api_server = is_tcp && masters.contains(&SocketAddr::new(ip, port));
+            is_internal_address(ip, node) || is_agent || is_api_server
         }
         Key::NodePort(Protocol::Tcp, port) => {
-            let is_here =
-                |master: &SocketAddr| master.port() == *port && node.ips.contains(&master.ip());
-            *port == node.agent_port || masters.iter().any(is_here)
+            let is_local_api_server = masters
+                .iter()
+                .any(|master| master.port() == port && node.ips.contains(&master.ip()));
+            port == node.agent_port || is_local_api_server
         }
         Key::NodePort(..) => false,
     }
 }
 
+/// Returns whether `ip` is in the service range, the pod network or the loopback network.
+fn is_internal_address(ip: IpAddr, node: &NodeContext) -> bool {
+    let networks = [node.service_cidr, node.cluster_cidr, local::loopback(node.family())];
+    ip.is_loopback() || networks.iter().any(|network| network.contains(&ip))
+}
+
 /// Whether a frontend of this Service gets no rules.
-pub(crate) fn is_withheld(view: &View, name: &ObjectName, key: &Key) -> bool {
-    let (&Key::Address(ip, kind, port), Some(all)) = (key, view.ranks.get(name)) else {
-        return false;
-    };
-    matches!(all.get(&(ip, kind, port)), Some(Rank::Served | Rank::Ignored))
+pub(crate) fn is_excluded_by_rank(view: &View, name: &ObjectName, key: &Key) -> bool {
+    let Key::Address(ip, protocol, port) = *key else { return false };
+    let Some(ranks) = view.ranks.get(name) else { return false };
+    let rank = ranks.get(&(ip, protocol, port));
+    matches!(rank, Some(ExternalIpRank::Served | ExternalIpRank::Ignored))
 }
 
 /// Whether a Service gets its frontends after those of administrators.
-pub(crate) fn comes_last(view: &View, name: &ObjectName) -> bool {
-    let mut ranks = view.ranks.get(name).into_iter().flat_map(Ranks::values);
-    ranks.any(|rank| matches!(rank, Rank::AfterServices | Rank::AfterNode))
+pub(crate) fn has_low_priority(view: &View, name: &ObjectName) -> bool {
+    let Some(ranks) = view.ranks.get(name) else { return false };
+    ranks
+        .values()
+        .any(|rank| matches!(rank, ExternalIpRank::AfterServices | ExternalIpRank::AfterNode))
 }
 
 /// Moves a Service's frontends of [`Rank::AfterNode`] to the late chains.
-pub(crate) fn postpone(view: &View, name: &ObjectName, fragment: &mut Fragment) {
-    let ranks = view.ranks.get(name).into_iter().flatten().filter(|it| *it.1 == Rank::AfterNode);
-    let elements = &mut fragment.elements;
-    for key in ranks.map(|(&(ip, protocol, port), _)| Key::Address(ip, protocol, port)) {
-        // The kernel itself refuses a port without a server.
-        let was_refused = elements.remove(&(MapName::Refused, key)).is_some();
-        if was_refused || elements.contains_key(&(MapName::Frontends(Scope::Address), key)) {
+pub(crate) fn move_to_late_chains(view: &View, name: &ObjectName, fragment: &mut Fragment) {
+    let Some(ranks) = view.ranks.get(name) else { return };
+    for (&(ip, protocol, port), rank) in ranks {
+        if *rank != ExternalIpRank::AfterNode {
+            continue;
+        }
+        let key = Key::Address(ip, protocol, port);
+
+        // This frontend needs no rejection, because the kernel rejects a connection to a local
+        // port on which no server listens.
+        let was_refused = fragment.elements.remove(&(MapName::Refused, key)).is_some();
+
+        // Send the frontend's packets to the chain `postpone`, so that they skip the usual lookup.
+        let has_verdict =
+            fragment.elements.contains_key(&(MapName::Frontends(Scope::Address), key));
+        if was_refused || has_verdict {
             let value = Value::Verdict(Target::Own("postpone".into()));
-            elements.insert((MapName::SourceRanges, key), Element { value, comment: None });
+            fragment
+                .elements
+                .insert((MapName::SourceRanges, key), Element { value, comment: None });
         }
     }
 }
 
 pub(crate) fn needs_late_chains(view: &View) -> bool {
-    view.ranks.values().flat_map(Ranks::values).any(|rank| *rank == Rank::AfterNode)
+    let mut all_ranks = view.ranks.values().flat_map(ExternalIpRanks::values);
+    all_ranks.any(|rank| *rank == ExternalIpRank::AfterNode)
 }
 
-pub(crate) fn add_late_chains(whole: &mut Fragment, family: Family) {
-    whole.chains.insert("postpone".into(), Chain::regular(vec![vec![verdict("accept")].into()]));
+pub(crate) fn add_late_chains(ruleset: &mut Fragment, family: Family) {
+    // The chain `postpone` lets a packet leave the usual chains without DNAT.
+    let accept = Rule::from(vec![verdict("accept")]);
+    ruleset.chains.insert("postpone".into(), Chain::regular(vec![accept]));
+
+    // The usual chains have the priority -100, so chains with the priority -90 run later.
     for hook in ["prerouting", "output"] {
-        let rules =
-            vec![vec![vmap(family, Scope::Address, MapName::Frontends(Scope::Address))].into()];
+        let look_up = look_up_verdict(family, Scope::Address, MapName::Frontends(Scope::Address));
+        let rules = vec![Rule::from(vec![look_up])];
         let chain = Chain { hook: Some(Hook { kind: "nat", hook, priority: -90 }), rules };
-        whole.chains.insert(format!("late-{hook}"), chain);
+        ruleset.chains.insert(format!("late-{hook}"), chain);
     }
 }
 
 /// The rule for servers that start later. It is a transaction of its own: `nft_socket` is optional.
-pub(crate) fn plan_socket_rule(family: Family) -> Vec<Json> {
-    let rule = vec![matches(json!({"socket": {"key": "transparent"}}), "==", 0), verdict("accept")];
-    vec![Table::of(family, TABLE).rule("insert", "late-prerouting", &rule.into())]
+pub(crate) fn plan_local_server_rule(family: Family) -> Vec<Json> {
+    let has_socket = matches(json!({"socket": {"key": "transparent"}}), "==", 0);
+    let rule = Rule::from(vec![has_socket, verdict("accept")]);
+    vec![Table::of(family, TABLE).rule("insert", "late-prerouting", &rule)]
 }
 
 #[cfg(test)]
@@ -130,21 +158,21 @@ mod tests {
             "192.0.2.10:6443".parse().unwrap(),
             "192.0.2.11:30443".parse().unwrap(),
         ]);
-        let at = |ip: [u8; 4], port| Key::Address(ip.into(), Protocol::Tcp, port);
+        let tcp = |ip: [u8; 4], port| Key::Address(ip.into(), Protocol::Tcp, port);
         let udp = Key::Address([192, 0, 2, 10].into(), Protocol::Udp, 6443);
         // Frontend, whether it is in the spec, whether it is reserved.
         let cases = [
-            ("a master", at([192, 0, 2, 10], 6443), true, true),
-            ("another port of a master", at([192, 0, 2, 10], 443), true, false),
+            ("a master", tcp([192, 0, 2, 10], 6443), true, true),
+            ("another port of a master", tcp([192, 0, 2, 10], 443), true, false),
             ("another protocol", udp, true, false),
-            ("any node's agent", at([192, 0, 2, 77], 10250), true, true),
-            ("a cluster IP with that port", at([10, 96, 0, 7], 10250), false, false),
-            ("somebody's cluster IP", at([10, 96, 0, 1], 443), true, true),
-            ("a pod", at([10, 244, 1, 7], 80), true, true),
-            ("the loopback", at([127, 0, 0, 1], 80), true, true),
-            ("cluster DNS", at([10, 96, 0, 10], 53), false, true),
-            ("its metrics", at([10, 96, 0, 10], 9153), false, false),
-            ("an address outside", at([203, 0, 113, 7], 443), true, false),
+            ("any node's agent", tcp([192, 0, 2, 77], 10250), true, true),
+            ("a cluster IP with that port", tcp([10, 96, 0, 7], 10250), false, false),
+            ("somebody's cluster IP", tcp([10, 96, 0, 1], 443), true, true),
+            ("a pod", tcp([10, 244, 1, 7], 80), true, true),
+            ("the loopback", tcp([127, 0, 0, 1], 80), true, true),
+            ("cluster DNS", tcp([10, 96, 0, 10], 53), false, true),
+            ("its metrics", tcp([10, 96, 0, 10], 9153), false, false),
+            ("an address outside", tcp([203, 0, 113, 7], 443), true, false),
             ("the agent as a node port", Key::NodePort(Protocol::Tcp, 10250), false, true),
             ("a master elsewhere", Key::NodePort(Protocol::Tcp, 30443), false, false),
             ("the master here", Key::NodePort(Protocol::Tcp, 6443), false, true),

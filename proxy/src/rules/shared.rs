@@ -14,7 +14,7 @@ use skiff_hostnet::local_sets::is_local;
 use skiff_hostnet::nft::expr::{comes_from, goto, has_ports, matches, meta, random, verdict};
 use skiff_ip::Family;
 
-use super::expr::{dnat_to_maps, mark};
+use super::expr::{dnat_to_maps, mark_packet};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};
 
 /// A range in a frontend's list of endpoints.
@@ -60,15 +60,15 @@ impl std::fmt::Display for Target {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Pick(scope, Span { from, count }) => {
-                write!(f, "{}-pick-{from}-{count}", scope.prefix())
+                write!(f, "{}-pick-{from}-{count}", scope.name_prefix())
             }
             Self::External(scope, Span { from, count }) => {
-                write!(f, "{}-external-{from}-{count}", scope.prefix())
+                write!(f, "{}-external-{from}-{count}", scope.name_prefix())
             }
             Self::Local { scope, local, all } => write!(
                 f,
                 "{}-local-{}-{}-{}-{}",
-                scope.prefix(),
+                scope.name_prefix(),
                 local.from,
                 local.count,
                 all.from,
@@ -81,54 +81,72 @@ impl std::fmt::Display for Target {
 }
 
 /// Unused chains for up to this number of endpoints are kept.
-const FEW_ENDPOINTS: u16 = 16;
+const SMALL_CHAIN_MAX_ENDPOINTS: u16 = 16;
 
 impl Target {
     /// All shared chains that a packet may pass, starting with this one.
-    fn with_picks(&self) -> Vec<Self> {
-        let pick =
-            |scope: &Scope, span: &Span| (span.count > 0).then_some(Self::Pick(*scope, *span));
-        match self {
-            // Created elsewhere.
-            Self::Dns | Self::Own(_) => Vec::new(),
-            Self::Pick(scope, span) => pick(scope, span).into_iter().collect(),
+    fn required_shared_chains(&self) -> Vec<Self> {
+        let mut chains = Vec::new();
+        let mut add_pick_chain = |scope: Scope, span: Span| {
+            // There is no chain that selects from an empty range.
+            if span.count > 0 {
+                chains.push(Self::Pick(scope, span));
+            }
+        };
+        match *self {
+            // Other modules create these chains.
+            Self::Dns | Self::Own(_) => {}
+            Self::Pick(scope, span) => add_pick_chain(scope, span),
             Self::External(scope, span) => {
-                pick(scope, span).into_iter().chain([self.clone()]).collect()
+                add_pick_chain(scope, span);
+                chains.push(self.clone());
             }
             Self::Local { scope, local, all } => {
-                let picks = [pick(scope, local), pick(scope, all)];
-                picks.into_iter().flatten().chain([self.clone()]).collect()
+                add_pick_chain(scope, local);
+                add_pick_chain(scope, all);
+                chains.push(self.clone());
             }
         }
+        chains
     }
 
-    fn is_small(&self) -> bool {
+    fn is_kept_when_unused(&self) -> bool {
         match self {
-            Self::Pick(_, span) | Self::External(_, span) => span.count <= FEW_ENDPOINTS,
-            Self::Local { all, .. } => all.count <= FEW_ENDPOINTS,
+            Self::Pick(_, span) | Self::External(_, span) => {
+                span.count <= SMALL_CHAIN_MAX_ENDPOINTS
+            }
+            Self::Local { all, .. } => all.count <= SMALL_CHAIN_MAX_ENDPOINTS,
             Self::Dns | Self::Own(_) => true,
         }
     }
 
     /// Its chain's rules.
-    fn rules(&self, cluster_cidr: IpNet) -> Vec<Rule> {
+    fn chain_rules(&self, cluster_cidr: IpNet) -> Vec<Rule> {
         match self {
             Self::Dns | Self::Own(_) => Vec::new(),
             Self::Pick(scope, span) => {
+                // Go to a random endpoint chain:
                 // jhash meta random mod 3 vmap { 0 : goto service-endpoint-0, … }
-                let names: Vec<_> =
-                    (span.from..span.end()).map(|index| endpoint_chain(*scope, index)).collect();
-                vec![vec![random(&names)].into()]
+                let indexes = span.from..span.end();
+                let chains: Vec<_> =
+                    indexes.map(|index| endpoint_chain_name(*scope, index)).collect();
+                vec![Rule::from(vec![random(&chains)])]
             }
             Self::External(scope, span) => {
+                // Mark the packet for masquerading, and go to the pick chain:
                 // meta mark set meta mark | 0x4000 goto service-pick-0-3
-                let pick = Self::Pick(*scope, *span).to_string();
-                vec![vec![mark(), goto(&pick)].into()]
+                let pick_chain = Self::Pick(*scope, *span).to_string();
+                vec![Rule::from(vec![mark_packet(), goto(&pick_chain)])]
             }
             Self::Local { scope, local, all } => {
-                let pick = |span: &Span| Self::Pick(*scope, *span).to_string();
-                let outside = if local.count == 0 { verdict("drop") } else { goto(&pick(local)) };
-                local_rules(cluster_cidr, &pick(all), outside)
+                // Packets from outside the cluster are dropped if this node has no endpoint.
+                let outside_verdict = if local.count == 0 {
+                    verdict("drop")
+                } else {
+                    goto(&Self::Pick(*scope, *local).to_string())
+                };
+                let pick_all = Self::Pick(*scope, *all).to_string();
+                external_local_rules(cluster_cidr, &pick_all, outside_verdict)
             }
         }
     }
@@ -138,9 +156,9 @@ impl Target {
 #[derive(Debug, Default)]
 pub struct SharedChains {
     /// Number of elements that lead to each chain, directly or indirectly.
-    users: HashMap<Target, usize>,
+    reference_counts: HashMap<Target, usize>,
     /// Number of endpoints that have chains and maps.
-    endpoints: HashMap<Scope, u16>,
+    endpoint_chain_counts: HashMap<Scope, u16>,
 }
 
 impl SharedChains {
@@ -153,45 +171,69 @@ impl SharedChains {
         added: impl Iterator<Item = &'a Target>,
         cluster_cidr: IpNet,
     ) -> (Fragment, Fragment) {
-        let mut before = Fragment::default();
-        let mut after = Fragment::default();
-        // Added first, so that chains in both lists stay.
-        for target in added.flat_map(Target::with_picks) {
-            if let Some(users) = self.users.get_mut(&target) {
-                *users += 1;
-                continue;
-            }
-            if let Target::Pick(scope, span) = &target {
-                self.add_endpoints(&mut after, Family::of(cluster_cidr), *scope, span.end());
-            }
-            let chain = Chain::regular(target.rules(cluster_cidr));
-            after.chains.insert(target.to_string(), chain);
-            self.users.insert(target, 1);
+        // Count the new references first, so that a chain in both lists is not deleted.
+        let mut to_create = Fragment::default();
+        for target in added.flat_map(Target::required_shared_chains) {
+            self.add_reference(target, cluster_cidr, &mut to_create);
         }
-        for target in dropped.flat_map(Target::with_picks) {
-            let Some(users) = self.users.get_mut(&target) else { continue };
-            *users = users.saturating_sub(1);
-            if *users == 0 && !target.is_small() {
-                self.users.remove(&target);
-                before.chains.insert(target.to_string(), Chain::default());
-            }
+
+        let mut to_delete = Fragment::default();
+        for target in dropped.flat_map(Target::required_shared_chains) {
+            self.remove_reference(&target, &mut to_delete);
         }
-        (before, after)
+        (to_delete, to_create)
+    }
+
+    /// Counts a new reference to a chain. If the chain does not exist yet, adds it to `to_create`.
+    fn add_reference(&mut self, target: Target, cluster_cidr: IpNet, to_create: &mut Fragment) {
+        if let Some(count) = self.reference_counts.get_mut(&target) {
+            *count += 1;
+            return;
+        }
+
+        // A pick chain needs an endpoint chain for each index that it can select.
+        if let Target::Pick(scope, span) = &target {
+            self.ensure_endpoint_chains(to_create, Family::of(cluster_cidr), *scope, span.end());
+        }
+        let chain = Chain::regular(target.chain_rules(cluster_cidr));
+        to_create.chains.insert(target.to_string(), chain);
+        self.reference_counts.insert(target, 1);
+    }
+
+    /// Removes a reference to a chain. If a large chain becomes unused, adds it to `to_delete`.
+    fn remove_reference(&mut self, target: &Target, to_delete: &mut Fragment) {
+        let Some(count) = self.reference_counts.get_mut(target) else { return };
+        *count = count.saturating_sub(1);
+        if *count == 0 && !target.is_kept_when_unused() {
+            self.reference_counts.remove(target);
+            to_delete.chains.insert(target.to_string(), Chain::default());
+        }
     }
 
     /// Adds missing chains and maps for endpoints up to `count`.
-    fn add_endpoints(&mut self, fragment: &mut Fragment, family: Family, scope: Scope, count: u16) {
-        let known = self.endpoints.entry(scope).or_default();
-        for index in *known..count {
-            let address = MapName::EndpointAddress(scope, index);
-            let port = MapName::EndpointPort(scope, index);
-            // meta l4proto { tcp, udp, sctp } dnat to FRONTEND map @service-address-0 : FRONTEND map @service-port-0
-            let rule = vec![has_ports(), dnat_to_maps(family, scope, address, port)].into();
-            fragment.chains.insert(endpoint_chain(scope, index), Chain::regular(vec![rule]));
-            fragment.sets.insert(address.to_string(), SetType::Addresses(scope));
-            fragment.sets.insert(port.to_string(), SetType::Ports(scope));
+    fn ensure_endpoint_chains(
+        &mut self,
+        fragment: &mut Fragment,
+        family: Family,
+        scope: Scope,
+        count: u16,
+    ) {
+        let existing_count = self.endpoint_chain_counts.entry(scope).or_default();
+        for index in *existing_count..count {
+            let address_map = MapName::EndpointAddress(scope, index);
+            let port_map = MapName::EndpointPort(scope, index);
+
+            // Redirect the connection to the frontend's endpoint with this index:
+            // meta l4proto { tcp, udp, sctp } dnat to
+            //     FRONTEND map @service-address-0 : FRONTEND map @service-port-0
+            let redirect = dnat_to_maps(family, scope, address_map, port_map);
+            let chain = Chain::regular(vec![Rule::from(vec![has_ports(), redirect])]);
+
+            fragment.chains.insert(endpoint_chain_name(scope, index), chain);
+            fragment.sets.insert(address_map.to_string(), SetType::Addresses(scope));
+            fragment.sets.insert(port_map.to_string(), SetType::Ports(scope));
         }
-        *known = count.max(*known);
+        *existing_count = count.max(*existing_count);
     }
 }
 
@@ -202,20 +244,27 @@ impl SharedChains {
 /// iifname "skiff*" iifname != "skiffvx0" goto service-pick-0-3
 /// ip saddr CLUSTER_CIDR meta mark set meta mark | 0x4000 goto service-pick-0-3
 /// ip saddr @local meta mark set meta mark | 0x4000 goto service-pick-0-3
-/// goto service-pick-0-1                     # drop, where there is none
+/// goto service-pick-0-1                     # or drop, if this node has no endpoint
 /// ```
-pub(super) fn local_rules(cluster_cidr: IpNet, pick_all: &str, outside: Json) -> Vec<Rule> {
-    let link = |test, name: &str| matches(meta("iifname"), test, name);
+pub(super) fn external_local_rules(
+    cluster_cidr: IpNet,
+    pick_all: &str,
+    outside_verdict: Json,
+) -> Vec<Rule> {
+    // The interfaces of pods begin with `skiff`, but `skiffvx0` is the tunnel to other nodes.
+    let from_pod_network = matches(meta("iifname"), "==", "skiff*");
+    let not_from_tunnel = matches(meta("iifname"), "!=", "skiffvx0");
+    let from_this_host = is_local(Family::of(cluster_cidr), "saddr", "==");
     vec![
-        vec![link("==", "skiff*"), link("!=", "skiffvx0"), goto(pick_all)].into(),
-        vec![comes_from(cluster_cidr), mark(), goto(pick_all)].into(),
-        vec![is_local(Family::of(cluster_cidr), "saddr", "=="), mark(), goto(pick_all)].into(),
-        vec![outside].into(),
+        Rule::from(vec![from_pod_network, not_from_tunnel, goto(pick_all)]),
+        Rule::from(vec![comes_from(cluster_cidr), mark_packet(), goto(pick_all)]),
+        Rule::from(vec![from_this_host, mark_packet(), goto(pick_all)]),
+        Rule::from(vec![outside_verdict]),
     ]
 }
 
-fn endpoint_chain(scope: Scope, index: u16) -> String {
-    format!("{}-endpoint-{index}", scope.prefix())
+fn endpoint_chain_name(scope: Scope, index: u16) -> String {
+    format!("{}-endpoint-{index}", scope.name_prefix())
 }
 
 #[cfg(test)]
@@ -248,14 +297,14 @@ mod tests {
         ];
         for (target, chains) in cases {
             let name = target.to_string();
-            let (_, planned) = replace(&mut SharedChains::default(), &[], &[target]);
+            let (_, planned) = replace_targets(&mut SharedChains::default(), &[], &[target]);
             assert_eq!(planned.chains.keys().collect::<Vec<_>>(), chains, "{name}");
             let endpoints = planned.chains.keys().filter(|chain| chain.contains("endpoint"));
             assert_eq!(planned.sets.len(), 2 * endpoints.count());
         }
     }
 
-    fn replace(
+    fn replace_targets(
         shared: &mut SharedChains,
         dropped: &[Target],
         added: &[Target],
@@ -267,20 +316,20 @@ mod tests {
     fn large_services_only_update_what_changed() {
         let pick = |count| Target::External(Scope::Address, Span { from: 0, count });
         let mut shared = SharedChains::default();
-        replace(&mut shared, &[], &[pick(500)]);
-        let (before, after) = replace(&mut shared, &[pick(500)], &[pick(501)]);
+        replace_targets(&mut shared, &[], &[pick(500)]);
+        let (before, after) = replace_targets(&mut shared, &[pick(500)], &[pick(501)]);
         let names = |fragment: &Fragment| fragment.chains.keys().cloned().collect::<Vec<_>>();
         assert_eq!(names(&before), ["service-external-0-500", "service-pick-0-500"]);
         assert_eq!(
             names(&after),
             ["service-endpoint-500", "service-external-0-501", "service-pick-0-501"]
         );
-        let same = replace(&mut shared, &[pick(501)], &[pick(501)]);
+        let same = replace_targets(&mut shared, &[pick(501)], &[pick(501)]);
         assert_eq!(same, (Fragment::default(), Fragment::default()), "nothing changed");
 
         // Another Service uses the chain as well; and small ones are kept.
-        replace(&mut shared, &[], &[pick(501), pick(2)]);
-        let (before, _) = replace(&mut shared, &[pick(501), pick(2)], &[]);
+        replace_targets(&mut shared, &[], &[pick(501), pick(2)]);
+        let (before, _) = replace_targets(&mut shared, &[pick(501), pick(2)], &[]);
         assert_eq!(before, Fragment::default());
     }
 }

@@ -29,7 +29,7 @@ use crate::view::{Endpoint, Entry, ObjectName, Protocol, Service, View};
 
 /// TTL of responses in seconds. Short, because endpoints change often and a query only
 /// costs a packet over the loopback.
-const TTL: u32 = 5;
+const TTL_SECONDS: u32 = 5;
 
 /// Maximum number of aliases to follow within the cluster.
 const MAX_ALIASES: usize = 8;
@@ -59,21 +59,27 @@ impl Zone {
 
     /// The SOA record for negative responses.
     pub fn authority(&self) -> Record {
-        let name = |labels: &str| self.name(labels);
-        let soa = SOA::new(name("ns.dns"), name("hostmaster"), 1, 7200, 1800, 86400, TTL);
-        Record::from_rdata(name(""), TTL, RData::SOA(soa))
+        let name = |labels: &str| self.name_in_domain(labels);
+        let soa = SOA::new(name("ns.dns"), name("hostmaster"), 1, 7200, 1800, 86400, TTL_SECONDS);
+        Record::from_rdata(name(""), TTL_SECONDS, RData::SOA(soa))
     }
 
     /// Whether the answer for a name depends on Services. An endpoint may have any address.
-    pub(super) fn needs_services(&self, name: &Name) -> bool {
-        parse_reversed(&lower_case(name)).is_some()
-            || self.name("svc").zone_of(name)
-            || self.name("pod") == name.base_name()
+    pub(super) fn depends_on_services(&self, name: &Name) -> bool {
+        // An endpoint may have any address, so every reverse lookup could match a Service.
+        if parse_reverse_name(&to_lowercase_text(name)).is_some() {
+            return true;
+        }
+        if self.name_in_domain("svc").zone_of(name) {
+            return true;
+        }
+        // Whether a name such as `shop.pod.cluster.local` exists depends on the namespace's Services.
+        self.name_in_domain("pod") == name.base_name()
     }
 
     /// The name for these labels in the domain. Validation rules out invalid labels;
     /// for one the domain itself is returned.
-    fn name(&self, labels: &str) -> Name {
+    fn name_in_domain(&self, labels: &str) -> Name {
         let separator = if labels.is_empty() { "" } else { "." };
         let text = format!("{labels}{separator}{}.", self.domain);
         Name::from_ascii(text).unwrap_or_default()
@@ -82,7 +88,7 @@ impl Zone {
     /// The name of a Service, or of one of its hosts.
     fn service_name(&self, host: Option<&str>, service: &ObjectName) -> Name {
         let host = host.map(|host| format!("{host}.")).unwrap_or_default();
-        self.name(&format!("{host}{}.{}.svc", service.name, service.namespace))
+        self.name_in_domain(&format!("{host}{}.{}.svc", service.name, service.namespace))
     }
 }
 
@@ -113,29 +119,33 @@ pub enum Answer {
 
 /// Resolves a query with the view.
 pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer {
-    let text = lower_case(name);
-    if let Some(ip) = parse_reversed(&text) {
+    let text = to_lowercase_text(name);
+    if let Some(ip) = parse_reverse_name(&text) {
         return answer_reverse(name, ip, kind, zone, view);
     }
     let labels = match text.strip_suffix(&zone.domain) {
         Some("") => return answer_apex(name, kind, zone),
-        Some(below) if below.ends_with('.') => below.trim_end_matches('.'),
+        Some(prefix) if prefix.ends_with('.') => prefix.trim_end_matches('.'),
         _ => return Answer::Elsewhere,
     };
     let labels: Vec<&str> = labels.split('.').collect();
     match labels.as_slice() {
-        ["dns-version"] => one(name, kind, RData::TXT(TXT::new(vec!["1.1.0".to_owned()]))),
-        ["ns", "dns"] => one(name, kind, address_data(zone.cluster_dns)),
+        ["dns-version"] => {
+            answer_with_single_record(name, kind, RData::TXT(TXT::new(vec!["1.1.0".to_owned()])))
+        }
+        ["ns", "dns"] => {
+            answer_with_single_record(name, kind, address_record_data(zone.cluster_dns))
+        }
         ["svc" | "pod" | "dns"] => Answer::NoData,
         [namespace, "svc" | "pod"] if view.has_namespace(namespace) => Answer::NoData,
-        [address, _, "pod"] => match parse_dashed(address) {
-            Some(IpAddr::V4(ip)) => one(name, kind, RData::A(A(ip))),
-            Some(IpAddr::V6(ip)) => one(name, kind, RData::AAAA(AAAA(ip))),
+        [address, _, "pod"] => match parse_dashed_ip(address) {
+            Some(IpAddr::V4(ip)) => answer_with_single_record(name, kind, RData::A(A(ip))),
+            Some(IpAddr::V6(ip)) => answer_with_single_record(name, kind, RData::AAAA(AAAA(ip))),
             None => Answer::NoName,
         },
-        [below @ .., service, namespace, "svc"] => {
+        [prefix_labels @ .., service, namespace, "svc"] => {
             let service = ObjectName::new(namespace, service);
-            answer_service(name, below, &service, kind, zone, view)
+            answer_service(name, prefix_labels, &service, kind, zone, view)
         }
         _ => Answer::NoName,
     }
@@ -143,60 +153,72 @@ pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer
 
 fn answer_apex(name: &Name, kind: RecordType, zone: &Zone) -> Answer {
     match kind {
-        RecordType::SOA => one(name, kind, zone.authority().data),
-        RecordType::NS => one(name, kind, RData::NS(NS(zone.name("ns.dns")))),
+        RecordType::SOA => answer_with_single_record(name, kind, zone.authority().data),
+        RecordType::NS => {
+            answer_with_single_record(name, kind, RData::NS(NS(zone.name_in_domain("ns.dns"))))
+        }
         _ => Answer::NoData,
     }
 }
 
 fn answer_service(
     name: &Name,
-    below: &[&str],
-    at: &ObjectName,
+    prefix_labels: &[&str],
+    service_name: &ObjectName,
     kind: RecordType,
     zone: &Zone,
     view: &View,
 ) -> Answer {
-    let Some(entry) = view.entry(at) else { return Answer::NoName };
+    let Some(entry) = view.entry(service_name) else { return Answer::NoName };
     let Some(service) = &entry.service else { return Answer::NoName };
     if let Some(target) = &service.external_name {
-        return match below {
-            [] if target.parse::<IpAddr>().is_err() => answer_alias(name, target, kind, zone, view),
-            _ => Answer::NoName,
-        };
+        // An ExternalName Service has no names under it, and its target must not be an IP address.
+        if !prefix_labels.is_empty() || target.parse::<IpAddr>().is_ok() {
+            return Answer::NoName;
+        }
+        return answer_alias(name, target, kind, zone, view);
     }
-    let targets = match below {
-        [] => targets_of(entry, service),
+
+    let targets = match prefix_labels {
+        [] => service_targets(entry, service),
         [host] => endpoint_targets(entry, service)
             .filter(|target| target.host.as_deref() == Some(host))
             .collect(),
-        [port, protocol] => {
-            // The underscores are optional, and one alone matches everything.
-            let fits = |label: &str, name: &str| {
-                label == "_" || label.strip_prefix('_').unwrap_or(label) == name
+        [port_label, protocol_label] => {
+            // The underscore before a label is optional, and the label `_` matches any value.
+            let label_matches = |label: &str, value: &str| {
+                label == "_" || label.strip_prefix('_').unwrap_or(label) == value
             };
-            let mut targets = targets_of(entry, service);
-            targets.retain_mut(|target| {
-                target.ports.retain(|own| fits(port, own.0) && fits(protocol, own.1.as_str()));
-                !target.ports.is_empty()
-            });
+            let mut targets = service_targets(entry, service);
+            for target in &mut targets {
+                target.ports.retain(|&(port_name, protocol, _)| {
+                    label_matches(port_label, port_name)
+                        && label_matches(protocol_label, protocol.as_str())
+                });
+            }
+            targets.retain(|target| !target.ports.is_empty());
             targets
         }
         _ => Vec::new(),
     };
-    match kind {
-        _ if targets.is_empty() => Answer::NoName,
-        RecordType::SRV => ports_answer(name, at, &targets, zone),
-        _ => addresses_answer(name, kind, targets.iter().map(|target| target.ip).collect()),
+
+    if targets.is_empty() {
+        return Answer::NoName;
     }
+    if kind == RecordType::SRV {
+        return answer_with_srv_records(name, service_name, &targets, zone);
+    }
+    let addresses = targets.iter().map(|target| target.ip).collect();
+    answer_with_addresses(name, kind, addresses)
 }
 
 /// Resolves an ExternalName service. Follows the alias while its target is in the
 /// cluster.
 fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: &View) -> Answer {
-    let absolute = |text: &str| Name::from_ascii(format!("{}.", text.trim_end_matches('.')));
-    let Ok(mut target) = absolute(target) else { return Answer::NoData };
-    let mut records = vec![record(name, RData::CNAME(CNAME(target.clone())))];
+    let to_absolute_name =
+        |text: &str| Name::from_ascii(format!("{}.", text.trim_end_matches('.')));
+    let Ok(mut target) = to_absolute_name(target) else { return Answer::NoData };
+    let mut records = vec![record_with_default_ttl(name, RData::CNAME(CNAME(target.clone())))];
     if kind == RecordType::CNAME {
         return Answer::Records { answers: records, additionals: Vec::new() };
     }
@@ -204,15 +226,8 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
         return Answer::NoData;
     }
     for _ in 0..MAX_ALIASES {
-        let text = lower_case(&target);
-        let labels = text.strip_suffix(&format!(".{}", zone.domain)).unwrap_or_default();
-        let next = match labels.split('.').collect::<Vec<_>>().as_slice() {
-            [service, namespace, "svc"] => view
-                .entry(&ObjectName::new(namespace, service))
-                .and_then(|entry| entry.service.as_ref()?.external_name.clone()),
-            _ => None,
-        };
-        let Some(next) = next else {
+        let Some(next) = external_name_of_service(&target, zone, view) else {
+            // The target is not another alias, so resolve it like any other name.
             return match answer(&target, kind, zone, view) {
                 Answer::Elsewhere => Answer::Alias { records, target },
                 Answer::Records { answers, additionals } => {
@@ -223,31 +238,50 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
                 _ => Answer::NoData,
             };
         };
-        let Ok(next) = absolute(&next) else { break };
-        records.push(record(&target, RData::CNAME(CNAME(next.clone()))));
+        let Ok(next) = to_absolute_name(&next) else { break };
+        records.push(record_with_default_ttl(&target, RData::CNAME(CNAME(next.clone()))));
         target = next;
     }
     // The aliases form a loop.
     Answer::NoData
 }
 
+/// Returns the `externalName` of the Service whose DNS name is `name`. Returns `None` if the name
+/// does not belong to an ExternalName Service.
+fn external_name_of_service(name: &Name, zone: &Zone, view: &View) -> Option<String> {
+    let text = to_lowercase_text(name);
+    let prefix = text.strip_suffix(&format!(".{}", zone.domain))?;
+    let labels: Vec<&str> = prefix.split('.').collect();
+    let [service, namespace, "svc"] = labels.as_slice() else { return None };
+
+    let entry = view.entry(&ObjectName::new(namespace, service))?;
+    entry.service.as_ref()?.external_name.clone()
+}
 /// An SRV record for each host and port, and the addresses of the hosts.
-fn ports_answer(name: &Name, at: &ObjectName, targets: &[Target<'_>], zone: &Zone) -> Answer {
-    let count: usize = targets.iter().map(|target| target.ports.len().max(1)).sum();
-    let weight = u16::try_from(100 / count).unwrap_or(0).max(1);
+fn answer_with_srv_records(
+    name: &Name,
+    service_name: &ObjectName,
+    targets: &[ResolvedAddress<'_>],
+    zone: &Zone,
+) -> Answer {
+    let record_count: usize = targets.iter().map(|target| target.ports.len().max(1)).sum();
+    let weight = u16::try_from(100 / record_count).unwrap_or(0).max(1);
     let mut answers = Vec::new();
     let mut additionals = Vec::new();
     // A pod with a host name has an endpoint for each family, and may be in several slices.
     let mut seen_ports = HashSet::new();
     let mut seen_ips = HashSet::new();
-    for Target { host, ip, ports } in targets {
-        let full = zone.service_name(host.as_deref(), at);
+    for ResolvedAddress { host, ip, ports } in targets {
+        let host_name = zone.service_name(host.as_deref(), service_name);
         for (_, _, port) in ports {
             if seen_ports.insert((host, port)) {
-                answers.push(record(name, RData::SRV(SRV::new(0, weight, *port, full.clone()))));
+                answers.push(record_with_default_ttl(
+                    name,
+                    RData::SRV(SRV::new(0, weight, *port, host_name.clone())),
+                ));
             }
             if seen_ips.insert((host, ip)) {
-                additionals.push(record(&full, address_data(*ip)));
+                additionals.push(record_with_default_ttl(&host_name, address_record_data(*ip)));
             }
         }
     }
@@ -256,30 +290,36 @@ fn ports_answer(name: &Name, at: &ObjectName, targets: &[Target<'_>], zone: &Zon
 
 /// PTR records: the Service at a cluster IP, or the names of an endpoint.
 fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: &View) -> Answer {
-    let of_endpoints = |at| {
-        let entry = view.entry(at)?;
-        let here =
-            endpoint_targets(entry, entry.service.as_ref()?).filter(|target| target.ip == ip);
-        Some(here.map(|target| zone.service_name(target.host.as_deref(), at)))
+    let endpoint_names_in = |service_name| {
+        let entry = view.entry(service_name)?;
+        let service = entry.service.as_ref()?;
+        let targets = endpoint_targets(entry, service).filter(|target| target.ip == ip);
+        Some(targets.map(|target| zone.service_name(target.host.as_deref(), service_name)))
     };
     let names: BTreeSet<_> = match view.at_cluster_ip(ip) {
         Some(service) => [zone.service_name(None, service)].into(),
-        None => view.at_endpoint_ip(ip).filter_map(of_endpoints).flatten().collect(),
+        None => view.at_endpoint_ip(ip).filter_map(endpoint_names_in).flatten().collect(),
     };
+
     if names.is_empty() {
-        let ours =
-            zone.cluster_cidr.iter().chain(zone.service_cidr.iter()).any(|net| net.contains(&ip));
-        return if ours { Answer::NoName } else { Answer::Elsewhere };
+        // Other name servers cannot know the cluster's addresses, so only other addresses are
+        // forwarded.
+        let mut cluster_ranges = zone.cluster_cidr.iter().chain(zone.service_cidr.iter());
+        let is_cluster_address = cluster_ranges.any(|range| range.contains(&ip));
+        return if is_cluster_address { Answer::NoName } else { Answer::Elsewhere };
     }
     if kind != RecordType::PTR {
         return Answer::NoData;
     }
-    let answers = names.into_iter().map(|target| record(name, RData::PTR(PTR(target)))).collect();
+    let answers = names
+        .into_iter()
+        .map(|target| record_with_default_ttl(name, RData::PTR(PTR(target))))
+        .collect();
     Answer::Records { answers, additionals: Vec::new() }
 }
 
 /// An address behind a name.
-struct Target<'a> {
+struct ResolvedAddress<'a> {
     /// The name of an endpoint within its Service; `None` for a cluster IP.
     host: Option<String>,
     ip: IpAddr,
@@ -287,86 +327,107 @@ struct Target<'a> {
 }
 
 /// The targets of a Service's own name.
-fn targets_of<'a>(entry: &'a Entry, service: &'a Service) -> Vec<Target<'a>> {
+fn service_targets<'a>(entry: &'a Entry, service: &'a Service) -> Vec<ResolvedAddress<'a>> {
     if service.headless {
         return endpoint_targets(entry, service).collect();
     }
     let ports = service.ports.iter().map(|port| (port.name.as_str(), port.protocol, port.port));
-    let target = |&ip| Target { host: None, ip, ports: ports.clone().collect() };
+    let target = |&ip| ResolvedAddress { host: None, ip, ports: ports.clone().collect() };
     service.cluster_ips.iter().map(target).collect()
 }
 
 fn endpoint_targets<'a>(
     entry: &'a Entry,
     service: &'a Service,
-) -> impl Iterator<Item = Target<'a>> {
+) -> impl Iterator<Item = ResolvedAddress<'a>> {
     entry.slices.values().flat_map(|slice| {
-        let published = slice.endpoints.iter().filter(|one| one.ready || service.publish_not_ready);
-        let ports = slice.ports.iter().map(|((name, protocol), port)| (&**name, *protocol, *port));
-        let hosts =
-            published.flat_map(|one| one.addresses.iter().map(|&ip| (host_of(one, ip), ip)));
-        hosts.map(move |(host, ip)| Target { host: Some(host), ip, ports: ports.clone().collect() })
+        let published =
+            slice.endpoints.iter().filter(|endpoint| endpoint.ready || service.publish_not_ready);
+        let ports =
+            slice.ports.iter().map(|((name, protocol), port)| (name.as_str(), *protocol, *port));
+        let hosts = published.flat_map(|endpoint| {
+            endpoint.addresses.iter().map(move |&ip| (endpoint_host_name(endpoint, ip), ip))
+        });
+        hosts.map(move |(host, ip)| ResolvedAddress {
+            host: Some(host),
+            ip,
+            ports: ports.clone().collect(),
+        })
     })
 }
 
 /// An endpoint's name within its service: its host name, or its address with dashes.
-fn host_of(endpoint: &Endpoint, ip: IpAddr) -> String {
-    endpoint.hostname.clone().unwrap_or_else(|| {
-        let dashed = ip.to_string().replace(['.', ':'], "-");
-        if dashed.ends_with('-') { dashed + "0" } else { dashed }
-    })
+fn endpoint_host_name(endpoint: &Endpoint, ip: IpAddr) -> String {
+    if let Some(hostname) = &endpoint.hostname {
+        return hostname.clone();
+    }
+    let mut label = ip.to_string().replace(['.', ':'], "-");
+    // An IPv6 address can end with `::`, but a DNS label must not end with a dash.
+    if label.ends_with('-') {
+        label.push('0');
+    }
+    label
 }
 
 /// A name in lower case, without the final dot.
-pub(super) fn lower_case(name: &Name) -> String {
+pub(super) fn to_lowercase_text(name: &Name) -> String {
     name.to_ascii().trim_end_matches('.').to_ascii_lowercase()
 }
 
 /// The address in a name below `in-addr.arpa` or `ip6.arpa`.
-pub(super) fn parse_reversed(name: &str) -> Option<IpAddr> {
-    if let Some(octets) = name.strip_suffix(".in-addr.arpa") {
-        return octets.rsplit('.').collect::<Vec<_>>().join(".").parse().map(IpAddr::V4).ok();
+pub(super) fn parse_reverse_name(name: &str) -> Option<IpAddr> {
+    // An IPv4 name lists the four bytes of the address in reverse order.
+    if let Some(reversed_octets) = name.strip_suffix(".in-addr.arpa") {
+        let octets: Vec<&str> = reversed_octets.rsplit('.').collect();
+        return octets.join(".").parse().map(IpAddr::V4).ok();
     }
-    let nibbles: Vec<_> = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
-    let complete = nibbles.len() == 32 && nibbles.iter().all(|nibble| nibble.len() == 1);
-    let number = u128::from_str_radix(&nibbles.concat(), 16).ok().filter(|_| complete)?;
+
+    // An IPv6 name lists all 32 hexadecimal digits in reverse order, with one digit in each label.
+    let digits: Vec<&str> = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
+    let is_complete = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
+    if !is_complete {
+        return None;
+    }
+    let number = u128::from_str_radix(&digits.concat(), 16).ok()?;
     Some(IpAddr::V6(number.into()))
 }
 
-fn parse_dashed(label: &str) -> Option<IpAddr> {
-    let v4 = label.replace('-', ".").parse().map(IpAddr::V4);
-    v4.or_else(|_| label.replace('-', ":").parse().map(IpAddr::V6)).ok()
+fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
+    if let Ok(ip) = label.replace('-', ".").parse() {
+        return Some(IpAddr::V4(ip));
+    }
+    label.replace('-', ":").parse().map(IpAddr::V6).ok()
 }
 
-fn addresses_answer(name: &Name, kind: RecordType, addresses: BTreeSet<IpAddr>) -> Answer {
+fn answer_with_addresses(name: &Name, kind: RecordType, addresses: BTreeSet<IpAddr>) -> Answer {
     let answers: Vec<_> = addresses
         .into_iter()
-        .map(address_data)
+        .map(address_record_data)
         .filter(|data| data.record_type() == kind)
-        .map(|data| record(name, data))
+        .map(|data| record_with_default_ttl(name, data))
         .collect();
-    match answers.is_empty() {
-        true => Answer::NoData,
-        false => Answer::Records { answers, additionals: Vec::new() },
+    if answers.is_empty() {
+        return Answer::NoData;
     }
+    Answer::Records { answers, additionals: Vec::new() }
 }
 
-pub(super) fn address_data(ip: IpAddr) -> RData {
+pub(super) fn address_record_data(ip: IpAddr) -> RData {
     match ip {
         IpAddr::V4(ip) => RData::A(A(ip)),
         IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
     }
 }
 
-fn one(name: &Name, kind: RecordType, data: RData) -> Answer {
-    match data.record_type() == kind {
-        true => Answer::Records { answers: vec![record(name, data)], additionals: Vec::new() },
-        false => Answer::NoData,
+fn answer_with_single_record(name: &Name, kind: RecordType, data: RData) -> Answer {
+    if data.record_type() != kind {
+        return Answer::NoData;
     }
+    Answer::Records { answers: vec![record_with_default_ttl(name, data)], additionals: Vec::new() }
 }
 
-pub(super) fn record(name: &Name, data: RData) -> Record {
-    Record::from_rdata(name.clone(), TTL, data)
+pub(super) fn record_with_default_ttl(name: &Name, data: RData) -> Record {
+    Record::from_rdata(name.clone(), TTL_SECONDS, data)
 }
 
 #[cfg(test)]

@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::view::{ServicePort, Slice};
 
-fn zone() -> Zone {
+fn default_zone() -> Zone {
     let pods = "10.244.0.0/16".parse().unwrap();
     let services = "10.96.0.0/16".parse().unwrap();
     Zone::new("cluster.local", [10, 96, 0, 10].into(), pods, services)
 }
 
-fn port(name: &str, protocol: Protocol, port: u16) -> ServicePort {
+fn service_port(name: &str, protocol: Protocol, port: u16) -> ServicePort {
     ServicePort { name: name.to_owned(), protocol, port, node_port: None }
 }
 
-fn endpoint(last: u8, hostname: Option<&str>, ready: bool) -> Endpoint {
+fn endpoint(last_octet: u8, hostname: Option<&str>, ready: bool) -> Endpoint {
     Endpoint {
-        addresses: vec![[10, 244, 1, last].into()],
+        addresses: vec![[10, 244, 1, last_octet].into()],
         ready,
         serving: ready,
         terminating: false,
@@ -28,19 +28,25 @@ fn endpoint(last: u8, hostname: Option<&str>, ready: bool) -> Endpoint {
 }
 
 /// `web` has a cluster IP, `db` is headless, `ext` and others are aliases.
-fn view() -> View {
+fn view_with_test_services() -> View {
     let mut view = View::default();
     let mut put = |name: &str, service| view.put_service(&ObjectName::new("shop", name), service);
     put(
         "web",
         Service {
             cluster_ips: vec![[10, 96, 0, 7].into()],
-            ports: vec![port("http", Protocol::Tcp, 80), port("dns", Protocol::Udp, 53)],
+            ports: vec![
+                service_port("http", Protocol::Tcp, 80),
+                service_port("dns", Protocol::Udp, 53),
+            ],
             ..Service::default()
         },
     );
     let headless = Service { headless: true, ..Service::default() };
-    put("db", Service { ports: vec![port("sql", Protocol::Tcp, 5432)], ..headless.clone() });
+    put(
+        "db",
+        Service { ports: vec![service_port("sql", Protocol::Tcp, 5432)], ..headless.clone() },
+    );
     put("empty", headless.clone());
     put("eager", Service { publish_not_ready: true, ..headless });
     for (name, target) in [
@@ -55,24 +61,24 @@ fn view() -> View {
     let ports = BTreeMap::from([(("sql".to_owned(), Protocol::Tcp), 5432)]);
     let endpoints =
         vec![endpoint(1, Some("db-0"), true), endpoint(2, None, true), endpoint(3, None, false)];
-    let at =
+    let slice_and_service_names =
         |name: &str| (ObjectName::new("shop", &format!("{name}-1")), ObjectName::new("shop", name));
-    let (slice, db) = at("db");
+    let (slice, db) = slice_and_service_names("db");
     view.put_slice(&slice, &db, Slice { ports, endpoints });
-    let (slice, eager) = at("eager");
+    let (slice, eager) = slice_and_service_names("eager");
     let endpoints = vec![endpoint(4, None, false)];
     view.put_slice(&slice, &eager, Slice { endpoints, ..Slice::default() });
-    let (slice, web) = at("web");
+    let (slice, web) = slice_and_service_names("web");
     let endpoints = vec![endpoint(5, Some("web-0"), true)];
     view.put_slice(&slice, &web, Slice { endpoints, ..Slice::default() });
     view
 }
 
-fn ask(name: &str, kind: RecordType) -> String {
+fn answer_as_text(name: &str, kind: RecordType) -> String {
     let name = Name::from_ascii(format!("{name}.")).unwrap();
     let line = |record: &Record| format!("{} {}", record.record_type(), record.data);
     let lines = |records: &[Record]| records.iter().map(line).collect::<Vec<_>>().join(", ");
-    match answer(&name, kind, &zone(), &view()) {
+    match answer(&name, kind, &default_zone(), &view_with_test_services()) {
         Answer::Records { answers, additionals } if additionals.is_empty() => lines(&answers),
         Answer::Records { answers, additionals } => {
             format!("{} + {}", lines(&answers), lines(&additionals))
@@ -177,6 +183,6 @@ fn questions_and_answers() {
         ("1.2.0.192.in-addr.arpa", R::PTR, "forward"),
     ];
     for (name, kind, expected) in cases {
-        assert_eq!(ask(name, kind), expected, "{name} {kind}");
+        assert_eq!(answer_as_text(name, kind), expected, "{name} {kind}");
     }
 }

@@ -20,95 +20,189 @@ use crate::view::{Endpoint, Entry, Hints, Service, ServicePort};
 
 /// The endpoints of one port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Choice {
+pub(super) struct EndpointChoice {
     /// All endpoints that any frontend may use, in order.
     pub(super) endpoints: Vec<SocketAddr>,
     /// The part for traffic policies `Local`.
     pub(super) local: Range<usize>,
     /// The part for traffic policies `Cluster`.
-    pub(super) all: Range<usize>,
+    pub(super) cluster_wide: Range<usize>,
     /// All endpoints that keep their UDP flows, even if they get no new ones.
     pub(super) serving: Vec<SocketAddr>,
 }
 
-impl Choice {
+impl EndpointChoice {
     /// Replaces the address of an API server on this node by the private one, as for the
     /// DNS server. If the host's firewall drops incoming packets, a single rule of the
     /// pod network then allows both, and no other service of the host.
-    pub(super) fn lead_to_private(&mut self, node: &NodeContext) {
-        for endpoint in self.endpoints.iter_mut().filter(|to| node.has(to.ip())) {
-            endpoint.set_ip(node.family().private());
+    pub(super) fn use_private_address_for_node(&mut self, node: &NodeContext) {
+        for endpoint in &mut self.endpoints {
+            if node.has_address(endpoint.ip()) {
+                endpoint.set_ip(node.family().private());
+            }
         }
     }
 
-    pub(super) fn span(range: &Range<usize>) -> Span {
-        let number = |value: usize| u16::try_from(value).unwrap_or(u16::MAX);
-        Span { from: number(range.start), count: number(range.len()) }
+    /// Returns the indexes of the endpoints that the traffic policy `Local` uses.
+    pub(super) fn local_span(&self) -> Span {
+        span_from_range(&self.local)
+    }
+
+    /// Returns the indexes of the endpoints that the traffic policy `Cluster` uses.
+    pub(super) fn cluster_wide_span(&self) -> Span {
+        span_from_range(&self.cluster_wide)
     }
 }
 
-type Candidates<'a> = BTreeMap<SocketAddr, &'a Endpoint>;
+/// Converts a range of indexes into a span. Numbers that do not fit become `u16::MAX`.
+fn span_from_range(range: &Range<usize>) -> Span {
+    let to_u16 = |value: usize| u16::try_from(value).unwrap_or(u16::MAX);
+    Span { from: to_u16(range.start), count: to_u16(range.len()) }
+}
 
-/// Selects the usable endpoints of a port, those on this node first.
-pub(super) fn choose(
+/// A group of endpoints, sorted by their address and port.
+type EndpointsByAddress<'a> = BTreeMap<SocketAddr, &'a Endpoint>;
+
+/// The endpoints of a port that are able to serve connections.
+struct ServingEndpoints<'a> {
+    /// The endpoints that are ready for new connections.
+    ready: EndpointsByAddress<'a>,
+    /// The endpoints that are terminating, but still respond to requests.
+    terminating: EndpointsByAddress<'a>,
+}
+
+/// Chooses the endpoints of a port, and puts them in an order in which each traffic policy uses one
+/// contiguous range:
+///
+/// ```text
+/// | on this node, only for Local | on this node | on other nodes |
+/// |<------------------ local ------------------>|
+///                                |<------- cluster_wide -------->|
+/// ```
+pub(super) fn choose_endpoints(
     entry: &Entry,
     service: &Service,
     port: &ServicePort,
     node: &NodeContext,
-) -> Choice {
-    let mut ready = Candidates::new();
-    let mut leaving = Candidates::new();
+) -> EndpointChoice {
+    let ServingEndpoints { ready, terminating } =
+        find_serving_endpoints(entry, port, node.family());
+
+    // Choose the endpoints for the policy `Cluster`. Terminating endpoints are the last resort.
+    let hinted = follow_topology_hints(&ready, node);
+    let for_cluster = match &hinted {
+        Some(hinted) => hinted,
+        None if ready.is_empty() => &terminating,
+        None => &ready,
+    };
+
+    // The list begins with the endpoints that only the policy `Local` uses. That policy ignores
+    // the hints, and uses terminating endpoints if this node has no ready endpoint.
+    let mut endpoints = Vec::new();
+    if service.internal_local || service.external_local {
+        endpoints = addresses_on_this_node(&ready, node);
+        if endpoints.is_empty() {
+            endpoints = addresses_on_this_node(&terminating, node);
+        }
+        endpoints.retain(|address| !for_cluster.contains_key(address));
+    }
+
+    // The endpoints of the policy `Cluster` follow, beginning with those on this node.
+    let cluster_wide_start = endpoints.len();
+    endpoints.extend(addresses_on_this_node(for_cluster, node));
+    let local_end = endpoints.len();
+    endpoints.extend(addresses_on_other_nodes(for_cluster, node));
+
+    let local = 0..local_end;
+    let cluster_wide = cluster_wide_start..endpoints.len();
+    let serving = ready.keys().chain(terminating.keys()).copied().collect();
+    EndpointChoice { endpoints, local, cluster_wide, serving }
+}
+
+/// Collects the serving endpoints of one port and IP family from all EndpointSlices of a Service.
+fn find_serving_endpoints<'a>(
+    entry: &'a Entry,
+    port: &ServicePort,
+    family: Family,
+) -> ServingEndpoints<'a> {
+    let mut ready = EndpointsByAddress::new();
+    let mut terminating = EndpointsByAddress::new();
     for slice in entry.slices.values() {
-        let Some(number) = slice.ports.get(&(port.name.clone(), port.protocol)) else { continue };
+        let port_key = (port.name.clone(), port.protocol);
+        let Some(&target_port) = slice.ports.get(&port_key) else { continue };
+
         for endpoint in &slice.endpoints {
-            // All addresses of an endpoint lead to the same pod.
-            let ip = endpoint.addresses.first().filter(|ip| Family::of(**ip) == node.family());
-            let Some(address) = ip.map(|ip| SocketAddr::new(*ip, *number)) else { continue };
-            // An endpoint may be in two slices while it moves between them.
+            // All addresses of an endpoint lead to the same pod, so the first address is enough.
+            let Some(&ip) = endpoint.addresses.first() else { continue };
+            if Family::of(ip) != family {
+                continue;
+            }
+
+            // An endpoint can be in two slices while it moves between them. The maps remove such
+            // duplicates.
+            let address = SocketAddr::new(ip, target_port);
             if endpoint.ready {
                 ready.insert(address, endpoint);
             } else if endpoint.serving && endpoint.terminating {
-                leaving.insert(address, endpoint);
+                terminating.insert(address, endpoint);
             }
         }
     }
-    let near = hinted(&ready, &node.node_name, |hints| &hints.nodes)
-        .or_else(|| hinted(&ready, node.zone.as_ref()?, |hints| &hints.zones));
-    let all = near.as_ref().unwrap_or(if ready.is_empty() { &leaving } else { &ready });
-
-    let select = |candidates: &Candidates<'_>, here: bool| -> Vec<SocketAddr> {
-        let is_here = |endpoint: &Endpoint| endpoint.node.as_ref() == Some(&node.node_name);
-        candidates.iter().filter(|(_, one)| is_here(one) == here).map(|(at, _)| *at).collect()
-    };
-    // Endpoints that only a policy `Local` uses come first.
-    let mut endpoints = Vec::new();
-    if service.internal_local || service.external_local {
-        endpoints = select(&ready, true);
-        if endpoints.is_empty() {
-            endpoints = select(&leaving, true);
-        }
-        endpoints.retain(|address| !all.contains_key(address));
-    }
-    let only_local = endpoints.len();
-    endpoints.extend(select(all, true));
-    let local = 0..endpoints.len();
-    endpoints.extend(select(all, false));
-    let serving = ready.keys().chain(leaving.keys()).copied().collect();
-    Choice { local, all: only_local..endpoints.len(), endpoints, serving }
+    ServingEndpoints { ready, terminating }
 }
 
-/// The endpoints whose hints name this node or zone, if those hints count.
-fn hinted<'a>(
-    ready: &Candidates<'a>,
-    own: &String,
-    names: fn(&Hints) -> &Vec<String>,
-) -> Option<Candidates<'a>> {
-    let mut near = Candidates::new();
+fn addresses_on_this_node(
+    endpoints: &EndpointsByAddress<'_>,
+    node: &NodeContext,
+) -> Vec<SocketAddr> {
+    let local = endpoints.iter().filter(|(_, endpoint)| runs_on_node(endpoint, node));
+    local.map(|(address, _)| *address).collect()
+}
+
+fn addresses_on_other_nodes(
+    endpoints: &EndpointsByAddress<'_>,
+    node: &NodeContext,
+) -> Vec<SocketAddr> {
+    let remote = endpoints.iter().filter(|(_, endpoint)| !runs_on_node(endpoint, node));
+    remote.map(|(address, _)| *address).collect()
+}
+
+fn runs_on_node(endpoint: &Endpoint, node: &NodeContext) -> bool {
+    endpoint.node.as_ref() == Some(&node.node_name)
+}
+
+/// Returns the ready endpoints that topology hints assign to this node, or else to its zone.
+/// Returns `None` if neither kind of hint can be used.
+fn follow_topology_hints<'a>(
+    ready: &EndpointsByAddress<'a>,
+    node: &NodeContext,
+) -> Option<EndpointsByAddress<'a>> {
+    if let Some(for_node) = endpoints_hinted_for(ready, &node.node_name, |hints| &hints.nodes) {
+        return Some(for_node);
+    }
+    let zone = node.zone.as_ref()?;
+    endpoints_hinted_for(ready, zone, |hints| &hints.zones)
+}
+
+/// Returns the ready endpoints whose hints list `location`, which is the name of a node or a zone.
+/// `locations_in` selects either the nodes or the zones from the hints of an endpoint.
+///
+/// Returns `None` if any endpoint lacks this kind of hint, or if no endpoint lists `location`.
+fn endpoints_hinted_for<'a>(
+    ready: &EndpointsByAddress<'a>,
+    location: &String,
+    locations_in: fn(&Hints) -> &Vec<String>,
+) -> Option<EndpointsByAddress<'a>> {
+    let mut matching = EndpointsByAddress::new();
     for (address, endpoint) in ready {
-        let names = endpoint.hints.as_deref().map(names).filter(|names| !names.is_empty())?;
-        if names.contains(own) {
-            near.insert(*address, *endpoint);
+        let hints = endpoint.hints.as_deref()?;
+        let locations = locations_in(hints);
+        if locations.is_empty() {
+            return None;
+        }
+        if locations.contains(location) {
+            matching.insert(*address, *endpoint);
         }
     }
-    (!near.is_empty()).then_some(near)
+    if matching.is_empty() { None } else { Some(matching) }
 }

@@ -1,52 +1,37 @@
-//! Plans the part of the ruleset for one Service.
+//! Plans the rules that send the connections of one Service to its pods.
 //!
-//! A Service's port has several frontends (cluster IPs, external addresses, a node
-//! port) with one list of endpoints. Endpoints on this node come first in the list, so
-//! that each traffic policy uses one contiguous part of it. `sync` loads the plan into
-//! the kernel.
+//! Clients can reach a port of a Service at several *frontends*: its cluster IPs, its external
+//! addresses and its node port. Each frontend must lead to one of the port's endpoints, and the
+//! Service's traffic policies limit which endpoints it may use.
 //!
-//! **Source ranges** of a load balancer are a chain that its addresses pass first:
+//! [`plan_service`] first chooses one list of endpoints for each port. The endpoints on this node
+//! come first in the list, so that each traffic policy uses one contiguous part of the list. Then
+//! each frontend gets a map element that leads to a shared chain for its part of the list, and
+//! elements with the address and port of each endpoint. `sync` loads the result into the kernel.
 //!
-//! ```text
-//! chain sources/shop/web { ip saddr 192.0.2.0/24 return; drop }
-//! ```
+//! The submodules contain the details:
 //!
-//! **Session affinity** needs a set of clients per endpoint, so such a port has its own
-//! chains:
-//!
-//! ```text
-//! set clients/shop/web/tcp/80/10800/10.244.1.5/8080 { type ipv4_addr; size 65536; flags timeout; timeout 3h; }
-//! chain sticky/shop/web/tcp/80 {
-//!     ip saddr @clients/shop/web/tcp/80/10800/10.244.1.5/8080 goto sticky/shop/web/tcp/80/10.244.1.5/8080
-//!     …
-//!     jhash meta random mod 3 vmap { 0 : goto sticky/shop/web/tcp/80/10.244.1.5/8080, … }
-//! }
-//! chain sticky/shop/web/tcp/80/10.244.1.5/8080 {
-//!     update @clients/shop/web/tcp/80/10800/10.244.1.5/8080 { ip saddr }
-//!     meta l4proto { tcp, udp, sctp } dnat to 10.244.1.5:8080
-//! }
-//! ```
-//!
-//! `update` is in a separate rule: it ends the rule when the set is full, but the
-//! client must still be served.
+//! - `choice` chooses the endpoints.
+//! - `affinity` plans the chains for session affinity.
+//! - `sources` restricts which clients may use a frontend.
 
+mod affinity;
 mod choice;
+mod sources;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
-use serde_json::json;
-use skiff_hostnet::local_sets::is_local;
-use skiff_hostnet::nft::expr::{
-    comes_from, dnat, goto, has_ports, ip, matches, meta, random, verdict,
-};
 use skiff_ip::Family;
 
-use super::expr::mark;
-use super::shared::{Target, local_rules};
-use super::{Chain, Element, Fragment, Key, MapName, Rule, SetType, Value, reserved};
+use super::shared::Target;
+use super::{Element, Fragment, Key, MapName, Value, reserved};
 use crate::view::{Entry, ObjectName, Protocol, Service, ServicePort};
-use choice::{Choice, choose};
+use affinity::SessionAffinity;
+use choice::{EndpointChoice, choose_endpoints};
+
+/// The maximum length of an element's comment. A saved ruleset with a longer comment does not load.
+const MAX_COMMENT_CHARS: usize = 128;
 
 /// Parameters of the node for planning Services.
 #[derive(Debug, Clone)]
@@ -74,11 +59,14 @@ impl NodeContext {
     }
 
     /// Whether an endpoint with this address is the node itself.
-    pub(crate) fn has(&self, ip: IpAddr) -> bool {
-        self.ips.contains(&ip) || ip == self.family().offline() && self.is_on_loopback()
+    pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
+        if self.ips.contains(&ip) {
+            return true;
+        }
+        ip == self.family().offline() && self.has_loopback_ip()
     }
 
-    fn is_on_loopback(&self) -> bool {
+    fn has_loopback_ip(&self) -> bool {
         self.ips.iter().any(IpAddr::is_loopback)
     }
 
@@ -99,7 +87,7 @@ impl NodeContext {
 
 /// Traffic policy of a frontend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Policy {
+enum TrafficPolicy {
     /// A cluster IP.
     Internal,
     /// A cluster IP with `internalTrafficPolicy: Local`.
@@ -110,16 +98,27 @@ enum Policy {
     ExternalLocal,
 }
 
-impl Policy {
+impl TrafficPolicy {
     fn is_external(self) -> bool {
         matches!(self, Self::External | Self::ExternalLocal)
     }
 }
 
-/// The frontends that a Service requests, and whether their address is in its spec.
+/// An address and port, or a node port, at which clients reach a Service.
+#[derive(Clone, Copy)]
+struct Frontend {
+    /// The destination of the clients' packets, which is the key in the nftables maps.
+    key: Key,
+    /// The traffic policy that applies to connections to this frontend.
+    policy: TrafficPolicy,
+}
+
+/// Returns the frontends that a Service requests in one IP family. The `bool` is true if the
+/// frontend is external, and false if the frontend is a cluster IP.
 pub fn claims(service: &Service, family: Family) -> impl Iterator<Item = (Key, bool)> {
-    let of_port = move |port| frontends(service, port, family).into_iter();
-    service.ports.iter().flat_map(of_port).map(|(key, policy)| (key, policy.is_external()))
+    let frontends =
+        service.ports.iter().flat_map(move |port| frontends_of_port(service, port, family));
+    frontends.map(|frontend| (frontend.key, frontend.policy.is_external()))
 }
 
 /// The Service's part of the ruleset. `is_free` returns whether the Service may have a
@@ -131,221 +130,159 @@ pub fn plan_service(
     is_free: impl Fn(Key, bool) -> bool,
 ) -> Fragment {
     let mut fragment = Fragment::default();
-    let Some(service) = entry.service.as_ref().filter(|service| !service.foreign_proxy) else {
-        return fragment;
-    };
-    if service.headless || !service.has_family(node.family()) {
+
+    // Some Services need no rules in this table.
+    let Some(service) = &entry.service else { return fragment };
+    if service.foreign_proxy || service.headless || !service.has_family(node.family()) {
         return fragment;
     }
-    for port in &service.ports {
-        // Endpoints: the ready pods to which this node sends the port's connections.
-        let mut choice = choose(entry, service, port, node);
-        if *name == reserved::api_service() {
-            choice.lead_to_private(node);
-        }
-        let sticky = service.affinity_seconds.map(|seconds| Sticky::new(name, port, seconds));
-        let offer = Offer { owner: format!("{name}:{}", port.name), choice, sticky };
 
-        // Frontends: each address and node port of the Service leads to a choice among them.
-        for (key, policy) in frontends(service, port, node.family()) {
-            if is_free(key, policy.is_external()) {
-                offer.add_frontend(&mut fragment, key, policy);
-                check_sources(&mut fragment, name, service, key);
-                if node.is_on_loopback() && *name == reserved::api_service() {
-                    admit_own_machine(&mut fragment, name, key);
-                }
+    for port in &service.ports {
+        // Endpoints: choose the pods to which this node sends the port's connections.
+        let backend = PortBackend::new(name, entry, service, port, node);
+
+        // Frontends: lead each address and node port of the Service to these endpoints.
+        for frontend in frontends_of_port(service, port, node.family()) {
+            if is_free(frontend.key, frontend.policy.is_external()) {
+                backend.add_frontend(&mut fragment, frontend);
+                sources::restrict_clients(&mut fragment, name, service, frontend.key, node);
             }
         }
 
-        // Affinity: chains that send a known client to its earlier endpoint.
-        if let Some(sticky) = &offer.sticky {
-            sticky.add_chains(&mut fragment, &offer.choice, node.cluster_cidr);
+        // Affinity: add the chains that send a known client to the same endpoint as before.
+        if let Some(affinity) = &backend.affinity {
+            affinity.add_chains_and_sets(&mut fragment, &backend.choice, node.cluster_cidr);
         }
     }
     fragment
 }
 
-/// Restricts a load balancer address to the Service's source ranges. Ranges of the
-/// other family alone admit nobody.
-fn check_sources(fragment: &mut Fragment, name: &ObjectName, service: &Service, key: Key) {
-    let (Key::Address(ip, ..), Some(ranges)) = (key, &service.source_ranges) else { return };
-    if !service.balancer_ips.contains(&ip) {
-        return;
-    }
-    let chain = format!("sources/{name}");
-    fragment.chains.entry(chain.clone()).or_insert_with(|| {
-        let ranges = ranges.iter().filter(|range| Family::of(**range) == Family::of(ip));
-        let admit = ranges.map(|range| vec![comes_from(*range), verdict("return")]);
-        Chain::regular(admit.chain([vec![verdict("drop")]]).map(Rule::from).collect())
-    });
-    let element = Element { value: Value::Verdict(Target::Own(chain)), comment: None };
-    fragment.elements.insert((MapName::SourceRanges, key), element);
-}
+/// Returns all frontends of a Service's port in one IP family.
+fn frontends_of_port(service: &Service, port: &ServicePort, family: Family) -> Vec<Frontend> {
+    let mut frontends = Vec::new();
 
-/// Keeps other machines from an API server that listens on the loopback only.
-fn admit_own_machine(fragment: &mut Fragment, name: &ObjectName, key: Key) {
-    let (Key::Address(ip, ..), chain) = (key, format!("sources/{name}")) else { return };
-    let rules = [
-        vec![matches(meta("iifname"), "==", "skiff*"), verdict("return")],
-        vec![is_local(Family::of(ip), "saddr", "=="), verdict("return")],
-        vec![verdict("drop")],
-    ];
-    fragment.chains.insert(chain.clone(), Chain::regular(rules.map(Rule::from).into()));
-    let element = Element { value: Value::Verdict(Target::Own(chain)), comment: None };
-    fragment.elements.insert((MapName::SourceRanges, key), element);
-}
-
-/// All frontends of this port in one family, with their policies.
-fn frontends(service: &Service, port: &ServicePort, family: Family) -> Vec<(Key, Policy)> {
-    let in_family = |ip: &&IpAddr| Family::of(**ip) == family;
-    let at = |ip: &IpAddr| Key::Address(*ip, port.protocol, port.port);
-    let internal = if service.internal_local { Policy::InternalLocal } else { Policy::Internal };
-    let external = if service.external_local { Policy::ExternalLocal } else { Policy::External };
-    let cluster_ips = service.cluster_ips.iter().filter(in_family).map(|ip| (at(ip), internal));
-    let external_ips = service
-        .external_ips
-        .union(&service.balancer_ips)
-        .filter(in_family)
-        .map(|ip| (at(ip), external));
-    let node_port = port.node_port.map(|number| (Key::NodePort(port.protocol, number), external));
-    cluster_ips.chain(external_ips).chain(node_port).collect()
-}
-
-/// Data for all frontends of a port.
-struct Offer {
-    /// `namespace/name:port`, as comment for `nft list`.
-    owner: String,
-    choice: Choice,
-    sticky: Option<Sticky>,
-}
-
-impl Offer {
-    fn add_frontend(&self, fragment: &mut Fragment, key: Key, policy: Policy) {
-        let scope = key.scope();
-        let frontends = MapName::Frontends(scope);
-        let local = Choice::span(&self.choice.local);
-        let all = Choice::span(&self.choice.all);
-        let usable = match policy {
-            Policy::InternalLocal => local.count,
-            Policy::Internal | Policy::External | Policy::ExternalLocal => all.count,
-        };
-        // A saved ruleset with a longer comment does not load.
-        let comment = Some(self.owner.chars().take(128).collect::<String>());
-        if let Key::Address(_, Protocol::Udp, _) | Key::NodePort(Protocol::Udp, _) = key {
-            let all = self.choice.serving.iter().filter(|_| usable > 0);
-            fragment.datagrams.insert(key, all.copied().collect());
+    // The cluster IPs follow `internalTrafficPolicy`.
+    let policy =
+        if service.internal_local { TrafficPolicy::InternalLocal } else { TrafficPolicy::Internal };
+    for &ip in &service.cluster_ips {
+        if Family::of(ip) == family {
+            frontends.push(Frontend { key: Key::Address(ip, port.protocol, port.port), policy });
         }
-        if usable == 0 {
-            // Unlisted addresses in the service range are always rejected, and an
-            // unlisted node port is closed. Other addresses need an entry.
+    }
+
+    // External IPs, load balancer addresses and the node port follow `externalTrafficPolicy`.
+    let policy =
+        if service.external_local { TrafficPolicy::ExternalLocal } else { TrafficPolicy::External };
+    for &ip in service.external_ips.union(&service.balancer_ips) {
+        if Family::of(ip) == family {
+            frontends.push(Frontend { key: Key::Address(ip, port.protocol, port.port), policy });
+        }
+    }
+    if let Some(node_port) = port.node_port {
+        frontends.push(Frontend { key: Key::NodePort(port.protocol, node_port), policy });
+    }
+    frontends
+}
+
+/// The endpoints and the session affinity of one Service port. All frontends of the port lead to
+/// this backend.
+struct PortBackend {
+    /// The text `namespace/name:port`, which `nft list` shows as the comment of each frontend.
+    description: String,
+    /// The endpoints that this node uses for the port.
+    choice: EndpointChoice,
+    /// The port's session affinity, or `None` if the Service has no session affinity.
+    affinity: Option<SessionAffinity>,
+}
+
+impl PortBackend {
+    /// Chooses the endpoints for one port of the Service `name`.
+    fn new(
+        name: &ObjectName,
+        entry: &Entry,
+        service: &Service,
+        port: &ServicePort,
+        node: &NodeContext,
+    ) -> Self {
+        let mut choice = choose_endpoints(entry, service, port, node);
+        if *name == reserved::api_service() {
+            choice.use_private_address_for_node(node);
+        }
+        let affinity =
+            service.affinity_seconds.map(|seconds| SessionAffinity::new(name, port, seconds));
+        Self { description: format!("{name}:{}", port.name), choice, affinity }
+    }
+
+    /// Adds the map elements that send the connections of one frontend to this backend.
+    fn add_frontend(&self, fragment: &mut Fragment, frontend: Frontend) {
+        let Frontend { key, policy } = frontend;
+        let scope = key.scope();
+        let local = self.choice.local_span();
+        let all = self.choice.cluster_wide_span();
+        let comment = Some(self.description.chars().take(MAX_COMMENT_CHARS).collect::<String>());
+
+        let has_endpoints = match policy {
+            TrafficPolicy::InternalLocal => local.count > 0,
+            TrafficPolicy::Internal | TrafficPolicy::External | TrafficPolicy::ExternalLocal => {
+                all.count > 0
+            }
+        };
+        self.record_udp_endpoints(fragment, key, has_endpoints);
+
+        // Without endpoints, connections must be rejected. The base rules reject unknown addresses
+        // in the service range, and an unknown node port is closed. Only an external address
+        // needs an element for this.
+        if !has_endpoints {
             if policy.is_external() && matches!(key, Key::Address(..)) {
                 let element = Element { value: Value::Member, comment };
                 fragment.elements.insert((MapName::Refused, key), element);
             }
             return;
         }
-        if let Some(sticky) = &self.sticky {
-            let value = Value::Verdict(Target::Own(sticky.entry(policy)));
-            fragment.elements.insert((frontends, key), Element { value, comment });
+
+        // With session affinity, the port has separate chains that contain its endpoints.
+        if let Some(affinity) = &self.affinity {
+            let value = Value::Verdict(Target::Own(affinity.first_chain_name(policy)));
+            fragment.elements.insert((MapName::Frontends(scope), key), Element { value, comment });
             return;
         }
+
+        // In the ordinary case, a shared chain selects the index of an endpoint. The endpoint maps
+        // then provide the address and port for that index.
         let target = match policy {
-            Policy::Internal => Target::Pick(scope, all),
-            Policy::InternalLocal => Target::Pick(scope, local),
-            Policy::External => Target::External(scope, all),
-            Policy::ExternalLocal => Target::Local { scope, local, all },
+            TrafficPolicy::Internal => Target::Pick(scope, all),
+            TrafficPolicy::InternalLocal => Target::Pick(scope, local),
+            TrafficPolicy::External => Target::External(scope, all),
+            TrafficPolicy::ExternalLocal => Target::Local { scope, local, all },
         };
         let element = Element { value: Value::Verdict(target), comment };
-        fragment.elements.insert((frontends, key), element);
-        for (index, endpoint) in (0..u16::MAX).zip(&self.choice.endpoints) {
-            let plain = |value| Element { value, comment: None };
-            let address = (MapName::EndpointAddress(scope, index), key);
-            fragment.elements.insert(address, plain(Value::Address(endpoint.ip())));
-            let port = (MapName::EndpointPort(scope, index), key);
-            fragment.elements.insert(port, plain(Value::Port(endpoint.port())));
+        fragment.elements.insert((MapName::Frontends(scope), key), element);
+        self.add_endpoint_elements(fragment, key);
+    }
+
+    /// Adds the address and port of each endpoint to the maps for the endpoint's index.
+    fn add_endpoint_elements(&self, fragment: &mut Fragment, key: Key) {
+        let scope = key.scope();
+        let indexes = 0..u16::MAX;
+        for (index, endpoint) in indexes.zip(&self.choice.endpoints) {
+            let address = Element { value: Value::Address(endpoint.ip()), comment: None };
+            fragment.elements.insert((MapName::EndpointAddress(scope, index), key), address);
+
+            let port = Element { value: Value::Port(endpoint.port()), comment: None };
+            fragment.elements.insert((MapName::EndpointPort(scope, index), key), port);
         }
     }
-}
 
-/// The chains and sets of a port with session affinity.
-struct Sticky {
-    /// Namespace, name, protocol and port. Unique, because object names contain no
-    /// slashes.
-    id: String,
-    seconds: u32,
-}
-
-impl Sticky {
-    fn new(name: &ObjectName, port: &ServicePort, seconds: u32) -> Self {
-        Self { id: format!("{name}/{}/{}", port.protocol.as_str(), port.port), seconds }
-    }
-
-    /// The first chain for a frontend with this policy.
-    fn entry(&self, policy: Policy) -> String {
-        let suffix = match policy {
-            Policy::Internal => "",
-            Policy::InternalLocal => "/local",
-            Policy::External => "/external",
-            Policy::ExternalLocal => "/external-local",
-        };
-        format!("sticky/{}{suffix}", self.id)
-    }
-
-    fn endpoint_chain(&self, endpoint: &SocketAddr) -> String {
-        format!("sticky/{}/{}", self.id, in_name(endpoint))
-    }
-
-    /// The time-out is part of the name, because it cannot be changed for an existing
-    /// set.
-    fn clients(&self, endpoint: &SocketAddr) -> String {
-        format!("clients/{}/{}/{}", self.id, self.seconds, in_name(endpoint))
-    }
-
-    fn add_chains(&self, fragment: &mut Fragment, choice: &Choice, cluster_cidr: IpNet) {
-        let mut add = |name: String, rules| fragment.chains.insert(name, Chain::regular(rules));
-        for endpoint in &choice.endpoints {
-            let client = json!({"set": {
-                "op": "update", "elem": ip(Family::of(cluster_cidr), "saddr"),
-                "set": format!("@{}", self.clients(endpoint)),
-            }});
-            let rules = vec![vec![client].into(), vec![has_ports(), dnat(*endpoint)].into()];
-            add(self.endpoint_chain(endpoint), rules);
+    /// If `key` is a UDP frontend, records the endpoints to which its existing flows may still
+    /// lead. The proxy later deletes the flows to all other endpoints.
+    fn record_udp_endpoints(&self, fragment: &mut Fragment, key: Key, has_endpoints: bool) {
+        let (Key::Address(_, protocol, _) | Key::NodePort(protocol, _)) = key;
+        if protocol != Protocol::Udp {
+            return;
         }
-        let all = &choice.endpoints[choice.all.clone()];
-        let local = &choice.endpoints[choice.local.clone()];
-        let pick_all = self.entry(Policy::Internal);
-        let pick_local = self.entry(Policy::InternalLocal);
-        add(pick_all.clone(), self.pick_rules(all));
-        add(pick_local.clone(), self.pick_rules(local));
-        // meta mark set meta mark | 0x4000 goto sticky/shop/web/tcp/80
-        let external = vec![vec![mark(), goto(&pick_all)].into()];
-        add(self.entry(Policy::External), external);
-        let external_local = local_rules(cluster_cidr, &pick_all, goto(&pick_local));
-        add(self.entry(Policy::ExternalLocal), external_local);
-        let sets = choice.endpoints.iter().map(|endpoint| self.clients(endpoint));
-        fragment.sets.extend(sets.map(|name| (name, SetType::Clients(self.seconds))));
+        let valid_endpoints = if has_endpoints { self.choice.serving.as_slice() } else { &[] };
+        fragment.datagrams.insert(key, valid_endpoints.iter().copied().collect());
     }
-
-    /// Known clients go to their endpoint, others to any.
-    fn pick_rules(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
-        let known = |endpoint: &SocketAddr| {
-            let clients = format!("@{}", self.clients(endpoint));
-            let to = goto(&self.endpoint_chain(endpoint));
-            Rule::from(vec![matches(ip(Family::of(endpoint.ip()), "saddr"), "==", clients), to])
-        };
-        let mut rules: Vec<Rule> = endpoints.iter().map(known).collect();
-        let chains: Vec<_> = endpoints.iter().map(|e| self.endpoint_chain(e)).collect();
-        rules.push(match chains.is_empty() {
-            true => vec![verdict("drop")].into(),
-            false => vec![random(&chains)].into(),
-        });
-        rules
-    }
-}
-
-/// An endpoint as part of a name. The syntax of `nft` allows no colons there.
-fn in_name(endpoint: &SocketAddr) -> String {
-    format!("{}/{}", endpoint.ip(), endpoint.port()).replace(':', "-")
 }
 
 #[cfg(test)]

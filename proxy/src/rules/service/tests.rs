@@ -1,13 +1,14 @@
 //! Tests the chains and map elements for a Service.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use super::*;
 use crate::rules::Scope;
 use crate::view::{Endpoint, Hints, Protocol, Slice};
 
 const READY: (bool, bool, bool) = (true, true, false);
-const LEAVING: (bool, bool, bool) = (false, true, true);
+const TERMINATING: (bool, bool, bool) = (false, true, true);
 const STARTING: (bool, bool, bool) = (false, false, false);
 
 fn endpoint(last: u8, node: &str, (ready, serving, terminating): (bool, bool, bool)) -> Endpoint {
@@ -22,34 +23,39 @@ fn endpoint(last: u8, node: &str, (ready, serving, terminating): (bool, bool, bo
     }
 }
 
-fn service() -> Service {
+fn cluster_ip_service() -> Service {
     let port =
         ServicePort { name: "http".to_owned(), protocol: Protocol::Tcp, port: 80, node_port: None };
     Service { cluster_ips: vec![[10, 96, 0, 7].into()], ports: vec![port], ..Service::default() }
 }
 
-fn entry(service: Service, endpoints: Vec<Endpoint>) -> Entry {
+fn entry_with_endpoints(service: Service, endpoints: Vec<Endpoint>) -> Entry {
     let ports = BTreeMap::from([(("http".to_owned(), Protocol::Tcp), 8080)]);
     let slices = BTreeMap::from([("web-1".to_owned(), Slice { ports, endpoints })]);
     Entry { service: Some(service), slices }
 }
 
-fn plan(service: Service, endpoints: Vec<Endpoint>) -> Fragment {
+fn plan_example_service(service: Service, endpoints: Vec<Endpoint>) -> Fragment {
     let node = NodeContext::example();
-    plan_service(&ObjectName::new("a", "web"), &entry(service, endpoints), &node, |_, _| true)
+    plan_service(
+        &ObjectName::new("a", "web"),
+        &entry_with_endpoints(service, endpoints),
+        &node,
+        |_, _| true,
+    )
 }
 
 /// `frontend -> chain`, one line each.
-fn verdicts(fragment: &Fragment) -> Vec<String> {
+fn describe_verdicts(fragment: &Fragment) -> Vec<String> {
     let line = |((map, key), element): (&(MapName, Key), &Element)| match &element.value {
-        Value::Verdict(target) => Some(format!("{map} {} {target}", describe(key))),
-        Value::Member => Some(format!("{map} {}", describe(key))),
+        Value::Verdict(target) => Some(format!("{map} {} {target}", describe_frontend(key))),
+        Value::Member => Some(format!("{map} {}", describe_frontend(key))),
         Value::Address(_) | Value::Port(_) => None,
     };
     fragment.elements.iter().filter_map(line).collect()
 }
 
-fn describe(key: &Key) -> String {
+fn describe_frontend(key: &Key) -> String {
     match key {
         Key::Address(ip, protocol, port) => format!("{ip}:{port}/{}", protocol.as_str()),
         Key::NodePort(protocol, port) => format!("{port}/{}", protocol.as_str()),
@@ -63,10 +69,10 @@ fn last_byte(endpoint: &SocketAddr) -> u8 {
 
 #[test]
 fn hints_narrow_the_endpoints_of_cluster_policies() {
-    let hinted = |last, on, zones: &str, nodes: &str| {
+    let hinted = |last, node_name, zones: &str, nodes: &str| {
         let names = |text: &str| text.split_whitespace().map(str::to_owned).collect();
         let hints = Hints { zones: names(zones), nodes: names(nodes) };
-        Endpoint { hints: Some(Box::new(hints)), ..endpoint(last, on, READY) }
+        Endpoint { hints: Some(Box::new(hints)), ..endpoint(last, node_name, READY) }
     };
     let near = || hinted(2, "near", "a", "near");
     let far = || hinted(3, "far", "b", "far");
@@ -80,24 +86,34 @@ fn hints_narrow_the_endpoints_of_cluster_policies() {
         ("lent to another zone", vec![hinted(1, "here", "b", ""), near()], vec![2], vec![1]),
     ];
     let node = NodeContext { zone: Some("a".into()), ..NodeContext::example() };
-    let service = Service { external_local: true, ..service() };
+    let service = Service { external_local: true, ..cluster_ip_service() };
     for (name, endpoints, all, local) in cases {
-        let choice = choose(&entry(service.clone(), endpoints), &service, &service.ports[0], &node);
+        let choice = choose_endpoints(
+            &entry_with_endpoints(service.clone(), endpoints),
+            &service,
+            &service.ports[0],
+            &node,
+        );
         let chosen: Vec<_> = choice.endpoints.iter().map(last_byte).collect();
-        assert_eq!((&chosen[choice.all], &chosen[choice.local]), (&all[..], &local[..]), "{name}");
+        assert_eq!(
+            (&chosen[choice.cluster_wide], &chosen[choice.local]),
+            (&all[..], &local[..]),
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn a_table_has_only_services_of_its_family() {
-    let mut exposed = Service { cluster_ips: vec!["fd00::7".parse().unwrap()], ..service() };
+    let mut exposed =
+        Service { cluster_ips: vec!["fd00::7".parse().unwrap()], ..cluster_ip_service() };
     exposed.ports[0].node_port = Some(30080);
     let v6 = Endpoint { addresses: vec!["fd01::1".parse().unwrap()], ..endpoint(1, "here", READY) };
     let endpoints = vec![endpoint(1, "here", READY), v6];
-    assert_eq!(plan(exposed.clone(), endpoints.clone()), Fragment::default());
+    assert_eq!(plan_example_service(exposed.clone(), endpoints.clone()), Fragment::default());
     exposed.cluster_ips.push([10, 96, 0, 7].into());
     assert_eq!(
-        verdicts(&plan(exposed, endpoints)),
+        describe_verdicts(&plan_example_service(exposed, endpoints)),
         [
             "services 10.96.0.7:80/tcp service-pick-0-1",
             "node-ports 30080/tcp node-port-external-0-1"
@@ -109,14 +125,14 @@ fn a_table_has_only_services_of_its_family() {
 fn usable_endpoints_are_selected_and_ordered() {
     let here = |last, state| endpoint(last, "here", state);
     let there = |last, state| endpoint(last, "there", state);
-    let local = Service { internal_local: true, ..service() };
+    let local = Service { internal_local: true, ..cluster_ip_service() };
     // Service, endpoints; expected order, local span, whole span.
     let cases = [
-        ("none", service(), vec![], vec![], 0..0, 0..0),
-        ("not ready", service(), vec![here(1, STARTING)], vec![], 0..0, 0..0),
+        ("none", cluster_ip_service(), vec![], vec![], 0..0, 0..0),
+        ("not ready", cluster_ip_service(), vec![here(1, STARTING)], vec![], 0..0, 0..0),
         (
             "local first",
-            service(),
+            cluster_ip_service(),
             vec![there(1, READY), here(2, READY), there(3, STARTING)],
             vec![2, 1],
             0..1,
@@ -124,16 +140,16 @@ fn usable_endpoints_are_selected_and_ordered() {
         ),
         (
             "ready beats leaving",
-            service(),
-            vec![here(1, LEAVING), there(2, READY)],
+            cluster_ip_service(),
+            vec![here(1, TERMINATING), there(2, READY)],
             vec![2],
             0..0,
             0..1,
         ),
         (
             "leaving beats none",
-            service(),
-            vec![here(1, LEAVING), there(2, LEAVING)],
+            cluster_ip_service(),
+            vec![here(1, TERMINATING), there(2, TERMINATING)],
             vec![1, 2],
             0..1,
             0..2,
@@ -141,18 +157,18 @@ fn usable_endpoints_are_selected_and_ordered() {
         (
             "a local one that leaves serves local policy only",
             local.clone(),
-            vec![here(1, LEAVING), there(2, READY)],
+            vec![here(1, TERMINATING), there(2, READY)],
             vec![1, 2],
             0..1,
             1..2,
         ),
-        ("local and ready", local, vec![here(1, READY), here(3, LEAVING)], vec![1], 0..1, 0..1),
+        ("local and ready", local, vec![here(1, READY), here(3, TERMINATING)], vec![1], 0..1, 0..1),
     ];
     for (name, service, endpoints, order, local, all) in cases {
-        let entry = entry(service.clone(), endpoints);
-        let choice = choose(&entry, &service, &service.ports[0], &NodeContext::example());
+        let entry = entry_with_endpoints(service.clone(), endpoints);
+        let choice = choose_endpoints(&entry, &service, &service.ports[0], &NodeContext::example());
         let chosen: Vec<_> = choice.endpoints.iter().map(last_byte).collect();
-        assert_eq!((chosen, choice.local, choice.all), (order, local, all), "{name}");
+        assert_eq!((chosen, choice.local, choice.cluster_wide), (order, local, all), "{name}");
     }
 }
 
@@ -160,20 +176,20 @@ fn usable_endpoints_are_selected_and_ordered() {
 fn frontends_follow_their_traffic_policy() {
     let both = || vec![endpoint(1, "here", READY), endpoint(2, "there", READY)];
     let remote = || vec![endpoint(2, "there", READY)];
-    let mut exposed = service();
+    let mut exposed = cluster_ip_service();
     exposed.external_ips.insert([192, 0, 2, 9].into());
     exposed.ports[0].node_port = Some(30080);
     let cases = [
-        ("plain", service(), both(), vec!["services 10.96.0.7:80/tcp service-pick-0-2"]),
+        ("plain", cluster_ip_service(), both(), vec!["services 10.96.0.7:80/tcp service-pick-0-2"]),
         (
             "internal local",
-            Service { internal_local: true, ..service() },
+            Service { internal_local: true, ..cluster_ip_service() },
             both(),
             vec!["services 10.96.0.7:80/tcp service-pick-0-1"],
         ),
         (
             "internal local, none here",
-            Service { internal_local: true, ..service() },
+            Service { internal_local: true, ..cluster_ip_service() },
             remote(),
             vec![],
         ),
@@ -202,13 +218,17 @@ fn frontends_follow_their_traffic_policy() {
         ("somebody else's", Service { foreign_proxy: true, ..exposed }, both(), vec![]),
     ];
     for (name, service, endpoints, expected) in cases {
-        assert_eq!(verdicts(&plan(service, endpoints)), expected, "{name}");
+        assert_eq!(
+            describe_verdicts(&plan_example_service(service, endpoints)),
+            expected,
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn every_endpoint_has_its_address_and_port() {
-    let fragment = plan(service(), vec![endpoint(5, "here", READY)]);
+    let fragment = plan_example_service(cluster_ip_service(), vec![endpoint(5, "here", READY)]);
     let key = Key::Address([10, 96, 0, 7].into(), Protocol::Tcp, 80);
     let value = |map| fragment.elements[&(map, key)].value.clone();
     let scope = Scope::Address;
@@ -219,8 +239,9 @@ fn every_endpoint_has_its_address_and_port() {
 
 #[test]
 fn affinity_has_chains_of_its_own() {
-    let sticky = Service { affinity_seconds: Some(60), ..service() };
-    let fragment = plan(sticky, vec![endpoint(1, "here", READY), endpoint(2, "here", READY)]);
+    let sticky = Service { affinity_seconds: Some(60), ..cluster_ip_service() };
+    let fragment =
+        plan_example_service(sticky, vec![endpoint(1, "here", READY), endpoint(2, "here", READY)]);
     assert_eq!(fragment.sets.len(), 2, "a set of clients for each endpoint");
     let Some(Target::Own(entry)) = fragment.targets().next() else { panic!("no own chain") };
     assert_eq!(fragment.chains[entry].rules.len(), 3, "two known clients, then any");
@@ -231,8 +252,8 @@ fn affinity_has_chains_of_its_own() {
 
 #[test]
 fn clients_are_served_when_the_affinity_set_is_full() {
-    let sticky = Service { affinity_seconds: Some(60), ..service() };
-    let fragment = plan(sticky, vec![endpoint(1, "here", READY)]);
+    let sticky = Service { affinity_seconds: Some(60), ..cluster_ip_service() };
+    let fragment = plan_example_service(sticky, vec![endpoint(1, "here", READY)]);
     // A full set ends the rule that would add the client.
     let chain = &fragment.chains["sticky/a/web/tcp/80/10.244.1.1/8080"];
     let words: Vec<&str> = (chain.rules.iter())
@@ -247,9 +268,9 @@ fn the_longest_names_fit_the_kernel() {
     let label = "a".repeat(63);
     let port =
         ServicePort { name: String::new(), protocol: Protocol::Sctp, port: 65535, node_port: None };
-    let sticky = Sticky::new(&ObjectName::new(&label, &label), &port, 86_400);
+    let affinity = SessionAffinity::new(&ObjectName::new(&label, &label), &port, 86_400);
     let endpoint = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
-    for name in [sticky.clients(&endpoint), sticky.endpoint_chain(&endpoint)] {
+    for name in [affinity.client_set_name(&endpoint), affinity.endpoint_chain_name(&endpoint)] {
         assert!(name.len() < 256, "{name}");
     }
 }
@@ -258,7 +279,7 @@ fn the_longest_names_fit_the_kernel() {
 fn a_local_api_server_is_reached_at_the_private_address() {
     let mut masters = [endpoint(1, "here", READY), endpoint(2, "there", READY)];
     masters[0].addresses = vec![[192, 0, 2, 10].into()];
-    let entry = entry(service(), masters.to_vec());
+    let entry = entry_with_endpoints(cluster_ip_service(), masters.to_vec());
     let node = NodeContext::example();
     let addresses = |name: &ObjectName| {
         let fragment = plan_service(name, &entry, &node, |_, _| true);
@@ -275,7 +296,7 @@ fn a_local_api_server_is_reached_at_the_private_address() {
 #[test]
 fn frontends_of_other_services_are_left_out() {
     let name = ObjectName::new("a", "web");
-    let entry = entry(service(), vec![endpoint(1, "here", READY)]);
+    let entry = entry_with_endpoints(cluster_ip_service(), vec![endpoint(1, "here", READY)]);
     let node = NodeContext::example();
     assert!(!plan_service(&name, &entry, &node, |_, _| true).elements.is_empty());
     assert!(plan_service(&name, &entry, &node, |_, _| false).elements.is_empty());

@@ -1,0 +1,154 @@
+//! Plans the chains and sets for session affinity.
+//!
+//! With `sessionAffinity: ClientIP`, all connections of one client should reach the same endpoint.
+//! So the kernel must remember the clients of each endpoint in a set. The shared chains cannot use
+//! such sets, so a port with session affinity gets separate chains:
+//!
+//! ```text
+//! set clients/shop/web/tcp/80/10800/10.244.1.5/8080 { type ipv4_addr; size 65536; flags timeout; timeout 3h; }
+//! chain sticky/shop/web/tcp/80 {
+//!     ip saddr @clients/shop/web/tcp/80/10800/10.244.1.5/8080 goto sticky/shop/web/tcp/80/10.244.1.5/8080
+//!     …
+//!     jhash meta random mod 3 vmap { 0 : goto sticky/shop/web/tcp/80/10.244.1.5/8080, … }
+//! }
+//! chain sticky/shop/web/tcp/80/10.244.1.5/8080 {
+//!     update @clients/shop/web/tcp/80/10800/10.244.1.5/8080 { ip saddr }
+//!     meta l4proto { tcp, udp, sctp } dnat to 10.244.1.5:8080
+//! }
+//! ```
+//!
+//! The first chain sends a known client to its endpoint, and a new client to a random endpoint. The
+//! endpoint's chain remembers the client, and redirects the connection.
+
+use std::net::SocketAddr;
+
+use ipnet::IpNet;
+use serde_json::json;
+use skiff_hostnet::nft::expr::{dnat, goto, has_ports, ip, matches, random, verdict};
+use skiff_ip::Family;
+
+use super::TrafficPolicy;
+use super::choice::EndpointChoice;
+use crate::rules::expr::mark_packet;
+use crate::rules::shared::external_local_rules;
+use crate::rules::{Chain, Fragment, Rule, SetType};
+use crate::view::{ObjectName, ServicePort};
+
+/// The session affinity of one Service port.
+pub(super) struct SessionAffinity {
+    /// The text `namespace/name/protocol/port`, which is part of the names of the port's chains and
+    /// sets. The text is unique, because the names of objects contain no slashes.
+    port_id: String,
+    /// The number of seconds for which a client is remembered after its last connection.
+    timeout_seconds: u32,
+}
+
+impl SessionAffinity {
+    pub(super) fn new(name: &ObjectName, port: &ServicePort, timeout_seconds: u32) -> Self {
+        let port_id = format!("{name}/{}/{}", port.protocol.as_str(), port.port);
+        Self { port_id, timeout_seconds }
+    }
+
+    /// Adds all chains and sets that the port needs for session affinity.
+    pub(super) fn add_chains_and_sets(
+        &self,
+        fragment: &mut Fragment,
+        choice: &EndpointChoice,
+        cluster_cidr: IpNet,
+    ) {
+        // Each endpoint has a set of clients, and a chain that adds a client to this set.
+        for endpoint in &choice.endpoints {
+            let set_type = SetType::Clients(self.timeout_seconds);
+            fragment.sets.insert(self.client_set_name(endpoint), set_type);
+
+            let rules = self.endpoint_rules(endpoint, Family::of(cluster_cidr));
+            fragment.chains.insert(self.endpoint_chain_name(endpoint), Chain::regular(rules));
+        }
+
+        let mut add_first_chain = |policy: TrafficPolicy, rules: Vec<Rule>| {
+            fragment.chains.insert(self.first_chain_name(policy), Chain::regular(rules));
+        };
+
+        // The chains for the two internal traffic policies select an endpoint.
+        let all_endpoints = &choice.endpoints[choice.cluster_wide.clone()];
+        let local_endpoints = &choice.endpoints[choice.local.clone()];
+        add_first_chain(TrafficPolicy::Internal, self.selection_rules(all_endpoints));
+        add_first_chain(TrafficPolicy::InternalLocal, self.selection_rules(local_endpoints));
+
+        // The chains for the two external traffic policies mark packets for masquerading where
+        // necessary, and then continue with one of the chains above. For example:
+        // meta mark set meta mark | 0x4000 goto sticky/shop/web/tcp/80
+        let pick_all = self.first_chain_name(TrafficPolicy::Internal);
+        let pick_local = self.first_chain_name(TrafficPolicy::InternalLocal);
+        let external = vec![Rule::from(vec![mark_packet(), goto(&pick_all)])];
+        let external_local = external_local_rules(cluster_cidr, &pick_all, goto(&pick_local));
+        add_first_chain(TrafficPolicy::External, external);
+        add_first_chain(TrafficPolicy::ExternalLocal, external_local);
+    }
+
+    /// Returns the rules that send a known client to its previous endpoint, and any other client to
+    /// a random endpoint. If there are no endpoints, the rules drop the packet.
+    fn selection_rules(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
+        if endpoints.is_empty() {
+            return vec![Rule::from(vec![verdict("drop")])];
+        }
+
+        let mut rules = Vec::new();
+        let mut endpoint_chains = Vec::new();
+        for endpoint in endpoints {
+            let client_address = ip(Family::of(endpoint.ip()), "saddr");
+            let client_set = format!("@{}", self.client_set_name(endpoint));
+            let is_known_client = matches(client_address, "==", client_set);
+
+            let chain = self.endpoint_chain_name(endpoint);
+            rules.push(Rule::from(vec![is_known_client, goto(&chain)]));
+            endpoint_chains.push(chain);
+        }
+        rules.push(Rule::from(vec![random(&endpoint_chains)]));
+        rules
+    }
+
+    /// Returns the rules that remember the client, and redirect its connection to `endpoint`.
+    fn endpoint_rules(&self, endpoint: &SocketAddr, family: Family) -> Vec<Rule> {
+        let remember_client = json!({"set": {
+            "op": "update", "elem": ip(family, "saddr"),
+            "set": format!("@{}", self.client_set_name(endpoint)),
+        }});
+        // If the set is full, the kernel skips the rest of the rule that contains `update`. The
+        // client must still be served, so `dnat` is in a separate rule.
+        vec![Rule::from(vec![remember_client]), Rule::from(vec![has_ports(), dnat(*endpoint)])]
+    }
+
+    /// Returns the name of the chain at which the packets of a frontend with this policy start.
+    pub(super) fn first_chain_name(&self, policy: TrafficPolicy) -> String {
+        let suffix = match policy {
+            TrafficPolicy::Internal => "",
+            TrafficPolicy::InternalLocal => "/local",
+            TrafficPolicy::External => "/external",
+            TrafficPolicy::ExternalLocal => "/external-local",
+        };
+        format!("sticky/{}{suffix}", self.port_id)
+    }
+
+    /// Returns the name of the chain that redirects connections to `endpoint`.
+    pub(super) fn endpoint_chain_name(&self, endpoint: &SocketAddr) -> String {
+        format!("sticky/{}/{}", self.port_id, endpoint_as_name_part(endpoint))
+    }
+
+    /// Returns the name of the set that contains the clients of `endpoint`. The name includes the
+    /// time-out, because nftables cannot change the time-out of an existing set.
+    pub(super) fn client_set_name(&self, endpoint: &SocketAddr) -> String {
+        format!(
+            "clients/{}/{}/{}",
+            self.port_id,
+            self.timeout_seconds,
+            endpoint_as_name_part(endpoint)
+        )
+    }
+}
+
+/// Formats an endpoint for use in the name of a chain or set. `nft` allows no colons in names, so
+/// the colons of an IPv6 address become hyphens.
+fn endpoint_as_name_part(endpoint: &SocketAddr) -> String {
+    format!("{}/{}", endpoint.ip(), endpoint.port()).replace(':', "-")
+}
