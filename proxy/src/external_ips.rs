@@ -1,10 +1,13 @@
-//! Keeps `externalIPs` off the ports on which nodes serve.
+//! Prevents a Service's `externalIPs` from taking over the ports that nodes already use.
 //!
-//! No external IP takes the node port of an older Service. That of a `skiff user` account comes
-//! after everything else on a node. Only that node knows its servers, so other nodes send
-//! connections there untranslated.
+//! A Service can list a node's address as an external IP. Even then, the Service never gets a port
+//! that is the node port of an older Service. If the Service belongs to a `skiff user` account,
+//! everything else on the node has priority over the Service. Only that node knows which servers
+//! run on it. The other nodes therefore send such connections to the node without translating their
+//! destination.
 //!
-//! Reads Nodes and the accounts' namespaces, while any Service has external IPs.
+//! This module watches Nodes and the namespaces of the accounts, but only while at least one
+//! Service has external IPs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
@@ -21,12 +24,18 @@ use socket2::{Domain, Socket, Type};
 
 use crate::view::{ExternalIpRank, ExternalIpRanks, ObjectName, Protocol, Service, View};
 
+/// Decides which ports at the external IPs of Services get a lower priority (a rank), or no rules
+/// at all.
 pub(crate) struct ExternalIpRanker {
     client: Client,
-    /// The Services that have external IPs.
+    /// The names of the Services that have external IPs.
     services: BTreeSet<ObjectName>,
+    /// The watches of Nodes and of the accounts' namespaces. They run only while `services` is not
+    /// empty.
     watches: Option<(Reflector<Node>, Reflector<PartialObjectMeta<Namespace>>)>,
+    /// The addresses of each node.
     node_ips: Cache<Vec<IpAddr>>,
+    /// The namespaces that belong to `skiff user` accounts.
     account_namespaces: Cache<()>,
 }
 
@@ -41,7 +50,8 @@ impl ExternalIpRanker {
         }
     }
 
-    /// Waits for a change of the nodes' addresses or the accounts. Cancel-safe.
+    /// Waits until the addresses of the nodes or the namespaces of the accounts change. This method
+    /// is cancel-safe.
     pub(crate) async fn wait_for_change(&mut self) {
         let Some((node_watch, account_watch)) = &mut self.watches else {
             return std::future::pending().await;
@@ -61,6 +71,7 @@ impl ExternalIpRanker {
         }
     }
 
+    /// Returns `true` if the nodes and the accounts have been listed, or if no Service needs them.
     pub(crate) fn is_synced(&self) -> bool {
         if self.watches.is_none() {
             return true;
@@ -68,7 +79,10 @@ impl ExternalIpRanker {
         self.node_ips.objects().is_some() && self.account_namespaces.objects().is_some()
     }
 
-    /// Updates the view's ranks, and adds the Services whose ranks have changed to `dirty`.
+    /// Calculates the ranks of all external IPs again, and stores the ranks in `view`.
+    ///
+    /// `dirty` contains the Services that have changed. This method adds the Services whose ranks
+    /// have changed.
     pub(crate) fn update_ranks(&mut self, view: &mut View, dirty: &mut BTreeSet<ObjectName>) {
         // Update the set of Services that have external IPs.
         let has_external_ips = |name: &ObjectName| {
@@ -121,6 +135,8 @@ impl ExternalIpRanker {
         self.watches = Some((nodes.logging(warnings!()), accounts.logging(warnings!())));
     }
 
+    /// Returns the ranks of the ports at one Service's external IPs. A port with normal priority
+    /// gets no rank. `observed` contains the Service's previous ranks.
     fn rank_service_ports(
         &self,
         name: &ObjectName,
@@ -200,20 +216,22 @@ fn is_port_in_use(ip: IpAddr, protocol: Protocol, port: u16) -> bool {
     try_bind(ip, protocol, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
-/// Whether every address of this one's family can be bound.
+/// Returns `true` if the kernel lets sockets bind to any address in the IP family of `ip`, even to
+/// an address that this machine does not have.
 fn allows_nonlocal_bind(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     let setting = std::fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
     setting.is_ok_and(|value| value.trim() != "0")
 }
 
-/// Tests an address and port of this machine. The socket never listens.
+/// Tests whether a socket can be bound to this address and port. The socket is closed at once, and
+/// never listens.
 fn try_bind(ip: IpAddr, protocol: Protocol, port: u16) -> io::Result<()> {
     let address = SocketAddr::new(ip, port);
     let kind = if protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
     let sctp = (protocol == Protocol::Sctp).then_some(socket2::Protocol::SCTP);
     let socket = Socket::new(Domain::for_address(address), kind, sctp)?;
-    // Closed connections do not count as a use.
+    // With `SO_REUSEADDR`, recently closed connections do not make the port look used.
     socket.set_reuse_address(kind == Type::STREAM)?;
     socket.bind(&address.into())
 }

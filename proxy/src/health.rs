@@ -1,11 +1,13 @@
-//! Health check node ports: tell external load balancers which nodes have endpoints.
+//! Serves the health check node ports, which tell external load balancers which nodes have
+//! endpoints of a Service.
 //!
-//! A LoadBalancer Service with `externalTrafficPolicy: Local` has such a port on every
-//! node. Any HTTP request gets 200 if the node has a ready endpoint, else 503, with the
-//! body and the weight header of kube-proxy. Terminating endpoints do not count, so the
-//! load balancer drains a node while they still serve.
+//! A LoadBalancer Service with `externalTrafficPolicy: Local` has such a port on every node. Any
+//! HTTP request to the port gets the status 200 if the node has a ready endpoint, and 503
+//! otherwise. The body and the weight header are the same as those of kube-proxy. Terminating
+//! endpoints do not count, so that the load balancer stops sending traffic to a node while its
+//! endpoints can still serve.
 //!
-//! The answer does not depend on the request, so there is no HTTP parser.
+//! The response does not depend on the request, so this module needs no HTTP parser.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -24,16 +26,19 @@ use tracing::warn;
 
 use crate::view::{Entry, ObjectName, View};
 
-/// Connections that one port serves at a time; more wait in the kernel's queue.
+/// The maximum number of connections that one port serves at a time. Further connections wait in
+/// the kernel's queue.
 const MAX_CONCURRENT_CONNECTIONS: usize = 32;
-/// Limits of one request.
+/// The maximum number of bytes that are read from one request.
 const MAX_REQUEST_BYTES: u64 = 8192;
+/// The maximum time for reading one request and sending its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a failed `bind` or `accept`. For `bind` it doubles up to the maximum.
+/// The pause after a failed `bind` or `accept`. After each failed `bind`, the pause doubles until
+/// it reaches `LONGEST_RETRY_DELAY`.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// The open health check ports. Dropping it closes them.
+/// The servers for all open health check node ports. Dropping this value closes the ports.
 pub(crate) struct HealthChecks {
     node_name: String,
     address: IpAddr,
@@ -41,15 +46,17 @@ pub(crate) struct HealthChecks {
     tasks: JoinSet<()>,
 }
 
+/// The running server for the health check node port of one Service.
 struct HealthCheckServer {
     port: u16,
+    /// Replaces the HTTP response that the server sends to its clients.
     response_tx: watch::Sender<String>,
     task: AbortHandle,
 }
 
 impl HealthChecks {
     pub(crate) fn new(node_name: &str, service_cidr: Cidrs) -> Self {
-        // An IPv6 socket accepts both families.
+        // If the cluster has IPv6, listen on an IPv6 socket, which also accepts IPv4 connections.
         let family = service_cidr.get(Family::V6).map_or(Family::V4, Family::of);
         let address = family.unspecified();
         Self {
@@ -60,7 +67,7 @@ impl HealthChecks {
         }
     }
 
-    /// Opens, updates and closes the ports of the changed Services.
+    /// Opens, updates or closes the health check node port of each Service in `changed`.
     pub(crate) fn update<'a>(
         &mut self,
         view: &View,
@@ -97,7 +104,8 @@ impl HealthChecks {
     }
 }
 
-/// The port and the HTTP response of a Service that has a health check.
+/// Returns a Service's health check node port, and the HTTP response that this node sends on the
+/// port. Returns `None` if the Service has no such port, or if another proxy handles the Service.
 fn plan_health_check(name: &ObjectName, entry: &Entry, node_name: &str) -> Option<(u16, String)> {
     let port = entry.service.as_ref().filter(|service| !service.foreign_proxy)?.health_check_port?;
 
@@ -124,6 +132,8 @@ fn plan_health_check(name: &ObjectName, entry: &Entry, node_name: &str) -> Optio
     Some((port, response))
 }
 
+/// Listens on `address`, and sends the latest response from `response_rx` to every client. Retries
+/// until the port can be opened.
 async fn serve_health_check_port(
     service: ObjectName,
     address: SocketAddr,
@@ -158,7 +168,8 @@ async fn serve_health_check_port(
 }
 
 async fn read_request_and_respond(mut stream: TcpStream, response: String) -> io::Result<()> {
-    // Closing with an unread request would reset the connection.
+    // Read the request up to the empty line that ends its headers. The kernel would reset the
+    // connection if it were closed with unread data.
     let mut lines = BufReader::new((&mut stream).take(MAX_REQUEST_BYTES)).lines();
     while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
     stream.write_all(response.as_bytes()).await

@@ -1,4 +1,5 @@
-//! Routes that the proxy needs in addition to its rules.
+//! Manages the routes that the Service proxy needs on the host, in addition to its nftables rules.
+//! `ip route` shows them like this:
 //!
 //! ```text
 //! 10.96.0.0/16 dev lo proto 116 scope link src NODE_IP
@@ -9,20 +10,26 @@
 //! local fd73:6b69:6666::1 dev lo proto 116
 //! ```
 //!
-//! **The range.** When a local process connects to a VIP, the kernel routes the packet
-//! before the output hook translates its address, and again afterwards. Any route will do,
-//! so ours exists only while the host has none, such as a default route. Beside one it would
-//! swallow the replies to clients whose addresses lie in the range. (`unreachable` would fail
-//! the connection before any hook sees the packet.) IPv6 treats a route over `lo` as
-//! `unreachable`, so its route uses the interface with the node's address, without a gateway.
+//! **The route to the service range.** When a local process connects to a cluster IP, the kernel
+//! routes the packet twice: before the output hook translates the address, and again afterwards.
+//! The first lookup needs a route, but any route is enough, even a default route. Skiff adds its
+//! route only while the host has no such route. Otherwise, Skiff's route would capture the replies
+//! to clients whose own addresses lie in the service range.
 //!
-//! **Own services.** A connection hangs when its source address goes away with a network, and
-//! wg-quick drops answers to a VPN's address that are not from the VPN. So routes give the host's
-//! clients the private address as their source: those of DNS, and those of the API while the only
-//! master is on this machine. IPv6 needs a source on an interface, so it takes the offline address.
+//! The route cannot have the type `unreachable`, because the connection would then fail before any
+//! hook sees the packet. IPv6 treats a route over `lo` as `unreachable`. The IPv6 route therefore
+//! uses the interface that has the node's address, without a gateway.
 //!
-//! Other programs can remove them: systemd-networkd, `ip route flush`, or the removal
-//! of an address with its routes. Netlink reports that, and the route is restored.
+//! **The routes to services that this machine serves itself.** These services are cluster DNS, and
+//! the API server while the only master is on this machine. Their routes give clients on the host
+//! the private address (`Family::private`) as their source address, for two reasons. First, a
+//! connection hangs if its source address disappears because the machine leaves a network. Second,
+//! wg-quick drops replies to a VPN's address unless the replies come from the VPN. IPv6 needs a
+//! source address that is on an interface, so IPv6 uses the offline address (`Family::offline`)
+//! instead.
+//!
+//! The routes can be removed by systemd-networkd, by `ip route flush`, or together with an address
+//! that they use. Netlink reports each removal, and the proxy then restores the route.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -49,30 +56,32 @@ use tracing::warn;
 
 pub use crate::loopback::{close_loopback, former_settings, open_loopback, restore_settings};
 
-/// Protocol number of our route.
+/// The protocol number that marks a route as one of the proxy's routes (`proto` in `ip route`).
 const ROUTE_PROTOCOL: u8 = route::SERVICE_PROTOCOL;
 
-/// `lo` has this index in every network namespace.
+/// The index of the loopback interface `lo`, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-/// Delay between the first change of a burst and the check.
+/// The delay between a notification from the kernel and the check that follows it. Changes often
+/// come in bursts, and the delay lets one check cover the whole burst.
 pub(crate) const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 
-/// Retry delay after a failure, unless netlink reports a change before.
+/// The delay before a failed update of the routes is retried. The retry comes earlier if netlink
+/// reports a change.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The route could not be changed.
+/// An error that occurred while the proxy read or changed the host's routes.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     /// A netlink socket could not be opened.
     #[error("cannot open a netlink socket")]
     Socket(#[source] io::Error),
-    /// The kernel refused a change to its routes.
+    /// The kernel rejected a request to list, add or remove routes.
     #[error("cannot {action} the route to the service range")]
     Route {
-        /// The attempted change.
+        /// The attempted action, as a verb for the error message, such as `add`.
         action: &'static str,
-        /// The kernel's answer.
+        /// The error that the kernel returned.
         source: rtnetlink::Error,
     },
 }
@@ -83,7 +92,8 @@ fn connect_to_netlink() -> Result<Handle, HostError> {
     Ok(handle)
 }
 
-/// Reconciles the routes for one service range. Returns whether any was missing.
+/// Adds the missing routes for one service range, and removes the proxy's route to the range if
+/// that route is not needed. Returns `true` if a route was missing.
 pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, HostError> {
     let handle = connect_to_netlink()?;
     let routes = observe_routes(&handle, Family::of(service_cidr)).await?;
@@ -120,7 +130,8 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
     Ok(!missing.is_empty())
 }
 
-/// Reconciles the routes to the service addresses that this machine serves itself.
+/// Adds a route to each of the `service_ips` that this machine serves itself, such as the address
+/// of cluster DNS. Removes such routes to all other addresses.
 pub(crate) async fn ensure_local_service_routes(service_ips: &[IpAddr]) -> Result<(), HostError> {
     ensure_routes_with_source(Family::V4.private(), LOOPBACK_INDEX, service_ips).await?;
 
@@ -174,7 +185,8 @@ async fn ensure_routes_with_source(
     Ok(())
 }
 
-/// Whether the best of the host's routes for the whole range leads somewhere.
+/// Returns `true` if the best of the `routes` that cover the whole `range` can deliver packets. A
+/// route with a type such as `unreachable` or `blackhole` cannot.
 fn has_usable_route_to(range: IpNet, routes: &[RouteMessage]) -> bool {
     let covering_routes =
         routes.iter().filter(|route| route::is_main(route) && route::covers(route, range));
@@ -185,7 +197,8 @@ fn has_usable_route_to(range: IpNet, routes: &[RouteMessage]) -> bool {
     best_route.is_some_and(|route| route.header.kind == RouteType::Unicast)
 }
 
-/// The networks of the host that lie within a service range, and its addresses of that family.
+/// Reads the host's routes. Returns the host's networks that lie within the service `range`, and
+/// the host's local addresses in the IP family of the range.
 pub(crate) async fn observe_host_networks(
     range: IpNet,
 ) -> Result<(Vec<IpNet>, LocalSets), HostError> {
@@ -197,9 +210,10 @@ pub(crate) async fn observe_host_networks(
     Ok((IpNet::aggregate(&networks_in_range), LocalSets::of(&routes)))
 }
 
-/// Subscribes to changes of the host's addresses and of the routes into the service ranges.
+/// Subscribes to the kernel's notifications about changes of the host's addresses, and of routes
+/// that lead into the service ranges in `networks`.
 pub(crate) fn subscribe_to_route_changes(networks: Vec<IpNet>) -> anyhow::Result<RouteNotices> {
-    // The interfaces of pods and containers are irrelevant.
+    // Ignore the interfaces of pods and containers, because they do not affect the proxy's routes.
     let interest = Interest {
         protocol: ROUTE_PROTOCOL,
         networks,
@@ -208,6 +222,8 @@ pub(crate) fn subscribe_to_route_changes(networks: Vec<IpNet>) -> anyhow::Result
     RouteNotices::subscribe(interest).context("cannot listen for routes")
 }
 
+/// Returns the routes that the proxy needs for one service range, if the host has no other route to
+/// that range.
 fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMessage>> {
     let family = Family::of(service_cidr);
     let route_to = |network, interface_index| {
@@ -243,12 +259,14 @@ fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMes
     Ok(routes)
 }
 
-/// The interface with the node's address of this family, or else with its only one.
+/// Returns the name of the interface that has the node's address of this IP `family`. If the node
+/// has no address of that family, its primary address is used.
 pub(crate) fn interface_with_node_ip(family: Family, node_ips: Ips) -> io::Result<Option<String>> {
     local::interface_with(node_ips.get(family).unwrap_or(node_ips.primary()))
 }
 
-/// The addresses of the host's point-to-point interfaces.
+/// Returns the addresses of this IP `family` on the host's point-to-point interfaces, which are
+/// typically VPN tunnels.
 pub(crate) fn vpn_addresses(family: Family) -> Vec<IpAddr> {
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let vpn_names: Vec<String> = interfaces
@@ -264,7 +282,8 @@ pub(crate) fn vpn_addresses(family: Family) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Restores the routes of the service ranges until cancelled.
+/// Watches the routes to the service ranges, and restores them whenever they are changed or
+/// removed. Runs until `cancel` is cancelled.
 pub async fn keep_routes(
     service_cidr: Cidrs,
     node_ips: Ips,
@@ -272,10 +291,12 @@ pub async fn keep_routes(
 ) -> anyhow::Result<()> {
     let mut notices = subscribe_to_route_changes(service_cidr.iter().collect())?;
     let mut pace = Pace::new("the route to the service range");
-    // The route may have changed before the subscription.
+    // Check the routes once at the start, because they may have changed before the subscription
+    // began.
     let mut next_check = Some(Instant::now());
     loop {
-        // Every arm is cancel-safe. A pass, once begun, finishes.
+        // Every branch of this `select!` is cancel-safe. The repair runs after the `select!`, so a
+        // repair that has started always finishes.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
             changed = notices.changed() => {
@@ -311,6 +332,7 @@ async fn observe_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMess
     routes.map_err(|source| HostError::Route { action: "look for", source })
 }
 
+/// Returns `true` if the Service proxy added this route.
 fn is_proxy_route(route: &RouteMessage) -> bool {
     route.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
 }
@@ -320,7 +342,7 @@ async fn remove_route(handle: &Handle, route: RouteMessage) -> Result<(), HostEr
     removed.map_err(|source| HostError::Route { action: "remove", source })
 }
 
-/// Removes our routes.
+/// Removes all routes that the Service proxy has added, in both IP families.
 pub async fn remove_service_routes() -> Result<(), HostError> {
     let handle = connect_to_netlink()?;
     for family in Family::ALL {

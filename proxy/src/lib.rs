@@ -1,16 +1,28 @@
-//! Service proxy with nftables, and cluster DNS.
+//! The Service proxy and the cluster's DNS server, which run on every node.
 //!
-//! Reads Services, EndpointSlices, the labels of its Node and the ConfigMap with the settings of
-//! DNS, one watch each. Writes nothing to the API. Owns, in the network namespace it runs in: an nftables table
-//! `skiff-proxy` and a route to the service range (protocol 116) for each IP family, a
-//! DNS server at the node's private address behind the cluster's DNS address, and the health check
-//! node ports.
+//! Pods come and go, so clients connect to a Service instead of a pod. But no network interface has
+//! the cluster IP of a Service. The proxy therefore loads nftables rules into the kernel, which
+//! redirect each new connection to one of the Service's endpoints. The DNS server lets clients find
+//! the Service by its name.
 //!
-//! In reading order: [`view`] caches Services and endpoints; [`rules`] converts them to
-//! a ruleset, `applied` computes the difference to the current one, and [`sync`]
-//! applies it; [`dns`] answers queries from the same view.
+//! Read the modules in this order:
 //!
-//! Left out: requests to Docker.
+//! 1. [`view`] caches the Services and their endpoints.
+//! 2. [`rules`] converts the view into a ruleset.
+//! 3. `applied` computes the difference between that ruleset and the ruleset in the kernel.
+//! 4. [`sync`] applies the difference.
+//! 5. `watch` is the main loop, which repeats these steps after every change.
+//! 6. [`dns`] responds to DNS queries from the same view.
+//!
+//! The proxy has one watch each for Services, EndpointSlices, the labels of its Node, and the
+//! ConfigMap with the DNS settings. The proxy writes nothing to the API, and sends no requests to
+//! Docker. In its network namespace, the proxy owns:
+//!
+//! - an nftables table `skiff-proxy` for each IP family,
+//! - a route to the service range (protocol 116) for each IP family,
+//! - a DNS server at the node's private address, which receives the queries that are sent to the
+//!   cluster's DNS address,
+//! - the health check node ports.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -57,24 +69,26 @@ pub struct Config {
     pub node_name: String,
     /// This node's InternalIPs.
     pub node_ips: Ips,
-    /// The network all pods live in (default 10.244.0.0/16).
+    /// The address range of all pods (default 10.244.0.0/16).
     pub cluster_cidr: Cidrs,
-    /// The network all cluster IPs come from (default 10.96.0.0/16).
+    /// The service range, from which all cluster IPs are allocated (default 10.96.0.0/16).
     pub service_cidr: Cidrs,
     /// The cluster's DNS address (default 10.96.0.10).
     pub cluster_dns: IpAddr,
     /// The cluster's domain (default `cluster.local`).
     pub cluster_domain: String,
-    /// The agents' port on every node. No Service may use it (default 10250).
+    /// The port on which the agent of every node listens (default 10250). No Service may use this
+    /// port on a node.
     pub agent_port: u16,
-    /// The node's data directory. The proxy stores earlier values of kernel settings
-    /// there.
+    /// The node's data directory. Before the proxy changes a kernel setting, it saves the original
+    /// value in this directory.
     pub data_dir: PathBuf,
 }
 
-/// Runs the proxy until cancelled. `ready` becomes true when rules and names of all
-/// existing Services are served. After the return all rules stay in place, so that
-/// running pods keep working.
+/// Runs the proxy until it is cancelled.
+///
+/// `ready` becomes true when the rules and DNS names of all existing Services work. The rules
+/// remain in the kernel after this function returns, so that running pods keep working.
 pub async fn run(
     config: Config,
     client: Client,
@@ -88,6 +102,8 @@ pub async fn run(
     serve_result.and(restore_result)
 }
 
+/// Starts the proxy, and then runs its three tasks: the DNS server, the main loop that updates the
+/// rules, and the repair of routes.
 async fn serve_until_cancelled(
     config: &Config,
     client: Client,
@@ -194,14 +210,15 @@ async fn set_up_ip_family(
     Ok(rules)
 }
 
-/// Removes the tables and the routes, and restores the kernel settings from before the
-/// proxy with this data directory. Does nothing if they are missing.
+/// Removes the proxy's tables and routes, and restores the kernel settings that the proxy with this
+/// data directory has changed. Anything that is already missing is skipped.
 pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let routes_result = host::remove_service_routes().await.context("the service route stays");
     let rules_result = remove_rules(data_dir).await.context("the proxy's rules stay");
     routes_result.and(rules_result)
 }
 
+/// Restores the kernel settings, and then deletes the proxy's table of each IP family.
 async fn remove_rules(data_dir: &Path) -> anyhow::Result<()> {
     host::restore_settings(data_dir).await?;
     for family in Family::ALL.map(Family::nft) {

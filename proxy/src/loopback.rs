@@ -1,8 +1,11 @@
-//! The kernel setting that routes 127.0.0.0/8 on other interfaces than `lo`.
+//! Manages the kernel setting `route_localnet`, which allows packets with addresses in 127.0.0.0/8
+//! on interfaces other than `lo`.
 //!
-//! [`crate::rules::base`] has the reason and the guard rule. Any program may flush that rule, so
-//! the setting holds for all interfaces only while the proxy runs and can restore it. A stopped
-//! proxy leaves it to the pods' interfaces, which no other machine reaches.
+//! [`crate::rules::base`] explains why the proxy needs this setting. It also contains the chain
+//! `loopback-guard`, which keeps other machines from reaching the host's loopback addresses. Any
+//! process may flush that chain. The setting is therefore enabled for all interfaces only while the
+//! proxy runs and can restore the chain. When the proxy stops, the setting remains enabled only for
+//! the pods' interfaces, which other machines cannot reach.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,23 +16,28 @@ use skiff_hostnet::setting::{Setting, SettingError, note_former, noted_former};
 
 use crate::rules::TABLE;
 
-/// The setting's name in `sysctl`.
+/// The `sysctl` name of the `route_localnet` setting for all interfaces.
 const ROUTE_LOCALNET: &str = "net.ipv4.conf.all.route_localnet";
 
-/// Allows routing of 127.0.0.0/8 on other interfaces than `lo`. Requires the guard
-/// rules.
+/// Allows routing of 127.0.0.0/8 on interfaces other than `lo`. The nftables chain `loopback-guard`
+/// must already be loaded, because otherwise other machines could reach the host's loopback
+/// addresses.
 pub fn open_loopback() -> Result<(), SettingError> {
     Setting::new(ROUTE_LOCALNET, "1").apply()?;
     set_route_localnet_for_pods("0");
     Ok(())
 }
 
-/// Reverts [`open_loopback`] after the guard rules were removed.
+/// Reverts [`open_loopback`]. The proxy calls this function when it finds that the chain
+/// `loopback-guard` was removed.
 pub fn close_loopback() -> Result<(), SettingError> {
     Setting::new(ROUTE_LOCALNET, "0").apply().map(drop)
 }
 
-/// Restores the earlier setting, except for the present pods, whose ports stay on `localhost`.
+/// Restores the host's earlier `route_localnet` setting when the proxy stops.
+///
+/// If the setting is enabled now, it remains enabled on the interfaces of the existing pods, so
+/// that the pods' ports can still be reached on `localhost`.
 pub(crate) async fn restore_settings_except_for_pods(data_dir: &Path) -> anyhow::Result<()> {
     let saved_settings = read_saved_settings(&former_settings_file(data_dir)).await?;
     for setting in saved_settings.unwrap_or_default() {
@@ -41,6 +49,7 @@ pub(crate) async fn restore_settings_except_for_pods(data_dir: &Path) -> anyhow:
     Ok(())
 }
 
+/// Sets `route_localnet` to `value` on the host's end of each pod's veth pair. Errors are ignored.
 fn set_route_localnet_for_pods(value: &str) {
     // The name of a pod's interface is `skiff`, followed by ten hexadecimal digits.
     let is_pod_suffix =
@@ -56,9 +65,11 @@ fn set_route_localnet_for_pods(value: &str) {
     }
 }
 
-/// Earlier values of kernel settings, from a previous run or else the current ones.
-/// Stored in the data directory, because other programs can remove the table that has
-/// them too.
+/// Returns the values that the kernel settings had before the proxy changed them. If no previous
+/// run has saved such values, these are the current values.
+///
+/// The values are also written to a file in the data directory. The proxy's nftables table contains
+/// them too, but other processes can remove that table.
 pub async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let file = former_settings_file(data_dir);
     let former = match read_saved_settings(&file).await? {
@@ -69,7 +80,8 @@ pub async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
     Ok(former.iter().map(Setting::to_string).collect())
 }
 
-/// Restores the settings. Must run before the guard rules are removed.
+/// Restores the values that the kernel settings had before the proxy changed them. This function
+/// must run before the chain `loopback-guard` is removed.
 pub async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
     let file = former_settings_file(data_dir);
     set_route_localnet_for_pods("0");
@@ -84,7 +96,9 @@ pub async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The earlier values in the table or in the file.
+/// Returns the saved earlier values of the kernel settings. They are read from the chain `saved` in
+/// the proxy's nftables table or, if that chain does not exist, from `file`. Returns `None` if no
+/// values were saved.
 async fn read_saved_settings(file: &Path) -> anyhow::Result<Option<Vec<Setting>>> {
     let Some(listing) = nft::observe(&["list", "chain", "ip", TABLE, "saved"]).await? else {
         return Ok(noted_former(file));

@@ -1,7 +1,8 @@
-//! Cluster DNS on the leading master, for nodes that run Kubernetes' kubelet and kube-proxy.
+//! Serves cluster DNS on the leading master, for nodes that run Kubernetes' kubelet and kube-proxy
+//! instead of Skiff's agent.
 //!
-//! The server and its watches exist only while there is such a node. Its port is open to the
-//! network, so it refuses all clients but these nodes and the cluster's pods.
+//! The server and its watches run only while the cluster has such a node. The server's port is open
+//! to the network, so the server refuses all clients except these nodes and the cluster's pods.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,12 +18,13 @@ use tracing::{info, warn};
 use crate::dns::answer::Zone;
 use crate::dns::{DnsServer, PREFERRED_PORT};
 
-/// The server's port, for UDP and TCP.
+/// The UDP and TCP port on which the master serves cluster DNS.
 pub const PORT: u16 = PREFERRED_PORT;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Serves `zone` at `address` whenever `kubelets` has addresses.
+/// Serves cluster DNS for `zone` at `address` whenever the set `kubelets` is not empty. The set
+/// contains the addresses of the nodes that run Kubernetes' kubelet.
 pub async fn run(
     zone: Zone,
     address: SocketAddr,
@@ -40,6 +42,8 @@ pub async fn run(
     }
 }
 
+/// Runs the DNS server, and the watch of Services that provides its data. Returns only after an
+/// error.
 async fn run_dns_server(
     zone: Zone,
     address: SocketAddr,

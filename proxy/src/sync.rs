@@ -1,8 +1,12 @@
-//! Applies the planned ruleset to the kernel.
+//! Keeps the nftables table in the kernel equal to the planned ruleset.
 //!
-//! After a failed transaction, or when another program removed something, the current
-//! table is unknown. Then the next pass loads everything in one transaction, so that
-//! packets always see a complete table.
+//! Loading the rules of all Services after every change would be slow in a large cluster. So
+//! [`Rules`] remembers what it has loaded, and a pass normally applies only the difference.
+//!
+//! This works only while the content of the table is known. The content is unknown after a failed
+//! transaction, or after another process has removed something from the table. The next pass then
+//! does a *full load*: it replaces the whole table in one transaction, so that packets always see a
+//! complete table.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,7 +30,8 @@ use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, SetType, TABLE, plan_changes, plan_reload, plan_replacement};
 use crate::view::{ObjectName, View, lock_for_reading};
 
-/// The desired table of one IP family and the last applied one.
+/// Manages the proxy's nftables table of one IP family. Contains the parameters for planning the
+/// table, and a record of the rules that were applied last.
 #[derive(Debug)]
 pub struct Rules {
     /// The parameters of the chains that do not depend on Services.
@@ -41,13 +46,13 @@ pub struct Rules {
     applied: Option<AppliedRules>,
 }
 
-/// The complete ruleset for a view.
+/// Returns the complete ruleset for all Services in the view.
 pub fn plan_ruleset(view: &View, base: &BaseConfig, node: &NodeContext) -> Fragment {
     plan_full_load(view, base, node).ruleset
 }
 
 impl Rules {
-    /// Creates the state before the first load.
+    /// Creates the manager of a table. No rules are loaded yet.
     pub fn new(base: BaseConfig, node: NodeContext) -> Self {
         Self {
             base_config: base,
@@ -58,17 +63,17 @@ impl Rules {
         }
     }
 
-    /// Whether the next pass loads everything.
+    /// Returns whether the next pass must load the whole table.
     pub fn is_stale(&self) -> bool {
         self.applied.is_none()
     }
 
-    /// The IP family of the table.
+    /// Returns the IP family of the table.
     pub fn family(&self) -> Family {
         self.node.family()
     }
 
-    /// Sets the node's zone. A change makes the next pass load everything.
+    /// Sets the node's zone. If the zone has changed, the next pass loads the whole table.
     pub fn set_zone(&mut self, zone: Option<String>) {
         if self.node.zone != zone {
             self.node.zone = zone;
@@ -80,8 +85,10 @@ impl Rules {
         self.base_config.service_cidr
     }
 
-    /// Reads the host's networks and addresses. A change makes the next pass load everything,
-    /// and so delete the UDP flows that began before the rules knew an address.
+    /// Reads the host's networks and addresses from the kernel.
+    ///
+    /// If they have changed, the next pass loads the whole table. That pass also deletes the UDP
+    /// flows that began before the rules contained a new address.
     pub(crate) async fn refresh_host_networks(&mut self) {
         let (networks, addresses) =
             match host::observe_host_networks(self.base_config.service_cidr).await {
@@ -132,14 +139,16 @@ impl Rules {
         ips
     }
 
-    /// Makes the next pass load everything.
+    /// Forgets which rules are in the kernel, so that the next pass loads the whole table.
     pub fn distrust(&mut self) {
         self.applied = None;
     }
 
-    /// Loads the base before any Service is known, so that DNS works and unknown VIPs
-    /// are rejected. A table from an earlier run stays in place; only its rules for the
-    /// DNS server, the loopback and the host's networks and addresses are updated.
+    /// Loads the base rules, which do not depend on any Service. They make DNS work, and reject
+    /// connections to unknown cluster IPs, even before the Services have been listed.
+    ///
+    /// If a table already exists, for example from an earlier run, the table is kept. Only its
+    /// rules for the DNS server, the loopback, and the host's networks and addresses are updated.
     pub async fn apply_base(&self) -> Result<(), NftError> {
         let family = self.family();
         let mut base = plan_base(&self.base_config);
@@ -194,8 +203,8 @@ impl Rules {
         }
     }
 
-    /// Applies changes of the services in `dirty`, or loads everything if the current
-    /// table is unknown.
+    /// Updates the rules of the changed Services, whose names are in `dirty`. If the content of the
+    /// table is unknown, loads the whole table instead.
     pub async fn apply(
         &mut self,
         view: &RwLock<View>,
@@ -272,7 +281,8 @@ impl Rules {
         }
     }
 
-    /// Loads the whole table. Session affinity from an earlier table is kept.
+    /// Replaces the whole table by `ruleset`. If possible, the clients that session affinity has
+    /// recorded in the old table are kept.
     async fn replace_table(&self, ruleset: &Fragment) -> Result<(), NftError> {
         let family = self.family();
         let uses_affinity = ruleset.sets.values().any(|set| matches!(set, SetType::Clients(_)));
@@ -290,7 +300,8 @@ impl Rules {
         self.apply_with_host_addresses(plan_replacement(family, ruleset)).await
     }
 
-    /// Runs commands that make the sets anew, and fills in the host's addresses.
+    /// Runs `commands`, which must create the table's sets again. The same transaction adds the
+    /// host's addresses to the new sets.
     async fn apply_with_host_addresses(&self, mut commands: Vec<Json>) -> Result<(), NftError> {
         if let Some(addresses) = &self.host_addresses {
             let table = Table::of(self.family(), TABLE);
@@ -300,7 +311,8 @@ impl Rules {
     }
 }
 
-/// Best effort: a remaining flow only costs its client a time-out.
+/// Deletes the conntrack entries of UDP flows that do not lead to a valid endpoint. A failure is
+/// only logged, because the worst effect of an outdated flow is a time-out for its client.
 async fn delete_outdated_flows(family: Family, flows_to_check: Judged) {
     match flows::forget(family, flows_to_check).await {
         Ok(0) => {}

@@ -1,13 +1,16 @@
-//! Cache of Services and their EndpointSlices, reduced to the fields that rules or DNS
-//! answers use.
+//! The view is the proxy's cache of Services and their EndpointSlices.
 //!
-//! Rules and DNS use the same view, so a name and its packets change together. Each
-//! update returns the affected services; changes of unused fields, such as labels or
-//! the status, affect none.
+//! Services and EndpointSlices change often, but many changes do not matter for packets or DNS. The
+//! view therefore keeps only the fields that the rules or the DNS responses use. Each update
+//! reports which Services it affects, so that the proxy plans only those Services again. A change
+//! of an unused field, such as most labels or most of the status, affects no Service.
 //!
-//! The proxy trusts EndpointSlices, because the role `edit` cannot write them. A pod's address is
-//! the one that its node reports. Editors choose `externalIPs`, unless
-//! `--deny-service-external-ips` is set.
+//! The rules and the DNS server use the same view, so the DNS name and the rules of a Service
+//! change together.
+//!
+//! The proxy trusts EndpointSlices, because the role `edit` cannot write them. The address of a pod
+//! is the address that its node reports. However, users with the role `edit` can choose
+//! `externalIPs`, unless `--deny-service-external-ips` is set.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -24,7 +27,7 @@ const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer
 /// The time-out of session affinity if a Service specifies no valid time-out: three hours.
 const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
-/// Labels of Services that get no rules.
+/// If a Service has one of these labels, the proxy creates no rules for the Service.
 const NOT_PROXIED_LABELS: [&str; 2] =
     ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 
@@ -62,6 +65,8 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    /// Parses the `protocol` field of a port. A missing field means TCP. Returns `None` for an
+    /// unknown protocol.
     fn parse(text: Option<&str>) -> Option<Self> {
         match text.unwrap_or("TCP") {
             "TCP" => Some(Self::Tcp),
@@ -71,7 +76,7 @@ impl Protocol {
         }
     }
 
-    /// The name in rules and in DNS.
+    /// Returns the lower-case name of the protocol, which nftables rules and DNS names use.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -84,136 +89,150 @@ impl Protocol {
 /// A port of a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServicePort {
-    /// The port's name; may be empty for a single port.
+    /// The name of the port. The name may be empty if the Service has only one port.
     pub name: String,
-    /// Its protocol.
+    /// The transport protocol of the port.
     pub protocol: Protocol,
-    /// The port on the Service's addresses.
+    /// The port number at the Service's cluster IPs and external addresses.
     pub port: u16,
-    /// The node port, if it has one.
+    /// The port number that leads to this port on every node, if a node port is allocated.
     pub node_port: Option<u16>,
 }
 
-/// A Service.
+/// The fields of a Service that the proxy uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Service {
-    /// Creation time in seconds since 1970. If two Services want the same address and
-    /// port, the older one gets it.
+    /// The creation time in seconds since 1970. If two Services request the same address and port,
+    /// the older Service gets them.
     pub created_at: i64,
-    /// `clusterIPs`; empty for headless and ExternalName.
+    /// The Service's `clusterIPs`. The list is empty for headless and ExternalName Services.
     pub cluster_ips: Vec<IpAddr>,
-    /// `clusterIP: None`.
+    /// Whether the Service is headless, which means that it has `clusterIP: None`.
     pub headless: bool,
-    /// The CNAME's target of an ExternalName service.
+    /// For an ExternalName Service, the DNS name to which its CNAME record points.
     pub external_name: Option<String>,
-    /// Its ports.
+    /// The ports of the Service.
     pub ports: Vec<ServicePort>,
-    /// `externalIPs`.
+    /// The addresses in the Service's `spec.externalIPs`.
     pub external_ips: BTreeSet<IpAddr>,
     /// The load balancer's ingress addresses.
     pub balancer_ips: BTreeSet<IpAddr>,
-    /// The clients that may use `balancer_ips`; `None` for all.
+    /// The networks whose clients may connect to `balancer_ips`. `None` allows all clients.
     pub source_ranges: Option<Vec<IpNet>>,
-    /// `healthCheckNodePort`.
+    /// The Service's `healthCheckNodePort`, at which load balancers check each node.
     pub health_check_port: Option<u16>,
-    /// Session affinity time-out in seconds.
+    /// The time-out of session affinity in seconds, or `None` if the Service has no affinity.
     pub affinity_seconds: Option<u32>,
-    /// `internalTrafficPolicy: Local`.
+    /// Whether the Service has `internalTrafficPolicy: Local`.
     pub internal_local: bool,
-    /// `externalTrafficPolicy: Local`.
+    /// Whether the Service has `externalTrafficPolicy: Local`.
     pub external_local: bool,
-    /// `publishNotReadyAddresses`, which counts for DNS.
+    /// Whether DNS also returns endpoints that are not ready (`publishNotReadyAddresses`).
     pub publish_not_ready: bool,
-    /// Another proxy serves it; this one only answers its DNS name.
+    /// Whether another proxy forwards the Service's traffic. If so, Skiff's proxy serves only the
+    /// Service's DNS name.
     pub foreign_proxy: bool,
 }
 
 impl Service {
-    /// Whether it is served in this family, which its cluster IPs decide.
+    /// Returns whether the Service has a cluster IP of this IP family. A Service without cluster
+    /// IPs belongs to both families.
     pub fn has_family(&self, family: Family) -> bool {
         self.cluster_ips.is_empty() || self.cluster_ips.iter().any(|ip| Family::of(*ip) == family)
     }
 }
 
-/// Topology hints: the clients that should use an endpoint.
+/// The topology hints of an endpoint, which specify the zones and nodes whose clients should use
+/// the endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hints {
-    /// `forZones`.
+    /// The zones whose clients should use the endpoint (`forZones`).
     pub zones: Vec<String>,
-    /// `forNodes`.
+    /// The nodes whose clients should use the endpoint (`forNodes`).
     pub nodes: Vec<String>,
 }
 
-/// An endpoint with its state.
+/// One endpoint of an EndpointSlice, with its conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Its addresses; all lead to the same pod.
+    /// The IP addresses of the endpoint. They all belong to the same pod.
     pub addresses: Vec<IpAddr>,
-    /// Accepts new connections. Never true for a terminating pod.
+    /// Whether the endpoint accepts new connections. This is never true for a terminating pod.
     pub ready: bool,
-    /// Responds, even if it is terminating.
+    /// Whether the endpoint responds to requests. This can also be true for a terminating pod.
     pub serving: bool,
-    /// Terminating.
+    /// Whether the endpoint's pod is terminating.
     pub terminating: bool,
-    /// The node it runs on.
+    /// The name of the node on which the endpoint runs.
     pub node: Option<String>,
-    /// Its host name within its service.
+    /// The endpoint's host name, which is the first part of its DNS name within the Service.
     pub hostname: Option<String>,
-    /// Its topology hints; boxed, because most endpoints have none.
+    /// The endpoint's topology hints. They are boxed to save memory, because most endpoints have no
+    /// hints.
     pub hints: Option<Box<Hints>>,
 }
 
-/// An EndpointSlice.
+/// The fields of an EndpointSlice that the proxy uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Slice {
-    /// Port number on the endpoints, by port name and protocol.
+    /// Maps the name and protocol of each port to the port number on which the endpoints listen.
     pub ports: BTreeMap<(String, Protocol), u16>,
-    /// Its endpoints.
+    /// The endpoints that the EndpointSlice lists.
     pub endpoints: Vec<Endpoint>,
 }
 
-/// A Service with its slices. Either may arrive first.
+/// A Service together with its EndpointSlices. The watches may deliver the Service and the
+/// EndpointSlices in any order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The Service, once seen.
+    /// The Service, or `None` if the proxy knows only its EndpointSlices.
     pub service: Option<Service>,
-    /// Its slices by name.
+    /// The Service's EndpointSlices, by name.
     pub slices: BTreeMap<String, Slice>,
 }
 
-/// The external frontends of a Service that give way to others.
+/// The ranks of one Service's external IPs, by address, protocol and port. The map contains only
+/// the entries that have a lower priority than usual.
 pub(crate) type ExternalIpRanks = BTreeMap<(IpAddr, Protocol, u16), ExternalIpRank>;
 
+/// The reduced priority of one port at an external IP. The module `external_ips` assigns the ranks.
+/// Most ranks apply only to Services in the namespace of a `skiff user` account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExternalIpRank {
-    /// The Services of administrators come first, even younger ones.
+    /// The Services of administrators have priority for this address and port, even if those
+    /// Services are newer.
     AfterServices,
-    /// So does everything on this node.
+    /// The address belongs to this node. Everything else on the node has priority, and so do the
+    /// Services of administrators.
     AfterNode,
-    /// A server on this node has the port.
+    /// A server on this node already uses the port, so the Service gets no rules for the port.
     Served,
-    /// It is a node port, or another node decides.
+    /// The Service gets no rules for the port, because the port is the node port of another
+    /// Service, or because the address belongs to another node.
     Ignored,
 }
 
-/// All Services and their endpoints.
+/// The cache of all Services and their endpoints, with indexes for DNS lookups.
 #[derive(Debug, Default)]
 pub struct View {
+    /// Each Service with its EndpointSlices, by the name of the Service.
     entries: BTreeMap<ObjectName, Entry>,
-    /// The service of each slice, which may change with the slice's label.
+    /// Maps the name of each EndpointSlice to the name of its Service. A label of the EndpointSlice
+    /// specifies the Service, so the Service can change.
     service_by_slice: HashMap<ObjectName, ObjectName>,
-    /// The services at each cluster IP, for reverse lookups.
+    /// Maps each cluster IP to its Service, for reverse DNS lookups.
     by_cluster_ip: HashMap<IpAddr, ObjectName>,
-    /// The services with an endpoint at each address.
+    /// Maps each endpoint address to the Services that use the address. The number counts how often
+    /// the EndpointSlices of a Service list the address.
     by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectName, u32>>,
-    /// Number of services by namespace.
+    /// The number of Services in each namespace that has any.
     services_per_namespace: HashMap<String, u32>,
-    /// The frontends that give way, for each service with external IPs.
+    /// For each Service with external IPs, the addresses and ports that have a reduced priority.
     pub(crate) ranks: BTreeMap<ObjectName, ExternalIpRanks>,
 }
 
 impl View {
-    /// The entry of one service.
+    /// Returns the Service with this name together with its EndpointSlices.
     pub fn entry(&self, name: &ObjectName) -> Option<&Entry> {
         self.entries.get(name)
     }
@@ -228,17 +247,17 @@ impl View {
         self.entries.iter()
     }
 
-    /// The service that has this cluster IP.
+    /// Returns the name of the Service that has this cluster IP.
     pub fn at_cluster_ip(&self, ip: IpAddr) -> Option<&ObjectName> {
         self.by_cluster_ip.get(&ip)
     }
 
-    /// The services that have an endpoint at this address.
+    /// Returns the names of the Services that have an endpoint at this address.
     pub fn at_endpoint_ip(&self, ip: IpAddr) -> impl Iterator<Item = &ObjectName> {
         self.by_endpoint_ip.get(&ip).into_iter().flat_map(BTreeMap::keys)
     }
 
-    /// Whether the namespace has a service.
+    /// Returns whether the namespace contains at least one Service.
     pub fn has_namespace(&self, namespace: &str) -> bool {
         self.services_per_namespace.contains_key(namespace)
     }
@@ -265,7 +284,7 @@ impl View {
         true
     }
 
-    /// Removes a Service. Returns whether it existed.
+    /// Removes a Service. Returns whether the Service was in the view.
     pub fn remove_service(&mut self, name: &ObjectName) -> bool {
         let Some(entry) = self.entries.get_mut(name) else { return false };
         let Some(service) = entry.service.take() else { return false };
@@ -286,6 +305,7 @@ impl View {
         true
     }
 
+    /// Removes the Service's cluster IPs from the index, unless another Service now has them.
     fn unindex_cluster_ips(&mut self, name: &ObjectName, service: &Service) {
         for ip in &service.cluster_ips {
             if self.by_cluster_ip.get(ip) == Some(name) {
@@ -294,7 +314,8 @@ impl View {
         }
     }
 
-    /// Adds or updates a slice of `service`. Returns the affected services.
+    /// Adds or updates an EndpointSlice that belongs to `service`. Returns the names of the
+    /// Services whose endpoints have changed.
     pub fn put_slice(
         &mut self,
         name: &ObjectName,
@@ -327,7 +348,8 @@ impl View {
         affected
     }
 
-    /// Removes a slice. Returns its service.
+    /// Removes an EndpointSlice. Returns the name of its Service, or `None` if the EndpointSlice
+    /// was not in the view.
     pub fn remove_slice(&mut self, name: &ObjectName) -> Option<ObjectName> {
         let owner = self.service_by_slice.remove(name)?;
         let entry = self.entries.get_mut(&owner)?;
@@ -363,7 +385,8 @@ impl View {
         }
     }
 
-    /// Removes services that are missing in a new list. Returns the affected ones.
+    /// Removes the Services that are missing from a new, complete list of all Services. Returns the
+    /// names of the removed Services.
     pub fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
         let mut deleted = Vec::new();
         for (name, entry) in &self.entries {
@@ -378,7 +401,8 @@ impl View {
         deleted
     }
 
-    /// Removes slices that are missing in a new list. Returns the affected services.
+    /// Removes the EndpointSlices that are missing from a new, complete list of all EndpointSlices.
+    /// Returns the names of the affected Services.
     pub fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
         let known = self.service_by_slice.keys();
         let mut deleted: Vec<_> = known.filter(|name| !listed.contains(name)).cloned().collect();
@@ -478,8 +502,11 @@ fn has_not_proxied_label(service: &core::Service) -> bool {
     NOT_PROXIED_LABELS.iter().any(|label| labels.contains_key(*label))
 }
 
-/// Whether an address was granted for the current ports. It may be a node's own, so a
-/// changed port must wait for the controller. An entry without ports has all.
+/// Returns whether a load balancer address was granted for all current ports of the Service. If the
+/// ingress entry lists no ports, the address is granted for every port.
+///
+/// The address may belong to a node, which has ports of its own. So after a port of the Service
+/// changes, the proxy must wait until the controller has granted the new port.
 fn is_granted_for_all_ports(ingress: &core::LoadBalancerIngress, spec: &core::ServiceSpec) -> bool {
     let granted: BTreeSet<_> =
         ingress.ports.iter().flatten().map(|port| (port.port, port.protocol.as_str())).collect();
@@ -489,7 +516,9 @@ fn is_granted_for_all_ports(ingress: &core::LoadBalancerIngress, spec: &core::Se
     granted.is_empty() || spec.ports.iter().flatten().all(is_granted)
 }
 
-/// `loadBalancerSourceRanges`, or the older annotation. An invalid range admits nobody.
+/// Returns the networks whose clients may use the load balancer, or `None` if all clients may. The
+/// networks come from `loadBalancerSourceRanges`, or else from the older annotation. An invalid
+/// range allows no client.
 fn read_source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Option<Vec<IpNet>> {
     let from_spec = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
     let ranges = if from_spec.is_empty() {
@@ -504,6 +533,7 @@ fn read_source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Opti
     Some(ranges.split(',').filter_map(|range| range.trim().parse().ok()).collect())
 }
 
+/// Converts a port of a Service. Returns `None` if its protocol or port number is invalid.
 fn read_service_port(port: &core::ServicePort) -> Option<ServicePort> {
     Some(ServicePort {
         name: port.name.clone().unwrap_or_default(),
@@ -519,7 +549,8 @@ fn nonzero_port_number(number: Option<i32>) -> Option<u16> {
     u16::try_from(number?).ok().filter(|port| *port != 0)
 }
 
-/// Extracts the used fields of an EndpointSlice, and its service's name.
+/// Extracts the fields that the proxy uses from an EndpointSlice of the API. Returns them together
+/// with the name of the slice's Service, or `None` if the slice belongs to no Service.
 pub fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice)> {
     let namespace = slice.metadata.namespace.as_deref()?;
     let labels = slice.metadata.labels.as_ref()?;
@@ -538,6 +569,7 @@ pub fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice
     Some((service, Slice { ports, endpoints }))
 }
 
+/// Extracts the fields that the proxy uses from one endpoint of an EndpointSlice.
 fn read_endpoint(endpoint: &discovery::Endpoint) -> Endpoint {
     // The API defines that an endpoint without conditions is ready, serving and not terminating.
     let conditions = endpoint.conditions.as_ref();

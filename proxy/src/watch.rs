@@ -1,11 +1,13 @@
-//! Main loop of the proxy: applies batches of events in one transaction each.
+//! The main loop of the proxy, which updates the rules whenever Services or endpoints change.
 //!
-//! A batch contains all events that are available. A single change is applied at once;
-//! events that arrive meanwhile form the next batch. There are no timers, so an idle
-//! cluster costs nothing.
+//! In a busy cluster, changes can arrive faster than `nft` can apply them one by one. The loop
+//! therefore collects all available watch events into a batch, and applies the batch in one
+//! transaction. A single change is applied immediately. The events that arrive during the
+//! transaction form the next batch. The loop has no periodic timer, so it does no work in an idle
+//! cluster.
 //!
-//! Netlink reports when another program removes something from our table, for example
-//! by `nft flush ruleset`; then everything is loaded again.
+//! Another process can damage the proxy's table, for example with `nft flush ruleset`. The kernel
+//! reports this through netlink, and the loop then loads the whole table again.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,15 +39,16 @@ use crate::rules::TABLE;
 use crate::sync::Rules;
 use crate::view::{ObjectName, View, lock_for_reading, lock_for_writing, read_service, read_slice};
 
-/// Delay before everything is loaded again after a failed transaction; doubled after
-/// each further failure, up to the maximum.
+/// The delay after a failed transaction, before the whole table is loaded again. The delay doubles
+/// after each further failure.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The maximum delay after a failed transaction.
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Maximum number of events in a batch.
+/// The maximum number of watch events in one batch.
 const MAX_BATCH_SIZE: usize = 4096;
 
-/// Label of a node with its zone.
+/// The label that specifies the zone of a Node.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The channels through which the main loop reports how far the proxy's start has progressed.
@@ -56,15 +59,24 @@ pub(crate) struct StartupSignals {
     pub(crate) ready_tx: tokio::sync::watch::Sender<bool>,
 }
 
-/// Applies the changes of the watches to the view, and records the affected services.
+/// The proxy's watches on the API server. They write each change into the view, and record which
+/// Services are affected.
 struct ClusterWatches {
+    /// The cache that the watches update, and that the DNS server also reads.
     view: Arc<RwLock<View>>,
+    /// The watch on the metadata of this node's Node object.
     node: Reflector<PartialObjectMeta<Node>>,
+    /// The watch on all Services.
     services: Reflector<Service, ObjectName>,
+    /// The watch on all EndpointSlices.
     slices: Reflector<EndpointSlice, ObjectName>,
+    /// Decides which ports of external IPs have a reduced priority.
     external_ips: ExternalIpRanker,
+    /// The highest revisions of Services and EndpointSlices that were received. Traces use them.
     newest_revisions: passes::Revisions,
+    /// The Services that have changed since the last pass.
     dirty: BTreeSet<ObjectName>,
+    /// The zone of this node, from the Node's label.
     zone: Option<String>,
 }
 
@@ -85,7 +97,8 @@ impl ClusterWatches {
         }
     }
 
-    /// Waits for a change, and applies it and all that are available. Cancel-safe.
+    /// Waits for a change, and writes it into the view together with all other changes that are
+    /// already available. This method is cancel-safe.
     async fn receive_batch(&mut self) {
         self.receive_change().await;
         for _ in 1..MAX_BATCH_SIZE {
@@ -98,11 +111,13 @@ impl ClusterWatches {
         self.rank_external_ips();
     }
 
+    /// Updates the ranks of external IPs in the view. A Service whose ranks change becomes dirty.
     fn rank_external_ips(&mut self) {
         let mut view = lock_for_writing(&self.view);
         self.external_ips.update_ranks(&mut view, &mut self.dirty);
     }
 
+    /// Waits until any watch delivers one change, and records that change.
     async fn receive_change(&mut self) {
         tokio::select! {
             change = self.node.next() => if let Change::Put(node) = change {
@@ -114,6 +129,7 @@ impl ClusterWatches {
         }
     }
 
+    /// Writes a change of Services into the view, and marks the affected Services as dirty.
     fn record_service_change(&mut self, change: Change<Service, ObjectName>) {
         record_newest_revision(&mut self.newest_revisions.services, &change);
 
@@ -141,6 +157,7 @@ impl ClusterWatches {
         }
     }
 
+    /// Writes a change of EndpointSlices into the view, and marks the affected Services as dirty.
     fn record_slice_change(&mut self, change: Change<EndpointSlice, ObjectName>) {
         record_newest_revision(&mut self.newest_revisions.slices, &change);
 
@@ -169,16 +186,19 @@ impl ClusterWatches {
         }
     }
 
+    /// Returns whether all Services and EndpointSlices have been listed, which is enough for DNS.
     fn has_listed_services(&self) -> bool {
         self.services.is_synced() && self.slices.is_synced()
     }
 
+    /// Returns whether all objects that the rules depend on have been listed.
     fn has_listed_everything(&self) -> bool {
         self.has_listed_services() && self.node.is_synced() && self.external_ips.is_synced()
     }
 }
 
-/// Raises `newest` to the revision of a change, for traces.
+/// Sets `newest` to the revision of the changed object, if that revision is higher. Traces use the
+/// revision to find out whether the proxy has applied a change.
 fn record_newest_revision<K: kube::Resource>(newest: &mut u64, change: &Change<K, ObjectName>) {
     if let Change::Put(object) | Change::Delete(object) = change {
         let version = object.meta().resource_version.as_deref().unwrap_or_default();
@@ -191,7 +211,8 @@ fn object_name<K: kube::Resource>(object: &K) -> ObjectName {
     ObjectName::new(&object.namespace().unwrap_or_default(), &object.name_any())
 }
 
-/// Keeps `view` current on a machine that is no node.
+/// Keeps `view` up to date without loading any rules. A master uses this function when it serves
+/// DNS for kubelets. `listed` becomes true when the view contains all Services.
 pub(crate) async fn follow_services(
     client: Client,
     view: Arc<RwLock<View>>,
@@ -208,7 +229,8 @@ pub(crate) async fn follow_services(
     }
 }
 
-/// Runs until cancelled.
+/// Runs the main loop of the proxy until it is cancelled. `tables` contains one table for each IP
+/// family.
 pub(crate) async fn run(
     node_name: &str,
     tables: Vec<Rules>,
@@ -456,7 +478,9 @@ impl ProxyState {
     }
 }
 
-/// Changes the routes to the machine's own services if they differ from those that were `laid`.
+/// Ensures that the host has routes to the cluster IPs that this machine serves itself.
+/// `routed_ips` remembers the addresses of the previous call, so that the kernel is contacted only
+/// if the addresses have changed.
 async fn ensure_routes_to_local_services(
     tables: &[Rules],
     view: &RwLock<View>,
@@ -478,7 +502,8 @@ async fn ensure_routes_to_local_services(
     }
 }
 
-/// Applies the changed services, or only the base while they are unknown.
+/// Updates the rules of the Services in `dirty` in one table. If `dirty` is `None`, the lists from
+/// the API server are still incomplete, so only the base rules are loaded.
 async fn apply_to_table(
     rules: &mut Rules,
     view: &RwLock<View>,

@@ -1,4 +1,4 @@
-//! Service rules and cluster DNS in network namespaces.
+//! Integration tests that run the Service rules and cluster DNS in network namespaces.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

@@ -1,5 +1,6 @@
-//! Tests the whole proxy with a fake API server, from watch events to packets and DNS.
-//! Needs root, `ip` and `nft`; otherwise prints a message and passes.
+//! Tests the whole proxy with a fake API server, from watch events to real packets and DNS queries.
+//!
+//! The tests need root, `ip` and `nft`. Without them, each test prints a message and passes.
 
 use std::convert::Infallible;
 use std::io::{Read, Write};
@@ -24,22 +25,26 @@ use skiff_test_needs::{ROOT, scaled, skipped};
 use skiff_test_netns::{Namespace, echo};
 use tokio_util::sync::CancellationToken;
 
-/// Deadline for a change or a repair, below the 30 s after which the proxy would retry anyway.
+/// The time within which the proxy must apply a change or make a repair. It is shorter than the
+/// proxy's retry delay of 30 s, so that a test cannot pass only because of a retry.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
 
+/// Sends chunks of the body of one HTTP response, such as the events of a watch.
 type BodySender = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;
 
-/// Fake API server: lists fixed objects and sends watch events on request.
+/// A fake API server that lists fixed objects, and sends watch events when the test requests them.
 #[derive(Clone, Default)]
 struct FakeApiServer {
     services: Vec<Value>,
     slices: Vec<Value>,
     nodes: Vec<Value>,
     accounts: Vec<Value>,
-    /// Requests are answered only while nobody holds this lock.
+    /// A test holds this lock to pause the server. Requests get no response until the lock is
+    /// released.
     pause: Arc<tokio::sync::Mutex<()>>,
     slice_watches: Arc<Mutex<Vec<BodySender>>>,
-    /// Kept open, because a closed watch would restart.
+    /// The watches of all kinds except EndpointSlices. They are kept open, because the proxy would
+    /// restart a closed watch.
     other_watches: Arc<Mutex<Vec<BodySender>>>,
 }
 
@@ -88,7 +93,7 @@ impl FakeApiServer {
         Response::new(StreamBody::new(frames_rx.boxed()))
     }
 
-    /// Sends an event to watches of EndpointSlices.
+    /// Sends a `MODIFIED` event for `slice` to all open watches of EndpointSlices.
     fn change_slice(&self, slice: &Value) {
         let event = json!({"type": "MODIFIED", "object": slice});
         for watch in self.slice_watches.lock().unwrap().iter() {
@@ -157,7 +162,8 @@ fn answers_as_text(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| record.data.to_string()).collect()
 }
 
-/// Queries cluster DNS over TCP.
+/// Resolves `name` with cluster DNS over TCP, from inside the network `namespace`. Returns the
+/// answers as text.
 fn resolve_by_tcp(namespace: &Namespace, name: &str) -> Vec<String> {
     let bytes = encoded_address_query(name);
     let answer = namespace.enter(move || {
@@ -173,7 +179,8 @@ fn resolve_by_tcp(namespace: &Namespace, name: &str) -> Vec<String> {
     answers_as_text(&answer)
 }
 
-/// Queries cluster DNS from a namespace. Returns response code and answers.
+/// Resolves `name` with cluster DNS over UDP, from inside the network `namespace`. Returns the
+/// response code, and the answers as text.
 fn resolve_by_udp(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
     let bytes = encoded_address_query(name);
     let answer = namespace.enter(move || {
@@ -319,7 +326,8 @@ fn watch_events_reach_rules_and_dns() {
         assert_eq!((code, answers), (ResponseCode::NoError, vec!["10.96.0.7".to_owned()]));
         let (code, _) = resolve_by_udp(client, "nothing.shop.svc.cluster.local.");
         assert_eq!(code, ResponseCode::NXDomain);
-        // No upstream server is reachable.
+        // The test network has no reachable upstream name server, so an external name must fail
+        // quickly.
         let asked = Instant::now();
         let (code, _) = resolve_by_udp(client, "example.org.");
         assert_eq!(code, ResponseCode::ServFail);
@@ -334,8 +342,8 @@ fn watch_events_reach_rules_and_dns() {
     }
     println!("an endpoint change was in force after {:?}", started.elapsed());
 
-    // Removed rules are restored, and meanwhile the loopback is not
-    // exposed.
+    // When another process removes the rules, the proxy must restore them. It must also enable
+    // `route_localnet` again, together with the chain that protects the loopback addresses.
     for removal in ["nft flush ruleset", "nft flush chain ip skiff-proxy dispatch"] {
         node.exec(removal);
         let removed = Instant::now();
@@ -389,7 +397,8 @@ fn names_are_not_denied_before_the_services_are_listed() {
     let web_name = "web.shop.svc.cluster.local.";
     let expected_reply = (ResponseCode::NoError, vec!["10.96.0.7".to_owned()]);
 
-    // Starts a proxy whose master answers after `delay`. Returns the reply to an early query.
+    // This closure starts a proxy whose API server responds only after `delay`. It returns the
+    // reply to a DNS query that is sent during that delay.
     let early_reply = |delay: Duration| {
         let api = FakeApiServer { services: vec![web_service()], ..FakeApiServer::default() };
         let paused = Arc::clone(&api.pause).try_lock_owned().unwrap();
@@ -460,7 +469,8 @@ fn machines_in_the_service_range_keep_their_connections() {
     outside.serve("name server", 53);
     outside.serve("endpoint", 8080);
     node.serve("node", 22);
-    // Without rules, conntrack does not see this connection.
+    // Open a connection before the proxy starts. No rules exist yet, so conntrack does not record
+    // this connection.
     let (_, mut early_connection) = node.connect("10.96.7.7:22").unwrap();
 
     let dir = tempfile::tempdir().unwrap();

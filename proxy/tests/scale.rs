@@ -1,6 +1,8 @@
-//! Measures the cost of a change with ten thousand services, and with a thousand
-//! endpoints in one service. Ignored by default; run with `cargo test -p skiff-proxy
-//! --release scale:: -- --ignored --nocapture`.
+//! Measures how long the proxy takes to apply a change, both among ten thousand Services and in one
+//! Service with a thousand endpoints.
+//!
+//! These tests are ignored by default. Run them with `cargo test -p skiff-proxy --release scale::
+//! -- --ignored --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::RwLock;
@@ -16,6 +18,8 @@ const SERVICES: u32 = 10_000;
 const CHANGES: u32 = 200;
 const ENDPOINTS: u32 = 1000;
 
+/// Adds or replaces the Service `service-{number}` with this number of `endpoints`, and returns the
+/// Service's name.
 fn put_numbered_service(view: &mut View, number: u32, endpoints: u32) -> ObjectName {
     let name = ObjectName::new("scale", &format!("service-{number}"));
     let address = |base: u32, number: u32| std::net::Ipv4Addr::from(base + number);

@@ -1,5 +1,7 @@
-//! Tests Services with real packets: a node, its pods and a neighbour are network
-//! namespaces. Needs root, `ip` and `nft`; otherwise prints a message and passes.
+//! Tests Services with real packets. A node, its pods and a neighbouring machine are simulated with
+//! network namespaces.
+//!
+//! The tests need root, `ip` and `nft`. Without them, each test prints a message and passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -19,7 +21,8 @@ use tokio::sync::Mutex;
 const VIP: &str = "10.96.0.7:80";
 const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 10);
 
-/// A node with two pods, `one` and `two`, and a neighbour on its network.
+/// A simulated node with the proxy's rules and two pods. Another machine, the neighbour, is on the
+/// same network as the node.
 struct TestNetwork {
     node: Namespace,
     neighbour: Namespace,
@@ -35,7 +38,8 @@ impl TestNetwork {
         let neighbour = Namespace::new();
         node.join(("eth0", "192.0.2.10/24"), &neighbour, ("eth0", "192.0.2.20/24"));
         node.exec("sysctl -q -w net.ipv4.ip_forward=1");
-        // Another host routes the service range to the node.
+        // The neighbour routes the service range to the node, so that it can connect to cluster
+        // IPs.
         neighbour.ip("route add 10.96.0.0/16 via 192.0.2.10");
         let pod_one = create_connected_pod(&node, 1, [10, 244, 1, 1].into());
         let pod_two = create_connected_pod(&node, 2, [10, 244, 1, 2].into());
@@ -58,7 +62,8 @@ impl TestNetwork {
         scene
     }
 
-    /// Changes the service `web` and its endpoints, and applies the change.
+    /// Replaces the Service `web` and its endpoints in the view, and updates the node's nftables
+    /// rules.
     fn apply_web_service(&self, service: &Service, endpoints: &[Endpoint]) {
         let name = ObjectName::new("shop", "web");
         let ports =
@@ -81,13 +86,14 @@ impl TestNetwork {
         });
     }
 
-    /// Loads everything again, as a restarted agent does.
+    /// Forgets which rules are loaded and loads all rules again, as the agent does after a restart.
     fn simulate_agent_restart(&self) {
         *self.rules.blocking_lock() = Rules::new(base_config(), node_context());
         self.apply_rules(&[]);
     }
 
-    /// The names of all servers that answer, over many connections.
+    /// Opens many connections from `client` to the address `to`, and returns the names of all
+    /// servers that responded.
     fn responding_servers(&self, client: &Namespace, to: &str) -> BTreeSet<String> {
         let server_name = |greeting: String| greeting.split(' ').next().unwrap().to_owned();
         (0..24).map(|_| server_name(client.call(to).unwrap())).collect()
@@ -147,7 +153,8 @@ fn every_frontend_reaches_every_endpoint() {
         assert!(ask(&udp, VIP).is_ok(), "{name} over UDP");
     }
     assert_eq!(scene.responding_servers(node, "127.0.0.1:30080"), both, "localhost");
-    // A pod that connects to itself through its Service sees the node's address.
+    // A pod that reaches itself through its Service (hairpin traffic) sees the node's address as
+    // the source. Other pods see the client pod's own address.
     let greetings: BTreeSet<_> = (0..24).map(|_| pod.call(VIP).unwrap()).collect();
     assert!(greetings.contains("two 10.244.1.1"), "{greetings:?}: pods keep their source");
     assert!(!greetings.contains("one 10.244.1.1"), "{greetings:?}: hairpin");
@@ -169,7 +176,8 @@ fn services_without_endpoints_reject_connections() {
             assert_eq!(client.call(to), Err(ErrorKind::ConnectionRefused), "{to}");
         }
         let refused = ask(&client.udp_client(), VIP).unwrap_err();
-        // On the host itself the kernel rejects the packet when it is sent.
+        // For a client on the host itself, the kernel already rejects the packet in the `send`
+        // call, which gives `PermissionDenied`.
         let expected = [ErrorKind::ConnectionRefused, ErrorKind::PermissionDenied];
         assert!(expected.contains(&refused), "UDP: {refused:?}");
     }
@@ -234,7 +242,7 @@ fn dns_queries_during_a_restart_are_dropped_not_refused() {
         client.set_read_timeout(Some(scaled(Duration::from_millis(300)))).unwrap();
         assert_eq!(ask(client, "10.96.0.10:53"), Err(ErrorKind::WouldBlock), "nothing is said");
     }
-    // A closed port on another address of the host is reported.
+    // In contrast, a query to a closed port on another address of the host is refused.
     let refused = ask(&scene.pod_one.udp_client(), "192.0.2.10:10053");
     assert_eq!(refused, Err(ErrorKind::ConnectionRefused));
     let server = scene.node.enter(|| UdpSocket::bind(base_config().dns_server).unwrap());
@@ -262,14 +270,15 @@ fn removing_an_endpoint_breaks_no_connection() {
     let udp = scene.pod_two.udp_client();
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2");
 
-    // The pod terminates; only its existing connections remain.
+    // The first pod begins to terminate. It keeps its existing connections, but gets no new
+    // connections.
     let leaving = Endpoint { ready: false, terminating: true, ..local_endpoint(1) };
     scene.apply_web_service(&web_service(), &[leaving.clone(), local_endpoint(2)]);
     assert_eq!(scene.responding_servers(&scene.neighbour, VIP), name_set(&["two"]));
     assert_eq!(echo(&mut stream, "still there"), "still there");
     assert_eq!(ask(&udp, VIP).unwrap(), "one 10.244.1.2", "a UDP flow stays, too");
 
-    // Without other endpoints, a terminating one is used.
+    // If the Service has no other endpoints, new connections use the terminating endpoint.
     scene.apply_web_service(&web_service(), &[leaving]);
     assert_eq!(scene.responding_servers(&scene.pod_two, VIP), name_set(&["one"]));
     scene.apply_web_service(&web_service(), &[]);
@@ -349,7 +358,7 @@ fn affinity_survives_a_restart() {
     scene.simulate_agent_restart();
     assert_eq!(affinity_entry_count(), 4);
     assert_eq!(servers_by_client(), chosen);
-    // Affinity entries of a removed Service are removed as well.
+    // When a Service is removed, its session affinity entries are removed too.
     scene.view.write().unwrap().remove_service(&ObjectName::new("shop", "web"));
     scene.simulate_agent_restart();
     assert!(!scene.node.exec("nft list ruleset").contains("clients"));
@@ -370,11 +379,12 @@ fn affinity_keeps_a_client_with_its_endpoint() {
         chosen,
         "by any frontend"
     );
-    // An additional endpoint does not affect known clients.
+    // When an endpoint is added, clients with session affinity keep their endpoint.
     let third = Endpoint { addresses: vec![[10, 244, 1, 3].into()], ..local_endpoint(3) };
     scene.apply_web_service(&sticky, &[local_endpoint(1), local_endpoint(2), third]);
     assert_eq!(scene.responding_servers(&scene.neighbour, VIP), chosen);
-    // If its endpoint is removed, the client gets another one and keeps it.
+    // If the client's endpoint is removed, the client gets another endpoint and then keeps using
+    // that endpoint.
     let remaining_endpoint =
         if chosen.contains("one") { local_endpoint(2) } else { local_endpoint(1) };
     scene.apply_web_service(&sticky, &[remaining_endpoint]);

@@ -1,7 +1,14 @@
-//! Tracks the applied rules, and computes the changes for a new view of the cluster.
+//! Remembers which rules are in the kernel, and computes the changes that a new view requires.
 //!
-//! Remembers the elements of each Service, so that the cost depends only on what
-//! changed. Pure: [`crate::sync`] applies the changes.
+//! A cluster can have thousands of Services, but a typical change affects only one Service. This
+//! module therefore remembers the rules of each Service separately. It plans only the changed
+//! Services again, and compares their new rules with their old rules. So the cost depends only on
+//! the size of the change.
+//!
+//! Two Services can request the same *frontend*, which is an address and port, or a node port. This
+//! module decides which Service gets the frontend.
+//!
+//! The code here only plans. [`crate::sync`] applies the changes to the kernel.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap};
@@ -19,23 +26,30 @@ use crate::rules::shared::SharedChains;
 use crate::rules::{Fragment, Key, plan_changes};
 use crate::view::{ObjectName, Protocol, View};
 
+/// A record of the rules that one nftables table contains for Services.
 #[derive(Debug, Default)]
 pub(crate) struct AppliedRules {
+    /// The rules of each Service that has any rules.
     service_rules: HashMap<ObjectName, Fragment>,
+    /// The chains that the rules of all Services share.
     shared_chains: SharedChains,
-    /// The Service of each frontend.
+    /// Maps each frontend to the Service that currently uses the frontend.
     frontend_owners: HashMap<Key, ObjectName>,
-    /// Services with a frontend that an older Service has. They are planned again with
-    /// every change, since it may be free.
+    /// The Services that did not get a frontend, for example because an older Service uses the
+    /// frontend. Every pass plans these Services again, because the frontend may have become free.
     contested: BTreeSet<ObjectName>,
+    /// The addresses of the API servers, which no Service may use as an external address.
     masters: BTreeSet<SocketAddr>,
+    /// Whether the table contains the late chains, which serve external IPs of the lowest priority.
     pub(crate) has_late_chains: bool,
 }
 
-/// A change as nft commands, and the UDP flows to check after it.
+/// A planned update of the nftables table.
 #[derive(Debug, Default)]
 pub(crate) struct PlannedChange {
+    /// The `nft` commands that perform the update.
     pub(crate) commands: Vec<Json>,
+    /// The UDP frontends whose flows must be checked after the update, with their valid endpoints.
     pub(crate) flows_to_check: Judged,
 }
 
@@ -69,9 +83,11 @@ pub(crate) fn plan_full_load(view: &View, base: &BaseConfig, node: &NodeContext)
 }
 
 impl AppliedRules {
-    /// Plans these services, assigns their frontends, and merges the results. If two
-    /// Services want the same frontend, the older one gets it, on every node and after
-    /// every restart.
+    /// Plans the rules of the Services in `names`, and records which frontends each Service gets.
+    /// Returns the rules of all these Services together.
+    ///
+    /// If two Services request the same frontend, the older Service gets the frontend. So the
+    /// result is the same on every node and after every restart.
     fn plan_services(
         &mut self,
         view: &View,
@@ -130,7 +146,8 @@ impl AppliedRules {
             && !is_reserved(&key, is_external, node, &self.masters)
     }
 
-    /// Plans the change for these services, and records it as applied.
+    /// Plans the update for the changed Services in `dirty`. Afterwards, `self` describes the table
+    /// as it will be when the update has been applied.
     pub(crate) fn plan_update(
         &mut self,
         view: &View,
@@ -174,8 +191,9 @@ impl AppliedRules {
         merged
     }
 
-    /// Updates the API server addresses, and adds Services that must give one up. If
-    /// the Service `kubernetes` is missing, the last addresses stay.
+    /// Updates the addresses of the API servers. Each Service that uses such an address or port as
+    /// a frontend is added to `dirty`. If the view has no endpoints for the Service `kubernetes`,
+    /// the previous addresses are kept.
     fn update_master_addresses(&mut self, view: &View, dirty: &mut BTreeSet<ObjectName>) {
         let masters = observe_masters(view);
         if masters.is_empty() {
@@ -194,7 +212,8 @@ impl AppliedRules {
         }
     }
 
-    /// Adds the owners of frontends that an older Service in `dirty` wants.
+    /// Adds to `dirty` each Service that must give up a frontend, because a Service in `dirty`
+    /// requests that frontend and has priority.
     fn add_displaced_services(
         &self,
         view: &View,
@@ -236,8 +255,9 @@ fn claim_order<'a>(view: &View, name: &'a ObjectName) -> ClaimOrder<'a> {
     }
 }
 
-/// Valid destinations of all UDP flows for a new table. Flows to cluster IPs without a
-/// Service are outdated as well.
+/// Returns the UDP flows to check after a full load: all UDP frontends, with their valid endpoints.
+/// The result includes the service range, so that flows to cluster IPs without a Service are
+/// deleted too.
 pub(crate) fn all_flows_to_check(ruleset: &Fragment, node: &NodeContext) -> Judged {
     let mut flows = Judged { network: Some(node.service_cidr), ..Judged::default() };
     for (key, endpoints) in &ruleset.datagrams {
@@ -246,7 +266,8 @@ pub(crate) fn all_flows_to_check(ruleset: &Fragment, node: &NodeContext) -> Judg
     flows
 }
 
-/// UDP frontends that lost an endpoint, or got their first one.
+/// Returns the UDP flows to check after an update. Flows can be outdated only at a frontend that
+/// has lost an endpoint, or that has got its first endpoint.
 fn changed_flows_to_check(observed: &Fragment, desired: &Fragment) -> Judged {
     let mut flows = Judged::default();
     let no_endpoints = BTreeSet::new();
@@ -264,6 +285,7 @@ fn changed_flows_to_check(observed: &Fragment, desired: &Fragment) -> Judged {
     flows
 }
 
+/// Records in `flows` that UDP flows to the frontend `key` may lead only to `endpoints`.
 fn add_frontend_to_check(flows: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
     match key {
         Key::Address(ip, _, port) => {

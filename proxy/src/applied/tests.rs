@@ -1,11 +1,13 @@
-//! Tests which elements a change affects, and which of two Services gets a frontend.
+//! Tests which map elements a change affects, and which of two Services gets a frontend that both
+//! request.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::view::{Endpoint, Service, ServicePort, Slice};
 
-/// A service with one external address and this many endpoints.
+/// Adds a Service to the view. The Service has one external address and the given number of
+/// endpoints.
 fn put_external_service(view: &mut View, name: &str, external: &str, endpoints: u16) -> ObjectName {
     put_service_created_at(view, name, external, endpoints, 0)
 }
@@ -94,7 +96,8 @@ fn flows_are_checked_after_endpoint_changes() {
     let mut view = View::default();
     let mut applied = AppliedRules::default();
     let frontend: SocketAddr = "192.0.2.1:80".parse().unwrap();
-    // Number of endpoints, and number of valid destinations.
+    // Each step has a name, the Service's number of endpoints, and the expected number of valid
+    // endpoints for UDP flows. `None` means that the flows are not checked.
     let steps = [
         ("none yet", 0, None),
         ("the first two", 2, Some(2)),
@@ -185,7 +188,7 @@ fn adding_an_endpoint_changes_one_verdict_each() {
             last_change_bytes = serde_json::to_string(&change.commands).unwrap().len();
         }
     }
-    // Two protocols, and each endpoint has a verdict in one chain.
+    // The Service has two protocols, but they share one chain with a verdict for each endpoint.
     assert!(
         last_change_bytes < 402 * 120 + 4000,
         "{last_change_bytes} bytes for one endpoint more of 402"

@@ -1,6 +1,7 @@
-//! One query to another name server: over UDP, and over TCP if the response is truncated.
+//! Sends one query to another name server, and receives the response. The query is sent over UDP,
+//! and again over TCP if the response is truncated.
 //!
-//! Each query has its own socket and a random id, so a response is hard to forge.
+//! Each query has its own socket and a random ID, so that a response is hard to forge.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,17 +17,21 @@ use tokio::time::timeout;
 
 use super::forward::Reply;
 
-/// The largest datagram that no common network splits into fragments.
+/// The UDP payload size in bytes that queries announce with EDNS. It is the largest size that
+/// common networks deliver without fragmentation.
 const MAX_UDP_PAYLOAD: u16 = 1232;
-/// Time after which a datagram counts as lost.
+/// If no UDP datagram arrives within this time, the query is considered lost and is sent again.
 const RESEND_INTERVAL: Duration = Duration::from_millis(700);
 
-/// The parts of a query on which its response depends.
+/// The parts of a DNS query that determine the response. A question is also the key in the cache of
+/// responses.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Question {
     pub(super) name: Name,
     pub(super) kind: RecordType,
+    /// Whether the client wants DNSSEC records (the DO flag).
     pub(super) dnssec_ok: bool,
+    /// Whether the client asks the server to skip DNSSEC validation (the CD flag).
     pub(super) checking_disabled: bool,
 }
 
@@ -36,10 +41,11 @@ impl Question {
     }
 }
 
-/// A reply, and whether its server has validated it with DNSSEC.
+/// A DNS reply, together with the result of its DNSSEC validation.
 #[derive(Clone)]
 pub(super) struct DnsResponse {
     pub(super) reply: Reply,
+    /// Whether the server that sent the reply has validated it with DNSSEC (the AD flag).
     pub(super) is_authentic: bool,
 }
 
@@ -56,6 +62,8 @@ impl From<ResponseCode> for DnsResponse {
 }
 
 impl DnsResponse {
+    /// Returns `true` if the response reports success or that the name does not exist. In both
+    /// cases, no other server needs to be asked.
     pub(super) fn is_conclusive(&self) -> bool {
         matches!(self.reply.code, ResponseCode::NoError | ResponseCode::NXDomain)
     }
@@ -66,7 +74,8 @@ impl DnsResponse {
     }
 }
 
-/// The server's response with all its records. The caller sets the time-out.
+/// Sends `question` to `server`, and returns the response with all its records. This function
+/// retries forever if the server is silent, so the caller must set a timeout.
 pub(super) async fn query_name_server(
     server: SocketAddr,
     question: &Question,
@@ -80,7 +89,7 @@ pub(super) async fn query_name_server(
     let edns = query.edns.insert(Edns::new());
     edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(question.dnssec_ok);
     let mut message = send_over_udp_or_tcp(server, &query).await?;
-    // Old routers do not know EDNS.
+    // Some old routers reject queries with EDNS, so repeat a rejected query without EDNS.
     if matches!(message.response_code, ResponseCode::FormErr | ResponseCode::NotImp) {
         query.edns = None;
         message = send_over_udp_or_tcp(server, &query).await?;

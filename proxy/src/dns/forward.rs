@@ -1,13 +1,16 @@
-//! Forwards queries for external names to the host's name servers, unless `OwnNames` has
-//! the name or its zone.
+//! Forwards queries for external names to the host's name servers.
 //!
-//! The servers are those in the host's `/etc/resolv.conf`, which is read again when it
-//! changes. If there is none other than this one, the response is SERVFAIL at once, so
-//! that clients in a cluster without network do not wait for a time-out. The same
-//! applies when too many queries are pending, or when they have too many sockets open.
+//! There are two exceptions, which `own_names.rs` provides. A custom host name is answered
+//! directly, and a name in a stub zone is forwarded to the name servers of that zone.
 //!
-//! A resolver on the host's loopback also serves `/etc/hosts`, whose loopback addresses would
-//! lead a pod to itself. For such a name the servers behind systemd-resolved decide.
+//! The host's name servers are listed in `/etc/resolv.conf`, which is read again whenever it
+//! changes. If that file lists no server other than cluster DNS itself, a query gets SERVFAIL at
+//! once. Clients in a cluster without a network then do not wait for a timeout. A query also gets
+//! SERVFAIL at once if too many queries are pending, or if too many sockets are open.
+//!
+//! A resolver on the host's loopback interface also answers from `/etc/hosts`. A loopback address
+//! from that file would make a pod connect to itself. For such a name, the forwarder therefore asks
+//! the servers that systemd-resolved forwards to (its uplinks).
 
 use std::convert::Infallible;
 use std::fs;
@@ -28,49 +31,57 @@ use super::own_names::{self, CustomNamesState};
 use super::places::{ClientQuota, PerClientLimiter};
 use super::upstream::{UpstreamServer, query_with_failover};
 
-/// The servers behind systemd-resolved.
+/// The file that lists the name servers to which systemd-resolved forwards queries.
 const SYSTEMD_RESOLVED_UPLINKS_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
-/// Parts of a DNS response that a server sets.
+/// The parts of a DNS response that the server decides, rather than copies from the request.
 #[derive(Debug, Clone, Default)]
 pub struct Reply {
-    /// The response code.
+    /// The response code, such as NOERROR or NXDOMAIN.
     pub code: ResponseCode,
-    /// Whether this server has authority for it.
+    /// Whether the responding server is authoritative for the name (the AA flag).
     pub authoritative: bool,
-    /// The answer section.
+    /// The records that answer the question.
     pub answers: Vec<Record>,
-    /// The authority section.
+    /// The records of the authority section, such as the zone's SOA record in a negative response.
     pub authorities: Vec<Record>,
-    /// The additional section.
+    /// The records of the additional section, such as the addresses of the hosts in SRV records.
     pub additionals: Vec<Record>,
 }
 
-/// Forwards queries to upstream servers.
+/// Forwards DNS queries for names outside the cluster to other (upstream) name servers.
 pub struct Forwarder {
     resolv_conf: PathBuf,
-    /// Addresses of this server.
+    /// The addresses of this DNS server. Queries are never forwarded to them, because that would
+    /// cause a loop.
     own_addresses: Vec<SocketAddr>,
-    /// Locked for look-ups and updates, never across an await.
+    /// The name servers from the host's `resolv.conf`. The lock is never held across an `await`.
     host_servers: Mutex<HostNameServers>,
+    /// Limits the number of queries that are being forwarded.
     pending_queries: PerClientLimiter,
-    /// The sockets to other name servers. A query has one for each server that it waits for.
+    /// Limits the number of sockets to other name servers. A query needs one socket for each server
+    /// that it waits for.
     sockets: PerClientLimiter,
+    /// The latest custom host names and stub zones.
     names_tx: watch::Sender<CustomNamesState>,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `Forwarder` was unwind safe in released versions, and must remain so. The locks of `parking_lot`
+// do not implement these traits, so the compiler cannot derive them.
 impl std::panic::UnwindSafe for Forwarder {}
 impl std::panic::RefUnwindSafe for Forwarder {}
 
+/// The name servers that were last read from the host's `resolv.conf`.
 #[derive(Default)]
 struct HostNameServers {
+    /// The file's modification time when the file was read.
     file_modified_at: Option<SystemTime>,
     servers: Vec<Arc<UpstreamServer>>,
 }
 
 impl Forwarder {
-    /// A forwarder that never sends queries to `cluster_dns` or `own_addresses`.
+    /// Creates a forwarder. To avoid loops, it never forwards queries to `cluster_dns` or to
+    /// `own_addresses`, which are the addresses that this server listens on.
     pub fn new(cluster_dns: IpAddr, own_addresses: Vec<SocketAddr>) -> Self {
         let excluded = own_addresses.into_iter().chain([SocketAddr::new(cluster_dns, 53)]);
         Self {
@@ -83,7 +94,8 @@ impl Forwarder {
         }
     }
 
-    /// Keeps the cluster's own names current. Queries wait for them from this call on.
+    /// Returns a future that keeps the custom host names and stub zones up to date. After this
+    /// call, forwarded queries wait until these settings are loaded.
     pub(super) fn watch_custom_names(
         &self,
         client: kube::Client,
@@ -98,11 +110,13 @@ impl Forwarder {
         )
     }
 
-    /// Forwards a query of `client`. Returns SERVFAIL on errors.
+    /// Forwards a query from `client` for the records of type `kind` at `name`. If forwarding
+    /// fails, the reply has the code SERVFAIL.
     pub async fn forward(&self, client: IpAddr, name: Name, kind: RecordType) -> Reply {
         self.forward_question(client, &Question::without_dnssec(name, kind)).await.reply
     }
 
+    /// Like [`Self::forward`], but keeps the DNSSEC flags of the question and of the response.
     pub(super) async fn forward_question(
         &self,
         client: IpAddr,
@@ -132,7 +146,11 @@ impl Forwarder {
         query_host_servers(&servers, || self.systemd_resolved_uplinks(), question, &sockets).await
     }
 
-    /// The servers behind systemd-resolved. Its proxy at 127.0.0.54 serves `/etc/hosts` too.
+    /// Returns the name servers to which systemd-resolved forwards queries. The list is empty if
+    /// the host does not use systemd-resolved.
+    ///
+    /// The proxy of systemd-resolved at 127.0.0.54 is no alternative, because it also answers from
+    /// `/etc/hosts`.
     fn systemd_resolved_uplinks(&self) -> Vec<Arc<UpstreamServer>> {
         // Other local resolvers are not bypassed, because they may return a loopback address on
         // purpose, to block a name.
@@ -148,7 +166,8 @@ impl Forwarder {
         remote_ips.map(|ip| UpstreamServer::new((ip, 53).into())).collect()
     }
 
-    /// The servers of the current resolv.conf.
+    /// Returns the name servers from the host's `resolv.conf`. The file is read again if it has
+    /// changed, or if it listed no usable server.
     fn current_host_servers(&self) -> Vec<Arc<UpstreamServer>> {
         let modified_at = fs::metadata(&self.resolv_conf).and_then(|meta| meta.modified()).ok();
         let mut cached = self.host_servers.lock();
@@ -162,7 +181,11 @@ impl Forwarder {
     }
 }
 
-/// Asks the host's `servers`, and the `find_uplinks` if the answer may come from `/etc/hosts`.
+/// Sends `question` to the host's name `servers`, and keeps this machine's own loopback addresses
+/// out of the response.
+///
+/// If the response seems to come from the host's `/etc/hosts`, the question is sent again to the
+/// servers that `find_uplinks` returns.
 async fn query_host_servers(
     servers: &[Arc<UpstreamServer>],
     find_uplinks: impl FnOnce() -> Vec<Arc<UpstreamServer>>,
@@ -230,7 +253,8 @@ fn loopback_address_in(record: &Record) -> Option<IpAddr> {
     record.data.ip_addr().filter(IpAddr::is_loopback)
 }
 
-/// The name servers of a resolv.conf, without this server.
+/// Returns the addresses of the name servers in the text of a `resolv.conf` file. Servers at
+/// `own_addresses` are left out, so that this server never forwards to itself.
 fn parse_name_servers(resolv_conf: &str, own_addresses: &[SocketAddr]) -> Vec<IpAddr> {
     let parse_line = |line: &str| -> Option<IpAddr> {
         let value = line.trim().strip_prefix("nameserver")?;
@@ -330,7 +354,7 @@ mod tests {
     async fn queries_beyond_the_limit_fail_at_once() {
         let mut forwarder = Forwarder::new([10, 96, 0, 10].into(), Vec::new());
         forwarder.pending_queries = PerClientLimiter::new(1, 1);
-        // A query that waits for a server that never answers.
+        // Use up the only permit, as if a query were waiting for a server that never responds.
         let _waiting = forwarder.pending_queries.try_acquire(CLIENT).unwrap();
         let name = Name::from_ascii("example.org.").unwrap();
         let reply = forwarder.forward(CLIENT, name, RecordType::A).await;

@@ -1,13 +1,15 @@
-//! Cluster DNS: one server per node, on the node's loopback.
+//! Cluster DNS: each node runs its own DNS server, on a loopback address.
 //!
-//! Pods and host processes send queries to 10.96.0.10:53. The rules redirect them to
-//! this server ([`crate::rules::base`]), so DNS works without any running pod, and
-//! queries never leave the node. [`mod@answer`] resolves names of the cluster and is
-//! pure; [`forward`] sends all other queries to the host's name servers.
+//! Pods and host processes send their queries to 10.96.0.10:53. The nftables rules in
+//! [`crate::rules::base`] redirect these queries to the node's server. DNS therefore works without
+//! any running pod, and queries for cluster names never leave the node. The module [`mod@answer`]
+//! resolves the cluster's names without any I/O. The module [`forward`] sends all other queries to
+//! the host's name servers.
 //!
-//! Until all Services are listed, a missing name proves nothing, and clients would treat
-//! NXDOMAIN as final. Queries that depend on Services therefore wait after a start, and get
-//! SERVFAIL if no master answers in time, as from CoreDNS.
+//! After a start, the server cannot know whether a name is missing until all Services are listed.
+//! It must not respond with NXDOMAIN, because clients treat that response as final. Queries that
+//! depend on Services therefore wait for the list. If no master responds in time, these queries get
+//! SERVFAIL, as they would from CoreDNS.
 
 pub mod answer;
 mod exchange;
@@ -45,14 +47,16 @@ use exchange::{DnsResponse, Question};
 use forward::{Forwarder, Reply};
 use places::PerClientLimiter;
 
-/// Preferred port on the private address. Any other works as well, but a constant one keeps
-/// flows working after a restart.
+/// The port that the DNS server tries first. Any other port would also work, but a constant port
+/// keeps existing conntrack entries valid after a restart.
 pub(crate) const PREFERRED_PORT: u16 = 10053;
 
-/// Time after the start during which queries wait for the list of Services.
+/// The time after the server's start during which queries wait for the list of Services. After this
+/// time, such queries fail at once.
 const LISTING_GRACE: Duration = Duration::from_secs(5);
 
-/// A server that is bound to its port, and answers once `serve` runs.
+/// A DNS server whose sockets are already bound. It starts to answer queries when `serve` is
+/// called.
 pub struct DnsServer {
     udp: UdpSocket,
     tcp: TcpListener,
@@ -60,13 +64,14 @@ pub struct DnsServer {
     handler: QueryHandler,
 }
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `DnsServer` was unwind safe in released versions, and must remain so. The locks of `parking_lot`
+// do not implement these traits, so the compiler cannot derive them.
 impl std::panic::UnwindSafe for DnsServer {}
 impl std::panic::RefUnwindSafe for DnsServer {}
 
 impl DnsServer {
-    /// Binds a loopback port for both UDP and TCP. `listed` becomes true when the view
-    /// has all Services.
+    /// Binds the same UDP and TCP port on a loopback address. `listed` must become `true` when
+    /// `view` contains all Services.
     pub fn bind(
         zone: Zone,
         view: Arc<RwLock<View>>,
@@ -90,7 +95,8 @@ impl DnsServer {
         result
     }
 
-    /// Binds `address`. With `allowed_machines`, the server answers only these and pods.
+    /// Binds the server to `address`. If `allowed_machines` is set, the server answers only those
+    /// machines and the cluster's pods. Otherwise, it answers all clients.
     pub(crate) fn bind_at(
         address: SocketAddr,
         zone: Zone,
@@ -111,12 +117,16 @@ impl DnsServer {
         Ok(Self { udp, tcp, address, handler })
     }
 
-    /// The server's address.
+    /// Returns the address and port to which the server is bound.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Like [`Self::serve`], with the host names and stub zones of the cluster of `client`.
+    /// Like [`Self::serve`], but also watches the cluster's custom host names and stub zones
+    /// through `client`.
+    ///
+    /// `settings_file` stores a copy of these settings, for a later start when no master can be
+    /// reached.
     pub(crate) async fn serve_with_custom_names(
         self,
         client: kube::Client,
@@ -130,7 +140,7 @@ impl DnsServer {
         }
     }
 
-    /// Answers queries until cancelled.
+    /// Answers queries over UDP and TCP until `cancel` is cancelled.
     pub async fn serve(self, cancel: CancellationToken) -> anyhow::Result<()> {
         let handler = Arc::new(self.handler);
         let mut server = Server::new(UdpHandler(Arc::clone(&handler)));
@@ -144,6 +154,8 @@ impl DnsServer {
     }
 }
 
+/// Binds a UDP socket and a TCP listener to the same port. Also returns their address, because the
+/// kernel chooses the port if `address` has port 0.
 fn bind_udp_and_tcp(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener, SocketAddr)> {
     let udp = UdpSocket::from_std(bind_socket(address, Type::DGRAM)?.into())?;
     let address = udp.local_addr()?;
@@ -156,22 +168,27 @@ fn bind_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
     socket.set_reuse_address(kind == Type::STREAM)?;
     if address.is_ipv6() {
-        // A route makes the address local; no interface has it.
+        // The private IPv6 address is local only through a route, and no interface has it. Binding
+        // to such an address needs the option `IPV6_FREEBIND`.
         socket.set_freebind_v6(true)?;
     }
     socket.bind(&address.into())?;
     Ok(socket)
 }
 
+/// Produces the response to each DNS query, for both UDP and TCP.
 struct QueryHandler {
     zone: Zone,
     view: Arc<RwLock<View>>,
+    /// Becomes `true` when `view` contains all Services.
     listed: watch::Receiver<bool>,
+    /// The time after which queries no longer wait for the list of Services.
     listing_deadline: Instant,
     forwarder: Forwarder,
-    /// Queries that wait for `listed`.
+    /// Limits the number of queries that wait for the list of Services.
     waiting_queries: PerClientLimiter,
-    /// The clients besides pods, for a server that the network can reach.
+    /// The machines that may use the server in addition to pods. This is set only for a server that
+    /// other machines can reach. `None` allows all clients.
     allowed_machines: Option<watch::Receiver<BTreeSet<IpAddr>>>,
 }
 
@@ -183,7 +200,7 @@ impl QueryHandler {
             || self.zone.cluster_cidr.iter().any(|pod_range| pod_range.contains(&client))
     }
 
-    /// Checks a request, and sends its response.
+    /// Validates a DNS request, resolves its question, and sends the response to the client.
     async fn respond_to_request(
         &self,
         request: &Request,
@@ -205,7 +222,8 @@ impl QueryHandler {
         wire::send_response_within_limit(request, response, responses).await
     }
 
-    /// The complete response to a query.
+    /// Returns the complete response to a question from `client`. The response comes from the
+    /// cluster's own data, or from another name server.
     async fn resolve_question(&self, client: IpAddr, question: &Question) -> DnsResponse {
         // After a start, wait for the list of Services if the answer depends on that list.
         let needs_missing_list =
@@ -233,10 +251,12 @@ impl QueryHandler {
             Answer::NoName => self.negative_response(ResponseCode::NXDomain),
             Answer::Elsewhere => self.forwarder.forward_question(client, question).await,
             Answer::Alias { records, target } => {
-                // The alias belongs to the cluster, but its target does not.
+                // The alias is a name in the cluster, but its target is an external name. Resolve
+                // the target, and put the alias records before the target's records.
                 let mut reply = self.forwarder.forward(client, target, question.kind).await;
                 reply.answers.splice(0..0, records);
-                // After NXDOMAIN a client would search on, and might find another host.
+                // The alias exists even if its target does not. After NXDOMAIN, a client would try
+                // its next search domain, and might find an unrelated host.
                 if reply.code == ResponseCode::NXDomain {
                     reply.code = ResponseCode::NoError;
                 }
@@ -254,13 +274,15 @@ impl QueryHandler {
         response
     }
 
+    /// Returns a response that has no answers, only this `code` and the zone's SOA record.
     fn negative_response(&self, code: ResponseCode) -> DnsResponse {
         let authorities = vec![self.zone.authority()];
         Reply { authoritative: true, code, authorities, ..Reply::default() }.into()
     }
 }
 
-/// Passes the queries that hickory receives over UDP to the handler, which [`tcp`] uses too.
+/// An adapter that passes the UDP queries from the hickory library to the [`QueryHandler`]. The
+/// module [`tcp`] uses the same handler.
 struct UdpHandler(Arc<QueryHandler>);
 
 #[async_trait::async_trait]

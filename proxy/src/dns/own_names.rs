@@ -1,4 +1,8 @@
-//! Follows the cluster's own host names and stub zones ([`skiff_api::dns`]).
+//! Watches the custom DNS settings of the cluster, and answers queries from them.
+//!
+//! The settings are in a ConfigMap ([`skiff_api::dns`]). They contain custom host names with their
+//! addresses, and stub zones. A stub zone is a domain whose queries are forwarded to specific name
+//! servers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -25,19 +29,22 @@ use super::answer::{
 use super::forward::Reply;
 use super::upstream::UpstreamServer;
 
-/// Pauses after failed lists.
+/// The shortest and the longest delay before a failed list of the ConfigMap is retried.
 const LIST_DELAYS: Delays = Delays::new(Duration::from_millis(100), Duration::from_secs(5));
 
-/// The state of the settings. Without them any name may be one of the cluster's own.
+/// Whether the custom DNS settings are available. Without the settings, no query may be forwarded,
+/// because any name could be a custom name.
 pub(super) enum CustomNamesState {
-    /// Queries wait.
+    /// The settings are still being loaded, so queries wait.
     Loading,
-    /// Queries fail.
+    /// The settings could not be loaded in time, so queries fail.
     Unavailable,
+    /// The settings are known.
     Loaded(Arc<CustomNames>),
 }
 
-/// The settings, with the name servers of the stub zones.
+/// The cluster's custom host names and stub zones, with a client for each name server of a stub
+/// zone.
 #[derive(Default)]
 pub(super) struct CustomNames {
     settings: Settings,
@@ -45,7 +52,8 @@ pub(super) struct CustomNames {
 }
 
 impl CustomNames {
-    /// Leaves out the name servers at `own_addresses`, which would forward to themselves.
+    /// Creates a client for each name server of a stub zone. Servers at `own_addresses` are left
+    /// out, because this DNS server would otherwise forward queries to itself.
     fn new(settings: Settings, own_addresses: &[SocketAddr]) -> Self {
         let addresses = settings.stub_zones.iter().map(|(_, address)| *address);
         let other_addresses = addresses.filter(|address| !own_addresses.contains(address));
@@ -54,7 +62,8 @@ impl CustomNames {
         Self { settings, servers }
     }
 
-    /// The response for a host name or for the reverse name of its address.
+    /// Returns the reply if `name` is a custom host name, the reverse name of such a host's
+    /// address, or a name under `localhost`. Returns `None` if the query must be forwarded.
     pub(super) fn reply_for_host_name(&self, name: &Name, kind: RecordType) -> Option<Reply> {
         let text = to_lowercase_text(name);
 
@@ -90,7 +99,8 @@ impl CustomNames {
         Some(Reply { authoritative: true, answers, ..Reply::default() })
     }
 
-    /// The name servers for a name in a stub zone.
+    /// Returns the name servers of the stub zone that contains `name`, or `None` if the name is in
+    /// no stub zone.
     pub(super) fn stub_zone_servers(&self, name: &Name) -> Option<Vec<Arc<UpstreamServer>>> {
         let addresses = self.settings.servers(&to_lowercase_text(name));
         if addresses.is_empty() {
@@ -101,7 +111,11 @@ impl CustomNames {
     }
 }
 
-/// Publishes the ConfigMap's settings. The file `settings_file` keeps them for a start without a master.
+/// Watches the ConfigMap with the custom DNS settings, and publishes each version of the settings
+/// on `names_tx`.
+///
+/// The settings are also saved in `settings_file`, so that they are available after a start when no
+/// master can be reached.
 pub(super) async fn watch_dns_settings(
     client: Client,
     own_addresses: Vec<SocketAddr>,
@@ -144,7 +158,8 @@ pub(super) async fn watch_dns_settings(
             (Change::Put(config_map), _) => config_map.data.unwrap_or_default(),
             (Change::Delete(_), _) => BTreeMap::new(),
             (Change::Listed(listed), _) if listed.is_empty() => BTreeMap::new(),
-            // A master of a release without these settings refuses the list.
+            // A master from a release that lacks these settings rejects the list request with 403
+            // Forbidden. Use the saved settings in that case, if there are any.
             (_, Some(kube::Error::Api(status))) if status.code == 403 => {
                 read_saved_data().unwrap_or_default()
             }

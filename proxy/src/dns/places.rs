@@ -1,8 +1,8 @@
-//! Limits what the clients of cluster DNS can occupy: pending queries, and open files.
+//! Limits how many pending queries and open sockets the clients of cluster DNS can cause.
 //!
-//! A query holds memory while it waits. A TCP connection, and a socket to another name server, each
-//! take an open file, which the rest of the agent needs too. The limit per client keeps a single
-//! pod from blocking DNS for all others.
+//! A query uses memory while it waits. Each TCP connection and each socket to another name server
+//! uses an open file, and the rest of the agent needs open files too. There is a total limit and a
+//! limit per client. The limit per client keeps a single pod from blocking DNS for all other pods.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -11,32 +11,35 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
-/// Maximum number of pending queries.
+/// The maximum number of pending queries of all clients together.
 const MAX_PENDING_QUERIES: usize = 1024;
 
-/// Maximum number of pending queries per client.
+/// The maximum number of pending queries of one client.
 const MAX_PENDING_QUERIES_PER_CLIENT: usize = 256;
 
-/// Maximum number of sockets of one kind. A pending query may wait for four name servers at once.
+/// The maximum number of sockets that one limiter allows. It is four times the limit for queries,
+/// because a pending query may wait for four name servers at once.
 const MAX_SOCKETS: usize = 4 * MAX_PENDING_QUERIES;
 
-/// Counts queries or sockets by client. Clones share their counts.
+/// Limits how many queries or sockets the clients may have, both in total and per client. Clones of
+/// a limiter share the same counts.
 #[derive(Debug, Clone)]
 pub(super) struct PerClientLimiter {
     total_limit: usize,
     per_client_limit: usize,
-    /// Locked for look-ups and updates, never across an await.
+    /// The number of permits that each client has now. The lock is never held across an `await`.
     permits_by_client: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-/// One query or socket; released on drop.
+/// A client's permission for one pending query or one open socket. Dropping the permit returns it
+/// to its limiter.
 #[derive(Debug)]
 pub(super) struct ClientPermit {
     limiter: PerClientLimiter,
     client: IpAddr,
 }
 
-/// The places as one client may use them.
+/// A handle to a limiter that acquires permits for one specific client.
 #[derive(Debug, Clone)]
 pub(super) struct ClientQuota {
     limiter: PerClientLimiter,
@@ -54,14 +57,19 @@ impl PerClientLimiter {
         Self { total_limit, per_client_limit, permits_by_client: Arc::default() }
     }
 
-    /// Places for one kind of sockets, within this process's limit of open files.
+    /// Creates a limiter for one kind of socket. Its limits are derived from the number of files
+    /// that this process may open.
     pub(super) fn for_sockets() -> Self {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Self::for_open_file_limit(usize::try_from(open_files).unwrap_or(usize::MAX))
     }
 
-    /// A server has two kinds of sockets, and a master may run a second server for kubelets. With
-    /// an eighth for each kind, at least half of the open files remain for other work.
+    /// Creates a limiter for one kind of socket, in a process that may have this number of
+    /// `open_files`.
+    ///
+    /// A DNS server has two kinds of sockets: TCP connections from clients, and sockets to other
+    /// name servers. A master may also run a second server for kubelets. Each kind gets an eighth
+    /// of the open files, so that at least half of them remain for other work.
     fn for_open_file_limit(open_files: usize) -> Self {
         let total_limit = (open_files / 8).min(MAX_SOCKETS);
         let per_client_limit = total_limit.div_ceil(4);
@@ -72,7 +80,8 @@ impl PerClientLimiter {
         ClientQuota { limiter: self.clone(), client }
     }
 
-    /// Counts a query or socket of `client`; `None` if a limit is reached.
+    /// Acquires a permit for one query or socket of `client`. Returns `None` if the client's limit
+    /// or the total limit is reached.
     pub(super) fn try_acquire(&self, client: IpAddr) -> Option<ClientPermit> {
         let mut permits_by_client = self.permits_by_client.lock();
         let client_count = permits_by_client.get(&client).copied().unwrap_or_default();
@@ -89,7 +98,8 @@ impl PerClientLimiter {
 }
 
 impl ClientQuota {
-    /// Like [`Places::take`].
+    /// Acquires a permit for this quota's client. Returns `None` if the client's limit or the total
+    /// limit is reached.
     pub(super) fn try_acquire(&self) -> Option<ClientPermit> {
         self.limiter.try_acquire(self.client)
     }

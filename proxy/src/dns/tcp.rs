@@ -1,10 +1,12 @@
-//! Serves DNS over TCP, on a limited number of connections.
+//! Serves DNS over TCP, with a limit on the number of connections.
 //!
-//! Each connection takes one of the agent's open files. The TCP server of hickory accepts any
-//! number of connections, and repeats a failed `accept` without a pause, so it is not used.
+//! Each connection uses one of the agent's open files. The TCP server of the hickory library
+//! accepts any number of connections, and repeats a failed `accept` without a pause. This module
+//! therefore has its own server.
 //!
-//! A connection beyond a limit is accepted and closed at once. If it stayed in the kernel's queue,
-//! the connections of all other clients would have to wait behind it.
+//! A connection that exceeds a limit is accepted and then closed at once. If the connection
+//! remained in the kernel's queue, the connections of all other clients would have to wait behind
+//! it.
 
 use std::convert::Infallible;
 use std::io;
@@ -28,17 +30,20 @@ use tracing::{debug, warn};
 use super::QueryHandler;
 use super::places::PerClientLimiter;
 
-/// Time that a client has to send its next query, and to receive a response.
+/// The time that a TCP client has to send its next query, or to receive a response. After this
+/// time, the server closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause after a failed `accept`. The usual cause, a lack of open files, does not end at once.
+/// The pause after a failed `accept`. The usual cause is a lack of open files, so an immediate
+/// retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// All machines whose queries are refused count as this one client, so that they cannot take the
-/// connections of the cluster's own clients.
+/// The limiter counts all clients that may not use the server under this one address. These clients
+/// then share one quota, and cannot use up the connections that the cluster's own clients need.
 const REFUSED_CLIENTS_KEY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// Serves the clients of `listener`. Dropping the future closes their connections.
+/// Accepts TCP connections on `listener`, and answers their queries. Dropping the future closes all
+/// connections.
 pub(super) async fn serve_tcp_clients(
     listener: TcpListener,
     handler: Arc<QueryHandler>,
@@ -82,7 +87,8 @@ async fn retry_accept<T, F: Future<Output = io::Result<T>>>(mut accept: impl FnM
     }
 }
 
-/// Answers one query after the other, until the client leaves or is idle for too long.
+/// Answers the queries on one TCP connection in order, until the client disconnects or is idle for
+/// too long.
 async fn answer_queries(
     mut stream: TcpStream,
     client: SocketAddr,
@@ -96,7 +102,7 @@ async fn answer_queries(
     }
 }
 
-/// The encoded response, or `None` if the message is not a query.
+/// Returns the encoded response to an encoded `query`, or `None` if the message is not a query.
 async fn encoded_response_for(
     query: Vec<u8>,
     client: SocketAddr,
@@ -110,6 +116,7 @@ async fn encoded_response_for(
         let refusal = Message::error_msg(metadata.id, metadata.op_code, ResponseCode::FormErr);
         return refusal.to_vec().ok();
     };
+    // The handler writes its response into a channel, from which the encoded bytes are read back.
     let (response_tx, mut response_rx) = BufDnsStreamHandle::new(client);
     handler
         .respond_to_request(&request, ResponseHandle::new(client, response_tx, Protocol::Tcp))
@@ -118,10 +125,12 @@ async fn encoded_response_for(
     Some(response)
 }
 
-/// Reads one message. Over TCP, two bytes with its length come before each message.
+/// Reads one DNS message from a TCP connection. Over TCP, each message begins with its length in
+/// two bytes.
 async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
-    // The buffer grows with the bytes that arrive, not with the length that the client claims.
+    // Grow the buffer only as bytes arrive, so that a client cannot reserve memory by announcing a
+    // large length.
     let mut message = Vec::new();
     stream.take(length.into()).read_to_end(&mut message).await?;
     if message.len() < length.into() {
@@ -179,7 +188,8 @@ mod tests {
         message.to_vec().unwrap()
     }
 
-    /// The code of the response, or `None` if the server has closed the connection.
+    /// Sends `query` and returns the response's code, or `None` if the server has closed the
+    /// connection.
     async fn response_code_for(stream: &mut TcpStream, query: &[u8]) -> Option<ResponseCode> {
         write_message(stream, query).await.ok()?;
         let response = timeout(scaled(IDLE_TIMEOUT), read_message(stream)).await.unwrap().ok()?;

@@ -1,8 +1,11 @@
-//! Relays queries to other name servers, with failover and a small cache.
+//! Sends queries to other (upstream) name servers, with failover between the servers and a small
+//! cache.
 //!
-//! The servers are asked in their order, the next one as soon as the last has failed or is slow.
-//! One that stayed silent goes to the end. Now and then it gets a copy of a query for which
-//! nobody waits, and its first answer brings it back.
+//! The servers are queried in their configured order. The next server is queried as soon as the
+//! previous server has failed or is slow. A server that does not respond is marked as silent, and
+//! moves to the end of the order. From time to time, a silent server gets a copy of a query as a
+//! probe, for which no client waits. When the server responds again, it returns to its original
+//! position.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -20,23 +23,30 @@ use tracing::debug;
 use super::exchange::{DnsResponse, Question, query_name_server};
 use super::places::ClientQuota;
 
-/// Time after which the next server is asked as well.
+/// If a name server has not responded within this time, the query is also sent to the next server.
 const FAILOVER_DELAY: Duration = Duration::from_secs(1);
-/// Time-out of one server. Clients wait for five seconds.
+/// The time after which a query to one name server fails. It is shorter than the five seconds for
+/// which clients wait.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
-/// Least time between two trials of a silent server.
+/// The minimum time between two probes that test whether a silent name server responds again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Longest time in seconds for which clients keep an answer, as with kubeadm's CoreDNS.
+/// The maximum TTL of forwarded records in seconds, which limits how long clients cache them.
+/// CoreDNS has the same limit in a kubeadm cluster.
 const MAX_TTL: u32 = 30;
-/// Longest time in seconds in the cache. On a new network the same address has other answers.
+/// The maximum number of seconds for which a response is served from the cache. The time is short,
+/// because a name server's address may give different answers after the machine moves to another
+/// network.
 const MAX_CACHE_AGE_SECONDS: u32 = 5;
-/// Responses in the cache of a server. A full cache is emptied.
+/// The maximum number of cached responses for each name server. When the cache is full, it is
+/// emptied completely.
 const MAX_CACHED_RESPONSES: usize = 256;
-/// Records in the largest cached response.
+/// A response that has more than this number of records is not cached.
 const MAX_RECORDS_PER_CACHED_RESPONSE: usize = 32;
 
-/// Asks the servers until one knows the name, or knows that it does not exist.
-/// Each server that is being asked takes one of the client's `sockets`.
+/// Sends `question` to the `servers` one after another, until a server resolves the name or reports
+/// that the name does not exist. If all servers fail, the last failure is returned.
+///
+/// Each query that is waiting for a server uses one permit from the client's quota of `sockets`.
 pub(super) async fn query_with_failover(
     servers: &[Arc<UpstreamServer>],
     question: &Question,
@@ -79,12 +89,13 @@ pub(super) async fn query_with_failover(
     }
 }
 
-/// A name server with the cache of its answers.
+/// Another name server to which queries are forwarded, with a cache of its responses.
 pub(super) struct UpstreamServer {
     pub(super) address: SocketAddr,
-    /// Responses with the time of their arrival.
+    /// The server's recent responses, each with the time at which it arrived.
     cache: Mutex<HashMap<Question, (Instant, DnsResponse)>>,
-    /// The time of its last failure or trial, unless it has answered since.
+    /// The time when the server last failed to respond or was last probed. It is `None` if the
+    /// server has responded since then.
     silent_since: Mutex<Option<Instant>>,
 }
 
@@ -93,6 +104,8 @@ impl UpstreamServer {
         Arc::new(Self { address, cache: Mutex::default(), silent_since: Mutex::default() })
     }
 
+    /// Returns the cached response to `question`, or sends the question to this server. Returns
+    /// SERVFAIL if no socket is available, or if the server does not respond.
     async fn query_or_use_cache(&self, question: &Question, sockets: &ClientQuota) -> DnsResponse {
         if let Some(response) = self.cached_response(question) {
             return response;
@@ -126,6 +139,8 @@ impl UpstreamServer {
         response
     }
 
+    /// Returns the cached response to `question`, with TTLs that are reduced by its age. Returns
+    /// `None` if no response is cached, or if one of its records has expired.
     fn cached_response(&self, question: &Question) -> Option<DnsResponse> {
         let (arrived_at, mut response) = self.cache.lock().get(question)?.clone();
         let age_seconds = u32::try_from(arrived_at.elapsed().as_secs()).ok()?;
@@ -139,7 +154,9 @@ impl UpstreamServer {
         Some(response)
     }
 
-    /// Sends a copy of a query, if a trial is due. Its task ends within `TIMEOUT`.
+    /// Tests whether this silent server responds again, by sending it a copy of `question` in a
+    /// background task. Does nothing if the last failure or probe was too recent. The task ends
+    /// within `QUERY_TIMEOUT`.
     fn probe_if_due(self: &Arc<Self>, question: &Question, sockets: &ClientQuota) {
         let is_due =
             self.silent_since.lock().is_some_and(|since| since.elapsed() >= PROBE_INTERVAL);
@@ -149,7 +166,7 @@ impl UpstreamServer {
 
         // Update the timestamp, so that other queries do not start another probe at once.
         self.mark_silent();
-        // A cached answer would prove nothing.
+        // Empty the cache, because a cached response would not show whether the server works again.
         self.cache.lock().clear();
         let server = self.clone();
         let question = question.clone();
@@ -176,12 +193,14 @@ pub(super) mod tests {
     use super::*;
     use crate::dns::places::PerClientLimiter;
 
-    /// More sockets than any test needs.
+    /// Returns a quota that allows more sockets than any test needs.
     pub(in super::super) fn large_socket_quota() -> ClientQuota {
         PerClientLimiter::default().quota_for([10, 244, 0, 7].into())
     }
 
-    /// A server that gives every name this address. `None` silences it.
+    /// Starts a fake name server that responds with `code`, and resolves every name to `address` if
+    /// the code is NOERROR. If the code is `None`, the server does not respond. The returned sender
+    /// changes the code.
     pub(in super::super) async fn start_fake_server(
         address: [u8; 4],
         code: Option<ResponseCode>,
@@ -200,7 +219,8 @@ pub(super) mod tests {
                     let name = message.queries[0].name().clone();
                     message.answers.push(Record::from_rdata(
                         name,
-                        // As from `/etc/hosts`.
+                        // A local resolver gives the loopback addresses from `/etc/hosts` a TTL of
+                        // 0.
                         if matches!(address, [127, 0, _, 1]) { 0 } else { 3600 },
                         RData::A(A(address.into())),
                     ));

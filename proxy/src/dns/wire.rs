@@ -1,4 +1,5 @@
-//! Checks the form of requests, and fits responses into the size that the client accepts.
+//! Validates DNS requests, and sends responses that are shortened to the size that the client
+//! accepts.
 
 use hickory_proto::op::{Edns, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
@@ -12,16 +13,20 @@ use tracing::warn;
 use super::exchange::{DnsResponse, Question};
 use super::forward::Reply;
 
-/// The largest UDP payload. Fragments are harmless within a node, and clients such as HAProxy
-/// ask for large datagrams instead of retrying over TCP.
+/// The largest UDP response in bytes that the server sends. The limit is high because fragmentation
+/// is harmless within a node. Also, clients such as HAProxy request large datagrams instead of
+/// retrying over TCP.
 const MAX_PAYLOAD: u16 = 65_507;
 
-/// Size of an EDNS record without options.
+/// The number of bytes that an EDNS record without options adds to a response.
 const EDNS_BYTES: u16 = 11;
 
+/// An empty list for the separate SOA argument of hickory's response builder. SOA records are
+/// already part of the authority section.
 const NO_SOA: [&Record; 0] = [];
 
-/// The question of a request, or the code that rejects it.
+/// Returns the question in a DNS request. If the request is invalid or unsupported, the error is
+/// the response code that rejects the request.
 pub(super) fn parse_question(request: &Request) -> Result<Question, ResponseCode> {
     if request.metadata.op_code != OpCode::Query {
         return Err(ResponseCode::NotImp);
@@ -45,7 +50,8 @@ fn wants_dnssec(request: &Request) -> bool {
     request.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
 }
 
-/// Sends as much of `reply` as the client accepts.
+/// Sends the response to `request`. Records that exceed the client's size limit are left out, and
+/// the response is then marked as truncated.
 pub(super) async fn send_response_within_limit(
     request: &Request,
     DnsResponse { mut reply, is_authentic }: DnsResponse,
@@ -57,6 +63,8 @@ pub(super) async fn send_response_within_limit(
     metadata.recursion_available = true;
     metadata.authentic_data =
         is_authentic && (request.metadata.authentic_data || wants_dnssec(request));
+    // Find out how many bytes are available. If the request uses EDNS, the response needs an EDNS
+    // record too.
     let max_udp_payload = request.max_payload().min(MAX_PAYLOAD);
     let mut available_bytes =
         if request.protocol() == Protocol::Udp { max_udp_payload } else { u16::MAX };
@@ -76,9 +84,13 @@ pub(super) async fn send_response_within_limit(
     })
 }
 
-/// Removes the records beyond `available_bytes` bytes, and returns whether there were any. The library
-/// alone would send a partial record and omit that of EDNS.
+/// Removes the records of `reply` that do not fit into `available_bytes`. Returns `true` if the
+/// response must be marked as truncated.
+///
+/// Without this step, the hickory library would send an incomplete record and leave out the EDNS
+/// record.
 fn remove_records_beyond_limit(reply: &mut Reply, request: &Request, available_bytes: u16) -> bool {
+    // Encode the response once as a trial, to find out how many records fit.
     let mut bytes = Vec::new();
     let mut encoder = BinEncoder::new(&mut bytes);
     encoder.set_max_size(available_bytes);
@@ -86,7 +98,8 @@ fn remove_records_beyond_limit(reply: &mut Reply, request: &Request, available_b
     let trial = MessageResponseBuilder::from_message_request(request)
         .build(metadata, &reply.answers, &reply.authorities, NO_SOA, &reply.additionals)
         .destructive_emit(&mut encoder);
-    // Sending meets the same error, and answers SERVFAIL.
+    // If encoding fails here, it fails again when the response is sent, and the client then gets
+    // SERVFAIL.
     let Ok(fitted) = trial else { return false };
     reply.answers.truncate(fitted.counts().answers.into());
     reply.authorities.truncate(fitted.counts().authorities.into());

@@ -1,4 +1,13 @@
-//! Chains that exist independently of Services.
+//! Plans the base rules, which are the chains that exist even if there are no Services.
+//!
+//! The map elements of a Service do nothing until a chain looks them up. The base chains attach to
+//! the kernel's netfilter hooks, and do three jobs:
+//!
+//! 1. They look up each new connection in the maps, which redirect it to an endpoint (DNAT).
+//! 2. They masquerade a connection if its replies would otherwise not return the same way.
+//! 3. They reject connections to Services that have no endpoint.
+//!
+//! These are the base chains in the syntax of `nft`. The text below them explains the details.
 //!
 //! ```text
 //! table ip skiff-proxy {
@@ -64,42 +73,51 @@
 //! }
 //! ```
 //!
-//! **Refusing.** After the translation no packet has a destination in the service
-//! range. A remaining one belongs to no Service, or to one without endpoints, and is
-//! rejected at once, so that clients get no time-out. Other machines may have addresses in
-//! the range too, so these pass: replies, the host's own networks, endpoints, and the ports that
-//! the host needs at name servers and at the cluster's machines. Conntrack takes a connection
-//! that is older than the first rule for a new one; the TCP flags tell them apart.
+//! **Rejected connections.** DNAT replaces the cluster IP by the address of an endpoint. If the
+//! destination of a packet is still in the service range afterwards, the address belongs to no
+//! Service, or to a Service without endpoints. The chain `refuse` rejects such a packet
+//! immediately, so that the client does not wait for a time-out.
 //!
-//! **Invalid segments,** such as late retransmissions, are not translated. Their receiver or
-//! `refuse` would answer with a reset, which ends a healthy connection.
+//! Real machines may also have addresses in the service range. So `refuse` allows replies, and
+//! packets to the host's own networks or to endpoints. The host may also connect to the ports that
+//! it needs at name servers and at the cluster's machines. If a connection is older than the first
+//! rule, conntrack treats it as new. The TCP flags show that such a connection is already open.
 //!
-//! **Source.** A process of the node gets its source address from the route to the service
-//! range. If the endpoint is behind another interface, it may have no way back to that address.
+//! **Invalid TCP segments.** The kernel does not translate invalid segments, such as late
+//! retransmissions. Their receiver or the chain `refuse` would respond with a reset, which would
+//! close a healthy connection. So the chain `forward` drops these segments.
 //!
-//! **Transit.** The host's firewall accepts marked packets. Between a client and an endpoint
-//! that are both outside the pod network, every packet of both directions needs the mark.
-//! The host's own address may lie in the service range; Docker's ports there must not get it.
+//! **Clients on the node.** A process on the node gets its source address from the route to the
+//! service range. If the endpoint is behind another interface, the endpoint may have no route back
+//! to that address. So the chain `postrouting` masquerades such a connection.
 //!
-//! **Restarts.** While the DNS server is not running, the kernel would answer queries
-//! with an ICMP error, which resolvers treat as final. Without it they retry after some
-//! seconds, when a restarted agent answers.
+//! **Transit traffic.** The host's firewall accepts packets that have the mark. If both the client
+//! and the endpoint are outside the pod network, every packet in both directions needs the mark.
+//! The host's own address may lie in the service range. Connections to Docker's published ports at
+//! that address must not get the mark.
 //!
-//! **Hairpin.** A pod that connects to itself through its own Service would reply to
-//! itself directly, with an unexpected source address. The rule detects packets that
-//! leave by the interface on which they arrived, and masquerades them. nftables cannot compare
-//! two fields, so the rule first adds the pair that it then looks for.
+//! **Restarts of the DNS server.** While the DNS server is not running, the kernel would respond to
+//! queries with an ICMP error, which resolvers treat as final. The chain `output-filter` drops that
+//! error. The resolvers then retry after some seconds, when the restarted agent can respond.
 //!
-//! **Local addresses** are in the sets of [`skiff_hostnet::local_sets`].
+//! **Hairpin traffic.** A pod can reach itself through its own Service. The pod would then reply to
+//! itself directly, and the reply would have an unexpected source address. The chain `hairpin`
+//! detects packets that leave through the interface on which they arrived, and marks them for
+//! masquerading. nftables cannot compare two fields. So the rule first adds the pair (input
+//! interface, input interface) to a set, and then looks up the pair (input interface, output
+//! interface).
 //!
-//! **Loopback.** For `localhost:NODE_PORT` and the node's private address the kernel
-//! must route 127.0.0.0/8 on other interfaces than `lo` (`route_localnet`). That alone
-//! would expose the host's loopback services to pods and neighbours; `loopback-guard`
-//! drops all such packets before the translation. In WSL's mirrored mode `localhost` is
-//! behind `loopback0`. The offline address is for the machine and its pods.
+//! **Local addresses.** The host's addresses are in the sets of [`skiff_hostnet::local_sets`].
 //!
-//! **IPv6** has the same chains in `ip6 skiff-proxy`, with [`local::loopback`] in place
-//! of 127.0.0.0/8. Only the table of the primary family leads to the DNS server.
+//! **Loopback.** `localhost:NODE_PORT` and the node's private address work only if the kernel
+//! routes 127.0.0.0/8 on interfaces other than `lo` (`route_localnet`). That setting alone would
+//! expose the host's loopback services to pods and to neighbouring machines. So the chain
+//! `loopback-guard` drops all such packets before DNAT. In the mirrored mode of WSL, `localhost` is
+//! behind the interface `loopback0`. The chain also protects 192.0.0.115, which is the address of a
+//! machine without a network. Only the machine and its pods may use that address.
+//!
+//! **IPv6.** The table `ip6 skiff-proxy` has the same chains, with [`local::loopback`] in place of
+//! 127.0.0.0/8. Only the table of the primary IP family redirects queries to the DNS server.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -124,22 +142,22 @@ use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, SetType, TABLE, Value};
 use crate::view::Protocol;
 
-/// Ports that a node must reach at any machine: DNS, the API server, the tunnel, its probe and
-/// the agent.
+/// The ports that a node must be able to reach on any machine: DNS, the API server, the pod
+/// network's tunnel, the tunnel's probe, and the agent.
 const ALWAYS_ALLOWED_PORTS: [u16; 5] = [53, 6443, 8472, 8473, 10250];
 
 /// Parameters of the base chains.
 #[derive(Debug, Clone)]
 pub struct BaseConfig {
-    /// The network all pods live in.
+    /// The address range of all pods.
     pub cluster_cidr: IpNet,
-    /// The network all cluster IPs come from.
+    /// The service range, from which all cluster IPs are allocated.
     pub service_cidr: IpNet,
-    /// The address of cluster DNS.
+    /// The cluster IP to which pods send their DNS queries.
     pub cluster_dns: IpAddr,
     /// The address of this node's DNS server.
     pub dns_server: SocketAddr,
-    /// Earlier values of kernel settings, as `net.…=VALUE`.
+    /// The values that kernel settings had before the proxy changed them, as `net.…=VALUE`.
     pub saved: Vec<String>,
 }
 
@@ -157,7 +175,8 @@ impl BaseConfig {
 
 #[cfg(test)]
 impl BaseConfig {
-    /// The default networks, and the preferred port of the DNS server.
+    /// Returns a configuration for tests, with the default address ranges and the DNS server's
+    /// preferred port.
     pub(crate) fn example() -> Self {
         Self {
             cluster_cidr: "10.244.0.0/16".parse().unwrap(),
@@ -169,7 +188,8 @@ impl BaseConfig {
     }
 }
 
-/// The chains above, including the translation to the DNS server.
+/// Plans the base chains and the maps that they use. The result includes the redirection of DNS
+/// queries to this node's DNS server.
 pub fn plan_base(config: &BaseConfig) -> Fragment {
     let mut fragment = Fragment::default();
     add_base_chains(&mut fragment, config);
@@ -234,10 +254,11 @@ fn add_dns_frontends(fragment: &mut Fragment, config: &BaseConfig) {
     }
 }
 
-/// Commands that add the sets whose elements come from the host, not from Services.
+/// Plans the commands that create the sets whose elements come from the host, not from Services.
 pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
     let table = Table::of(family, TABLE);
-    // Interfaces of ended pods expire. Without an interval the kernel looks every second.
+    // The elements have a time-out, so that the interfaces of deleted pods leave the set. Without
+    // `gc-interval`, the kernel would search for expired elements every second.
     let same_link = json!({
         "name": "same-link", "type": ["ifname", "ifname"],
         "flags": ["timeout"], "timeout": 300, "gc-interval": 300, "size": 4096,
@@ -247,7 +268,8 @@ pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
     commands
 }
 
-/// Exempts networks of the host from the refusal.
+/// Changes the chain `refuse` so that it allows packets to `networks`, which are the host's
+/// networks within the service range. If there are such networks, the chain `dns` is also renamed.
 pub(crate) fn exempt_host_networks(fragment: &mut Fragment, networks: &[IpNet]) {
     if networks.is_empty() {
         return;
@@ -277,7 +299,8 @@ fn rename_dns_chain(fragment: &mut Fragment) {
     }
 }
 
-/// Hides the host's addresses in VPNs from its pods, whose answers to them wg-quick would drop.
+/// Adds rules that masquerade connections from the host's VPN addresses through a Service to a pod.
+/// Otherwise the pod would reply to the VPN address, and wg-quick would drop the reply.
 pub(crate) fn masquerade_vpn_addresses(fragment: &mut Fragment, addresses: &[IpAddr]) {
     let Some(postrouting) = fragment.chains.get_mut("postrouting") else { return };
     for &address in addresses {
@@ -287,7 +310,8 @@ pub(crate) fn masquerade_vpn_addresses(fragment: &mut Fragment, addresses: &[IpA
     }
 }
 
-/// Notes connections from outside the cluster to a cluster IP, and translates.
+/// Returns the rules for incoming packets. They mark connections from outside the cluster to a
+/// cluster IP for masquerading, and then jump to the chain `dispatch`.
 fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let mark_outside_clients = vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
@@ -298,6 +322,8 @@ fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     vec![mark_outside_clients.into(), vec![jump("dispatch")].into()]
 }
 
+/// Returns the rules that mark every packet of a masqueraded connection whose client and endpoint
+/// are both outside the pod network. The host's firewall accepts marked packets.
 fn transit_rules() -> Vec<Rule> {
     let skip_pod_traffic =
         |interface| vec![matches(meta(interface), "==", "skiff*"), verdict("return")];
@@ -312,6 +338,8 @@ fn transit_rules() -> Vec<Rule> {
     rules.map(Rule::from).into()
 }
 
+/// Returns the rules that masquerade redirected connections, so that their replies return through
+/// this node.
 fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     // An endpoint on another interface cannot reply to a loopback address.
     let from_loopback = [comes_from(local::loopback(family)), matches(meta("oifname"), "!=", "lo")];
@@ -347,6 +375,8 @@ fn masquerade_if(conditions: &[Json]) -> Rule {
     Rule::from(statements)
 }
 
+/// Returns the rules for forwarded packets. They drop invalid TCP segments from and to pods, and
+/// then jump to the chain `refuse`.
 fn forward_rules() -> Vec<Rule> {
     let drop_invalid = |interface| {
         vec![
@@ -360,6 +390,7 @@ fn forward_rules() -> Vec<Rule> {
     rules.map(Rule::from).into()
 }
 
+/// Returns the rules that filter the packets that this host sends.
 fn output_filter_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let mut rules = Vec::new();
 
@@ -385,13 +416,17 @@ fn output_filter_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     rules
 }
 
-/// An external IP may be the node's own. Its clients must not reach a program of the host.
+/// Returns the rule for packets to this host. A Service's external IP may be an address of the
+/// node. If the Service has no endpoints, its clients must be rejected, so that they do not reach a
+/// process on the host instead.
 fn input_rules(family: Family) -> Vec<Rule> {
     let is_new = matches(connection_state(), "in", "new");
     let has_no_endpoints = matches(frontend_key(family, Scope::Address), "==", "@refused");
     vec![Rule::from(vec![is_new, has_no_endpoints, goto("rejection")])]
 }
 
+/// Returns the rules that find new connections to a Service address that has no endpoint, and send
+/// these connections to the chain `rejection`.
 fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     const SYN: i32 = 0x02;
     const ACK: i32 = 0x10;
@@ -414,6 +449,9 @@ fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     rules.map(Rule::from).into()
 }
 
+/// Returns the rules that protect the host's internal addresses. Only the host may reach its
+/// loopback network. Only the host and its pods may reach the offline address, which a machine
+/// without a network uses.
 fn loopback_guard_rules(family: Family) -> Vec<Rule> {
     let drop_unless_from = |network: IpNet, interface: &str| {
         Rule::from(vec![
@@ -429,6 +467,8 @@ fn loopback_guard_rules(family: Family) -> Vec<Rule> {
     ]
 }
 
+/// Returns the rules that check the client of a new connection, and then look up the destination in
+/// the maps of frontends.
 fn dispatch_rules(family: Family) -> Vec<Rule> {
     let look_up = |scope| look_up_verdict(family, scope, MapName::Frontends(scope));
 
@@ -445,11 +485,13 @@ fn dispatch_rules(family: Family) -> Vec<Rule> {
     rules.map(Rule::from).into()
 }
 
-/// The rules of the chain `dns`.
+/// Returns the rules of the chain `dns`, which redirect every connection to `server`.
 pub fn dns_rules(server: SocketAddr) -> Vec<Rule> {
     vec![vec![has_ports(), dnat(server)].into()]
 }
 
+/// Returns the rule that marks a connection for masquerading if a Service leads a pod back to the
+/// same pod.
 fn hairpin_rules() -> Vec<Rule> {
     let input_and = |interface| json!({"concat": [meta("iifname"), meta(interface)]});
     let statements = vec![
@@ -466,6 +508,8 @@ fn hairpin_rules() -> Vec<Rule> {
     vec![Rule::from(statements)]
 }
 
+/// Returns the rules that reject a packet: TCP with a reset, and other protocols with an ICMP
+/// error.
 fn rejection_rules(family: Family) -> Vec<Rule> {
     let is_tcp = matches(meta("l4proto"), "==", "tcp");
     let send_reset = json!({"reject": {"type": "tcp reset"}});

@@ -1,4 +1,8 @@
-//! Expressions for the proxy's maps and its packet mark. The comments show IPv4.
+//! Builds the nftables expressions that look up the proxy's maps, and that set or test its packet
+//! mark.
+//!
+//! `nft` receives rules as JSON, which is hard to read. Each function here gives one expression a
+//! name, and its comment shows the expression in the normal syntax of `nft`, for IPv4.
 
 use serde_json::{Value as Json, json};
 use skiff_hostnet::nft::expr::{has_service_mark, header, ip, meta};
@@ -6,7 +10,8 @@ use skiff_ip::Family;
 
 use super::{MASQUERADE_MARK, MapName, Scope};
 
-/// `ip daddr . meta l4proto . th dport`, or without the address.
+/// Returns the key by which maps look up a packet: `ip daddr . meta l4proto . th dport`. The key
+/// for a node port does not include the address.
 pub(super) fn frontend_key(family: Family, scope: Scope) -> Json {
     let dport = header("th", "dport");
     match scope {
@@ -15,12 +20,13 @@ pub(super) fn frontend_key(family: Family, scope: Scope) -> Json {
     }
 }
 
-/// `FRONTEND vmap @MAP`
+/// Looks up the packet's frontend in a map, and follows the verdict there: `FRONTEND vmap @MAP`.
 pub(super) fn look_up_verdict(family: Family, scope: Scope, map: MapName) -> Json {
     json!({"vmap": {"key": frontend_key(family, scope), "data": format!("@{map}")}})
 }
 
-/// `dnat to FRONTEND map @ADDRESSES : FRONTEND map @PORTS`
+/// Redirects a connection to the address and port that two maps contain for its frontend: `dnat to
+/// FRONTEND map @ADDRESSES : FRONTEND map @PORTS`.
 pub(super) fn dnat_to_maps(
     family: Family,
     scope: Scope,
@@ -32,23 +38,23 @@ pub(super) fn dnat_to_maps(
     json!({"dnat": {"addr": look_up(addresses), "port": look_up(ports)}})
 }
 
-/// `meta mark set meta mark | 0x4000`
+/// Marks the packet for masquerading: `meta mark set meta mark | 0x4000`.
 pub(super) fn mark_packet() -> Json {
     json!({"mangle": {"key": meta("mark"), "value": {"|": [meta("mark"), MASQUERADE_MARK]}}})
 }
 
-/// `meta mark & 0x4000 == 0x4000`
+/// Tests whether the packet is marked for masquerading: `meta mark & 0x4000 == 0x4000`.
 pub(super) fn packet_is_marked() -> Json {
     has_service_mark(meta("mark"))
 }
 
-/// `ct mark set ct mark | 0x4000`
+/// Marks the connection for masquerading in conntrack: `ct mark set ct mark | 0x4000`.
 pub(super) fn mark_connection() -> Json {
     let mark = json!({"ct": {"key": "mark"}});
     json!({"mangle": {"key": mark, "value": {"|": [mark, MASQUERADE_MARK]}}})
 }
 
-/// `ct mark & 0x4000 == 0x4000`
+/// Tests whether the connection is marked for masquerading: `ct mark & 0x4000 == 0x4000`.
 pub(super) fn connection_is_marked() -> Json {
     has_service_mark(json!({"ct": {"key": "mark"}}))
 }

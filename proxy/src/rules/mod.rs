@@ -1,10 +1,13 @@
-//! The ruleset: which packets go where, as data.
+//! Describes the proxy's nftables ruleset as data, and plans the commands that change it.
 //!
-//! One table for each IP family of the cluster: `ip skiff-proxy` and `ip6 skiff-proxy`.
-//! The same code plans both. A packet for a Service costs the same with ten
-//! services or ten thousand, and a change to a Service touches that Service's
-//! elements and nothing else. In `nft` words, for a Service with three
-//! endpoints:
+//! A client connects to a *frontend* of a Service: an address with a protocol and port, or a node
+//! port. The kernel must redirect that connection to one of the Service's endpoints. With one rule
+//! for each Service, every new connection would have to pass a long list of rules. So the Services
+//! are elements of nftables maps instead. A lookup costs the same with ten Services as with ten
+//! thousand, and a change of a Service affects only the elements of that Service.
+//!
+//! Each IP family of the cluster has one table: `ip skiff-proxy` or `ip6 skiff-proxy`. The same
+//! code plans both tables. This is a Service with three endpoints in the syntax of `nft`:
 //!
 //! ```text
 //! table ip skiff-proxy {
@@ -29,14 +32,18 @@
 //! }
 //! ```
 //!
-//! There is no chain per Service, because `nft` reads the names of all chains and sets
-//! before each change. With ten thousand chains one change took 50 ms and the first
-//! load 9 s; with elements only, 2 ms and 0.3 s.
+//! A Service normally has no chain of its own, because `nft` reads the names of all chains and sets
+//! before each change. In a measurement with ten thousand chains, one change took 50 ms and the
+//! first load took 9 s. With map elements instead of chains, they took 2 ms and 0.3 s.
 //!
-//! [`base`] contains the chains that always exist, [`shared`] the chains above, which
-//! grow with the largest Service, [`service`] the elements of one Service, and
-//! [`reserved`] the frontends that no Service may have. Everything here is pure;
-//! [`skiff_hostnet::nft`] applies it.
+//! The submodules plan the parts of the ruleset:
+//!
+//! - [`base`] plans the chains that always exist.
+//! - [`shared`] plans the chains in the example. Their number grows with the largest Service.
+//! - [`service`] plans the map elements of one Service.
+//! - [`reserved`] defines the frontends that no Service may use.
+//!
+//! The code here only plans. [`skiff_hostnet::nft`] sends the commands to the kernel.
 
 pub mod base;
 mod expr;
@@ -54,26 +61,28 @@ use skiff_ip::Family;
 use crate::view::Protocol;
 pub use skiff_hostnet::nft::{Hook, Rule};
 
-/// Maximum number of clients that session affinity tracks per endpoint. Further ones
-/// are served without affinity. Needs 8 MiB of kernel memory.
+/// The maximum number of clients that session affinity tracks for each endpoint. Further clients
+/// are served without affinity. A set of this size needs 8 MiB of kernel memory.
 const MAX_AFFINITY_CLIENTS: u32 = 65_536;
 
-/// The name of our tables.
+/// The name of the proxy's nftables table in each IP family.
 pub const TABLE: &str = "skiff-proxy";
 
-/// Bit of the packet mark that requests masquerading; the same as in Kubernetes.
+/// The bit of the packet mark that requests masquerading. Kubernetes uses the same bit.
 pub const MASQUERADE_MARK: u32 = skiff_hostnet::nft::expr::SERVICE_MARK;
 
-/// Type of a frontend: its own address, or a port of every node.
+/// The type of a frontend. Clients reach a Service either at a specific address, or at a port that
+/// is open on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scope {
-    /// Cluster IP, external IP or load balancer address.
+    /// The frontend is a port at a cluster IP, an external IP or a load balancer address.
     Address,
-    /// Node port.
+    /// The frontend is a node port, which is open on every node.
     NodePort,
 }
 
 impl Scope {
+    /// Returns the first word in the names of this scope's endpoint maps and shared chains.
     fn name_prefix(self) -> &'static str {
         match self {
             Self::Address => "service",
@@ -82,18 +91,20 @@ impl Scope {
     }
 }
 
-/// Maps and sets whose elements are managed here.
+/// Identifies an nftables map or set whose elements the proxy derives from Services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MapName {
-    /// Verdicts by frontend.
+    /// The map from each frontend to the chain that handles its packets.
     Frontends(Scope),
-    /// Address of the n-th endpoint by frontend.
+    /// The map from each frontend to the IP address of its endpoint with the given index.
     EndpointAddress(Scope, u16),
-    /// Port of the n-th endpoint by frontend.
+    /// The map from each frontend to the port of its endpoint with the given index.
     EndpointPort(Scope, u16),
-    /// Frontends outside the service range that have no endpoint.
+    /// The set of frontends that are outside the service range and have no endpoint. Connections to
+    /// these frontends are rejected.
     Refused,
-    /// Chains that check the clients of load balancer addresses, by frontend.
+    /// The map from a frontend to the chain that checks the client's address, such as the source
+    /// ranges of a load balancer.
     SourceRanges,
 }
 
@@ -112,17 +123,17 @@ impl std::fmt::Display for MapName {
     }
 }
 
-/// Key of an element.
+/// A frontend of a Service, which is the key of an element in a map or set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
-    /// `ip daddr . meta l4proto . th dport`
+    /// A destination address, protocol and port: `ip daddr . meta l4proto . th dport`.
     Address(IpAddr, Protocol, u16),
-    /// `meta l4proto . th dport`
+    /// A protocol and node port: `meta l4proto . th dport`.
     NodePort(Protocol, u16),
 }
 
 impl Key {
-    /// The scope of the key.
+    /// Returns whether this frontend is an address or a node port.
     pub fn scope(&self) -> Scope {
         match self {
             Self::Address(..) => Scope::Address,
@@ -140,44 +151,46 @@ impl Key {
     }
 }
 
-/// Value of an element.
+/// The value of an element in an nftables map or set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// `goto CHAIN`
+    /// The verdict `goto CHAIN`, which continues with the given chain.
     Verdict(shared::Target),
     /// An endpoint's address.
     Address(IpAddr),
     /// An endpoint's port.
     Port(u16),
-    /// Member of a set, without a value.
+    /// The element belongs to a set, so it has no value.
     Member,
 }
 
-/// An element with a comment for `nft list`.
+/// An element of an nftables map or set, without its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Element {
-    /// Its value.
+    /// The value that a lookup of the element's key returns.
     pub value: Value,
-    /// The Service to which it belongs.
+    /// The comment that `nft list` shows. It usually says to which Service the element belongs.
     pub comment: Option<String>,
 }
 
-/// Type of a set or map.
+/// The types of the keys and values in an nftables set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetType {
-    /// Frontends of this scope to verdicts.
+    /// A map from frontends of the given scope to verdicts.
     Verdicts(Scope),
-    /// Frontends of this scope to addresses.
+    /// A map from frontends of the given scope to the IP addresses of endpoints.
     Addresses(Scope),
-    /// Frontends of this scope to ports.
+    /// A map from frontends of the given scope to the ports of endpoints.
     Ports(Scope),
-    /// Frontends by address.
+    /// A set of frontends, each with an address, a protocol and a port.
     Frontends,
-    /// Client addresses, which expire this many seconds after their last connection.
+    /// A set of client addresses for session affinity. An address expires the given number of
+    /// seconds after the client's last connection.
     Clients(u32),
 }
 
 impl SetType {
+    /// Returns the command that creates an empty set or map of this type.
     fn plan_add(self, family: Family, name: &str) -> Json {
         let table = Table::of(family, TABLE);
         let key_type = |scope| match scope {
@@ -208,38 +221,40 @@ impl SetType {
     }
 }
 
-/// A chain.
+/// An nftables chain, which is a list of rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain {
-    /// Set for base chains.
+    /// The netfilter hook at which the kernel runs this chain. Without a hook, packets reach the
+    /// chain only through `jump` or `goto`.
     pub hook: Option<Hook>,
-    /// Its rules in order.
+    /// The rules of the chain, in the order in which the kernel evaluates them.
     pub rules: Vec<Rule>,
 }
 
 impl Chain {
-    /// A chain without a hook.
+    /// Creates a chain without a hook, which nftables calls a regular chain.
     pub fn regular(rules: Vec<Rule>) -> Self {
         Self { hook: None, rules }
     }
 }
 
-/// A part of the ruleset.
+/// A part of the ruleset, such as the rules of one Service. Fragments can be merged into the
+/// complete ruleset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fragment {
     /// Sets and maps by name.
     pub sets: BTreeMap<String, SetType>,
     /// Chains by name.
     pub chains: BTreeMap<String, Chain>,
-    /// Elements by map and key.
+    /// The elements of all maps and sets, by the name of the map and the element's key.
     pub elements: BTreeMap<(MapName, Key), Element>,
-    /// Endpoints of every UDP frontend, including those without any. This is not a
-    /// rule: conntrack entries are compared with it.
+    /// The endpoints of every UDP frontend, including frontends without endpoints. This data does
+    /// not become a rule. The proxy compares conntrack entries with it, to find outdated UDP flows.
     pub datagrams: BTreeMap<Key, BTreeSet<SocketAddr>>,
 }
 
 impl Fragment {
-    /// Adds all of `other`.
+    /// Adds the whole content of `other` to this fragment.
     pub fn merge(&mut self, other: Fragment) {
         self.sets.extend(other.sets);
         self.chains.extend(other.chains);
@@ -247,7 +262,7 @@ impl Fragment {
         self.datagrams.extend(other.datagrams);
     }
 
-    /// The shared chains to which these elements refer.
+    /// Returns the chains to which the verdicts in this fragment's maps lead.
     pub fn targets(&self) -> impl Iterator<Item = &shared::Target> {
         self.elements.values().filter_map(|element| match &element.value {
             Value::Verdict(target) => Some(target),
@@ -261,7 +276,7 @@ impl Fragment {
     }
 }
 
-/// Commands that replace our table.
+/// Plans the commands that delete the proxy's table and create it again with `desired`.
 pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
     let mut commands = Table::of(family, TABLE).renew();
     commands.extend(base::plan_host_sets(family));
@@ -269,8 +284,9 @@ pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
     commands
 }
 
-/// Commands that replace our table but keep the clients of session affinity. `listing`
-/// is the current table in nft's JSON.
+/// Plans the commands that replace the content of the proxy's table with `desired`, but keep the
+/// sets of clients for session affinity. `listing` is the current table in the JSON format of
+/// `nft`.
 pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Json> {
     let table = Table::of(family, TABLE);
     let mut commands = Vec::new();
@@ -311,8 +327,11 @@ fn names_in_listing<'a>(listing: &'a Json, kind: &'a str) -> impl Iterator<Item 
     nft::objects(listing).filter_map(move |object| object[kind]["name"].as_str())
 }
 
-/// Commands that change `observed` to `desired`, ordered so that references are always
-/// valid. Equal parts need no command.
+/// Plans the commands that change `observed` into `desired`. Parts that are equal in both get no
+/// command.
+///
+/// The order of the commands keeps all references valid: a set or chain is created before anything
+/// refers to it, and is deleted only when nothing refers to it any more.
 pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> Vec<Json> {
     let table = Table::of(family, TABLE);
     let mut commands = Vec::new();
@@ -404,6 +423,7 @@ fn plan_deletion_of_unused(
     }
 }
 
+/// Converts an element and its key into the JSON format of `nft`.
 fn element_json(key: &Key, element: &Element) -> Json {
     let key = match &element.comment {
         Some(comment) => json!({"elem": {"val": key.to_json(), "comment": comment}}),

@@ -1,15 +1,22 @@
-//! Addresses and ports that no Service may use.
+//! Protects the addresses and ports that no Service may use.
 //!
-//! Rules for Services also apply to the host's own connections. If a Service had the
-//! API server's address and port as external address, no node could reach the API
-//! server, nor learn that the Service was deleted. The same applies to the agents'
-//! port, by which the API server reaches nodes, and to the service range, whose
-//! addresses belong to the Services with that cluster IP. With an address of the pod
-//! network or the loopback, a Service would intercept connections to somebody else.
+//! A Service can specify any external IP, and its rules also apply to the host's own connections.
+//! So a Service could take over traffic that the cluster needs. These frontends are therefore
+//! reserved:
 //!
-//! An account's external IP on this node gets only the connections that nothing else wants. It
-//! leaves the usual chains through `@source-ranges`, and is looked up after the host ports and
-//! Docker's ports. Those chains run `socket transparent 0 accept; … vmap @services`.
+//! - The address and port of an API server. If a Service used them, no node could reach the API
+//!   server. No node could even learn that the Service was deleted.
+//! - The agents' port, at which the API server reaches the nodes.
+//! - The service range. Each address in it belongs to the Service with that cluster IP.
+//! - The pod network and the loopback network. A Service with such an address would intercept
+//!   connections that are meant for somebody else.
+//!
+//! **Late chains.** The Service of a `skiff user` account can have an address of this node as its
+//! external IP. Such a frontend gets only the connections that nothing else on the node accepts. An
+//! element in `@source-ranges` makes its packets leave the usual chains. The *late chains* look up
+//! these packets with `… vmap @services`, after the rules for host ports and for Docker's ports.
+//! For incoming packets, the rule `socket transparent 0 accept` comes first, which leaves a
+//! connection to a server on the host if there is one.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -26,12 +33,13 @@ use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, TABLE, Value};
 use crate::view::{ExternalIpRank, ExternalIpRanks, ObjectName, Protocol, View};
 
-/// The Service of the API servers.
+/// Returns the name of the Service `default/kubernetes`, whose endpoints are the API servers.
 pub fn api_service() -> ObjectName {
     ObjectName::new("default", "kubernetes")
 }
 
-/// Addresses of the API servers, from the endpoints of that Service.
+/// Returns the addresses of the API servers, which are the endpoints of the Service
+/// `default/kubernetes`.
 pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
     let Some(entry) = view.entry(&api_service()) else { return BTreeSet::new() };
     let mut masters = BTreeSet::new();
@@ -45,8 +53,8 @@ pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
     masters
 }
 
-/// Whether a Service must not use this frontend. `external` means that the address is
-/// in its spec.
+/// Returns whether a frontend is reserved, so that no Service may use it. `external` is false for a
+/// cluster IP, and true for an external IP, a load balancer address or a node port.
 pub fn is_reserved(
     key: &Key,
     external: bool,
@@ -80,7 +88,8 @@ fn is_internal_address(ip: IpAddr, node: &NodeContext) -> bool {
     ip.is_loopback() || networks.iter().any(|network| network.contains(&ip))
 }
 
-/// Whether a frontend of this Service gets no rules.
+/// Returns whether the frontend `key` of a Service gets no rules, because its external IP has the
+/// rank `Served` or `Ignored`.
 pub(crate) fn is_excluded_by_rank(view: &View, name: &ObjectName, key: &Key) -> bool {
     let Key::Address(ip, protocol, port) = *key else { return false };
     let Some(ranks) = view.ranks.get(name) else { return false };
@@ -88,7 +97,8 @@ pub(crate) fn is_excluded_by_rank(view: &View, name: &ObjectName, key: &Key) -> 
     matches!(rank, Some(ExternalIpRank::Served | ExternalIpRank::Ignored))
 }
 
-/// Whether a Service gets its frontends after those of administrators.
+/// Returns whether a Service gets its frontends only after the Services of administrators have got
+/// their frontends.
 pub(crate) fn has_low_priority(view: &View, name: &ObjectName) -> bool {
     let Some(ranks) = view.ranks.get(name) else { return false };
     ranks
@@ -96,7 +106,8 @@ pub(crate) fn has_low_priority(view: &View, name: &ObjectName) -> bool {
         .any(|rank| matches!(rank, ExternalIpRank::AfterServices | ExternalIpRank::AfterNode))
 }
 
-/// Moves a Service's frontends of [`Rank::AfterNode`] to the late chains.
+/// Changes the rules of a Service so that the late chains handle its frontends of the rank
+/// [`ExternalIpRank::AfterNode`].
 pub(crate) fn move_to_late_chains(view: &View, name: &ObjectName, fragment: &mut Fragment) {
     let Some(ranks) = view.ranks.get(name) else { return };
     for (&(ip, protocol, port), rank) in ranks {
@@ -121,11 +132,15 @@ pub(crate) fn move_to_late_chains(view: &View, name: &ObjectName, fragment: &mut
     }
 }
 
+/// Returns whether any Service has an external IP that must yield to everything else on this node.
+/// Only such an address needs the late chains.
 pub(crate) fn needs_late_chains(view: &View) -> bool {
     let mut all_ranks = view.ranks.values().flat_map(ExternalIpRanks::values);
     all_ranks.any(|rank| *rank == ExternalIpRank::AfterNode)
 }
 
+/// Adds the late chains, which look up a connection after the rules for host ports and for Docker's
+/// ports have had their chance.
 pub(crate) fn add_late_chains(ruleset: &mut Fragment, family: Family) {
     // The chain `postpone` lets a packet leave the usual chains without DNAT.
     let accept = Rule::from(vec![verdict("accept")]);
@@ -140,7 +155,9 @@ pub(crate) fn add_late_chains(ruleset: &mut Fragment, family: Family) {
     }
 }
 
-/// The rule for servers that start later. It is a transaction of its own: `nft_socket` is optional.
+/// Plans the rule that gives a server on this host priority over the late chains, even if the
+/// server starts later. The rule needs a separate transaction, because the kernel module
+/// `nft_socket` may be missing.
 pub(crate) fn plan_local_server_rule(family: Family) -> Vec<Json> {
     let has_socket = matches(json!({"socket": {"key": "transparent"}}), "==", 0);
     let rule = Rule::from(vec![has_socket, verdict("accept")]);
@@ -160,7 +177,8 @@ mod tests {
         ]);
         let tcp = |ip: [u8; 4], port| Key::Address(ip.into(), Protocol::Tcp, port);
         let udp = Key::Address([192, 0, 2, 10].into(), Protocol::Udp, 6443);
-        // Frontend, whether it is in the spec, whether it is reserved.
+        // Each case has a name, a frontend, whether the frontend is external, and whether the
+        // frontend is expected to be reserved.
         let cases = [
             ("a master", tcp([192, 0, 2, 10], 6443), true, true),
             ("another port of a master", tcp([192, 0, 2, 10], 443), true, false),

@@ -1,10 +1,16 @@
-//! Chains that all Services share: selecting one of n endpoints, and translating to the
-//! n-th endpoint.
+//! Plans the chains that all Services share.
 //!
-//! The chains and maps of the n-th endpoint grow with the largest Service and stay
-//! until the next full load. A chain that selects among many endpoints has a verdict
-//! for each, so it is removed with the last Service that uses it; small ones stay,
-//! because they will soon be needed again.
+//! A separate chain for each Service would make every change slow. But the steps are the same for
+//! all Services with the same number of endpoints, so these Services can use the same chains:
+//!
+//! 1. A *pick chain*, such as `service-pick-0-3`, selects a random endpoint index.
+//! 2. An *endpoint chain*, such as `service-endpoint-0`, looks up the frontend's endpoint with that
+//!    index in two maps, and redirects the connection to that endpoint.
+//!
+//! The number of endpoint chains and their maps grows with the largest Service. They are kept until
+//! the whole table is loaded again. A pick chain has one verdict for each endpoint, so a large pick
+//! chain is deleted when no Service uses it any more. Small pick chains are kept, because they will
+//! probably be needed again soon.
 
 use std::collections::HashMap;
 
@@ -17,42 +23,45 @@ use skiff_ip::Family;
 use super::expr::{dnat_to_maps, mark_packet};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};
 
-/// A range in a frontend's list of endpoints.
+/// A range of indexes in a frontend's list of endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Span {
-    /// Index of the first one.
+    /// The index of the first endpoint in the range.
     pub from: u16,
-    /// Number of endpoints.
+    /// The number of endpoints in the range.
     pub count: u16,
 }
 
 impl Span {
+    /// Returns the first index after the range.
     fn end(self) -> u16 {
         self.from.saturating_add(self.count)
     }
 }
 
-/// The chain for a frontend's packets. Its name is derived from its content.
+/// The chain to which a map sends the packets of a frontend. The name of a shared chain is derived
+/// from its rules, so frontends that need the same rules use the same chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Target {
-    /// Selects any endpoint of the span.
+    /// A chain that selects a random endpoint in the span.
     Pick(Scope, Span),
-    /// Also masquerades, so that replies return through this node.
+    /// A chain that selects a random endpoint like `Pick`, and also masquerades the connection, so
+    /// that replies return through this node.
     External(Scope, Span),
-    /// `externalTrafficPolicy: Local`: packets from outside the cluster keep their
-    /// source address and go to endpoints on this node; pods and the host itself can
-    /// use all.
+    /// A chain for `externalTrafficPolicy: Local`. Connections from outside the cluster keep their
+    /// source address, and go only to endpoints on this node. Pods and the host itself can use all
+    /// endpoints.
     Local {
-        /// Type of the frontend.
+        /// Whether the frontend is an address or a node port.
         scope: Scope,
-        /// Endpoints on this node.
+        /// The endpoints on this node, which clients outside the cluster use.
         local: Span,
-        /// All endpoints.
+        /// The endpoints on all nodes, which pods and the host use.
         all: Span,
     },
-    /// The node's DNS server.
+    /// The chain that redirects queries to this node's DNS server.
     Dns,
-    /// A chain that belongs to one Service.
+    /// A chain with the given name that is not a shared chain. It usually belongs to one Service.
     Own(String),
 }
 
@@ -80,11 +89,12 @@ impl std::fmt::Display for Target {
     }
 }
 
-/// Unused chains for up to this number of endpoints are kept.
+/// A shared chain for at most this number of endpoints is kept even if no Service uses it.
 const SMALL_CHAIN_MAX_ENDPOINTS: u16 = 16;
 
 impl Target {
-    /// All shared chains that a packet may pass, starting with this one.
+    /// Returns the shared chains that this target needs: the pick chains to which the target leads,
+    /// and the target itself. The endpoint chains are not included.
     fn required_shared_chains(&self) -> Vec<Self> {
         let mut chains = Vec::new();
         let mut add_pick_chain = |scope: Scope, span: Span| {
@@ -110,6 +120,7 @@ impl Target {
         chains
     }
 
+    /// Returns whether the chain has so few endpoints that it is kept when no Service uses it.
     fn is_kept_when_unused(&self) -> bool {
         match self {
             Self::Pick(_, span) | Self::External(_, span) => {
@@ -120,7 +131,8 @@ impl Target {
         }
     }
 
-    /// Its chain's rules.
+    /// Returns the rules of this target's chain. The result is empty if the target is not a shared
+    /// chain.
     fn chain_rules(&self, cluster_cidr: IpNet) -> Vec<Rule> {
         match self {
             Self::Dns | Self::Own(_) => Vec::new(),
@@ -152,19 +164,22 @@ impl Target {
     }
 }
 
-/// Shared chains that exist.
+/// A record of the shared chains that exist in the table, with a reference count for each chain.
 #[derive(Debug, Default)]
 pub struct SharedChains {
-    /// Number of elements that lead to each chain, directly or indirectly.
+    /// For each shared chain, the number of map elements that lead to the chain, directly or
+    /// through another chain.
     reference_counts: HashMap<Target, usize>,
-    /// Number of endpoints that have chains and maps.
+    /// For each scope, the number of endpoint indexes whose chains and maps exist.
     endpoint_chain_counts: HashMap<Scope, u16>,
 }
 
 impl SharedChains {
-    /// Replaces the targets of some elements. Returns chains that became unused and new
-    /// chains, as parts of the old and new ruleset. The cost depends only on the
-    /// change.
+    /// Updates the reference counts after map elements have changed. `dropped` lists the targets of
+    /// the old elements, and `added` lists the targets of the new elements.
+    ///
+    /// Returns two fragments: first the chains to delete, and then the chains and maps to create.
+    /// The cost depends only on the size of the change.
     pub fn replace<'a>(
         &mut self,
         dropped: impl Iterator<Item = &'a Target>,
@@ -210,7 +225,8 @@ impl SharedChains {
         }
     }
 
-    /// Adds missing chains and maps for endpoints up to `count`.
+    /// Ensures that each endpoint index below `count` has its chain and its two maps. The missing
+    /// chains and maps are added to `fragment`.
     fn ensure_endpoint_chains(
         &mut self,
         fragment: &mut Fragment,
@@ -237,8 +253,9 @@ impl SharedChains {
     }
 }
 
-/// The rules for `externalTrafficPolicy: Local`. Pods of this node keep their address, because
-/// every reply to them passes this node.
+/// Returns the rules for `externalTrafficPolicy: Local`. Pods and the host go to the chain
+/// `pick_all`, and clients outside the cluster get `outside_verdict`. Pods on this node are not
+/// masqueraded, because every reply to them passes through this node anyway.
 ///
 /// ```text
 /// iifname "skiff*" iifname != "skiffvx0" goto service-pick-0-3
@@ -263,6 +280,7 @@ pub(super) fn external_local_rules(
     ]
 }
 
+/// Returns the name of the chain that redirects a connection to the endpoint with this index.
 fn endpoint_chain_name(scope: Scope, index: u16) -> String {
     format!("{}-endpoint-{index}", scope.name_prefix())
 }
@@ -327,7 +345,8 @@ mod tests {
         let same = replace_targets(&mut shared, &[pick(501)], &[pick(501)]);
         assert_eq!(same, (Fragment::default(), Fragment::default()), "nothing changed");
 
-        // Another Service uses the chain as well; and small ones are kept.
+        // The large chain is kept because another Service still uses it. The small chain is kept
+        // although it is unused.
         replace_targets(&mut shared, &[], &[pick(501), pick(2)]);
         let (before, _) = replace_targets(&mut shared, &[pick(501), pick(2)], &[]);
         assert_eq!(before, Fragment::default());

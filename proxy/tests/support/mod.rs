@@ -1,4 +1,5 @@
-//! A node's settings, pods and host state for the tests.
+//! Helpers for the proxy's integration tests. They provide a node's settings, create pods, and
+//! record the state of the host.
 
 use std::net::Ipv4Addr;
 
@@ -6,7 +7,7 @@ use skiff_proxy::rules::base::BaseConfig;
 use skiff_proxy::rules::service::NodeContext;
 use skiff_test_netns::Namespace;
 
-/// Parameters of the base chains, with the default networks.
+/// Returns the configuration of the base nftables chains, with the default pod and service ranges.
 pub(crate) fn base_config() -> BaseConfig {
     BaseConfig {
         cluster_cidr: "10.244.0.0/16".parse().unwrap(),
@@ -17,7 +18,7 @@ pub(crate) fn base_config() -> BaseConfig {
     }
 }
 
-/// The node `here`, 192.0.2.10.
+/// Returns the settings of the test node, which has the name `here` and the address 192.0.2.10.
 pub(crate) fn node_context() -> NodeContext {
     NodeContext {
         node_name: "here".to_owned(),
@@ -30,7 +31,8 @@ pub(crate) fn node_context() -> NodeContext {
     }
 }
 
-/// Connects a pod, as the pod network does.
+/// Creates a network namespace for a pod with the address `ip`, and connects it to `node` with a
+/// veth pair, as Skiff's pod network does.
 pub(crate) fn create_connected_pod(node: &Namespace, number: u8, ip: Ipv4Addr) -> Namespace {
     let pod = Namespace::new();
     let host_interface = format!("skiff00000000{number:02x}");
@@ -47,13 +49,14 @@ pub(crate) fn create_connected_pod(node: &Namespace, number: u8, ip: Ipv4Addr) -
     pod
 }
 
-/// The output of `nft list ruleset`, and all other host state that teardown must
-/// restore.
+/// Returns a text with all host state that the proxy's teardown must restore: addresses, routes,
+/// routing rules, nftables rules and kernel settings.
 pub(crate) fn dump_host_state(namespace: &Namespace) -> String {
     let commands = ["ip address", "ip route show table all", "ip rule", "nft list ruleset"];
     let mut dump: String = commands.iter().map(|command| namespace.exec(command)).collect();
     dump += &namespace.exec("sysctl net.ipv4.conf.all.route_localnet net.ipv4.ip_forward");
-    // Lifetimes and IPv6's duplicate detection change by themselves.
+    // Leave out the lines that change without the proxy: the lifetimes of addresses, and the
+    // link-local addresses that IPv6's duplicate address detection updates.
     let is_stable = |line: &&str| !line.contains("valid_lft") && !line.contains("fe80");
     dump.lines().filter(is_stable).collect::<Vec<_>>().join("\n")
 }

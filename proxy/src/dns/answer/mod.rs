@@ -1,5 +1,6 @@
-//! Resolves names of the cluster as CoreDNS does, which answers more than the Kubernetes
-//! DNS specification 1.1.0 requires.
+//! Resolves the DNS names of the cluster's Services and pods. The answers are the same as those of
+//! CoreDNS, which resolves more names than version 1.1.0 of the Kubernetes DNS specification
+//! requires.
 //!
 //! ```text
 //! web.shop.svc.cluster.local              A    cluster IP, or every ready endpoint
@@ -11,12 +12,12 @@
 //! dns-version.cluster.local               TXT  1.1.0
 //! ```
 //!
-//! IPv6 addresses have AAAA records, and PTR records below `ip6.arpa`.
+//! IPv6 addresses have AAAA records, and their PTR records are under `ip6.arpa`.
 //!
-//! A name that exists without records of the requested type gets an empty response
-//! (`NoData`), an unknown name gets NXDOMAIN: resolvers stop searching after the first,
-//! and continue after the second. Names in the cluster's domain and addresses of the
-//! cluster are never forwarded.
+//! A name that exists but has no records of the requested type gets an empty response (`NoData`).
+//! An unknown name gets NXDOMAIN. The difference matters, because a resolver stops after an empty
+//! response, but tries its next search domain after NXDOMAIN. Queries for names in the cluster's
+//! domain, or for the cluster's addresses, are never forwarded.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -27,26 +28,28 @@ use skiff_ip::Cidrs;
 
 use crate::view::{Endpoint, Entry, ObjectName, Protocol, Service, View};
 
-/// TTL of responses in seconds. Short, because endpoints change often and a query only
-/// costs a packet over the loopback.
+/// The time in seconds for which clients may cache the cluster's records. The time is short because
+/// endpoints change often. Repeated queries are cheap, because they never leave the node.
 const TTL_SECONDS: u32 = 5;
 
-/// Maximum number of aliases to follow within the cluster.
+/// The maximum number of aliases (ExternalName Services) that one query follows within the cluster.
 const MAX_ALIASES: usize = 8;
 
-/// The zone for which this server has authority.
+/// The cluster's DNS domain and address ranges, for which this server is authoritative.
 #[derive(Debug, Clone)]
 pub struct Zone {
-    /// The cluster's domain in lower case, without leading or trailing dot.
+    /// The cluster's domain, such as `cluster.local`. It is in lower case, and has no leading or
+    /// trailing dot.
     domain: String,
-    /// The address of cluster DNS.
+    /// The cluster IP to which pods send their DNS queries, such as 10.96.0.10.
     pub cluster_dns: IpAddr,
     pub(super) cluster_cidr: Cidrs,
     service_cidr: Cidrs,
 }
 
 impl Zone {
-    /// The zone of a cluster.
+    /// Creates the zone for a cluster with this `domain`. `cluster_cidr` contains the address
+    /// ranges of pods, and `service_cidr` contains the address ranges of Services.
     pub fn new(
         domain: &str,
         cluster_dns: IpAddr,
@@ -57,14 +60,15 @@ impl Zone {
         Self { domain, cluster_dns, cluster_cidr, service_cidr }
     }
 
-    /// The SOA record for negative responses.
+    /// Returns the zone's SOA record. Negative responses contain this record in their authority
+    /// section.
     pub fn authority(&self) -> Record {
         let name = |labels: &str| self.name_in_domain(labels);
         let soa = SOA::new(name("ns.dns"), name("hostmaster"), 1, 7200, 1800, 86400, TTL_SECONDS);
         Record::from_rdata(name(""), TTL_SECONDS, RData::SOA(soa))
     }
 
-    /// Whether the answer for a name depends on Services. An endpoint may have any address.
+    /// Returns `true` if a query for `name` can be answered only after the Services are listed.
     pub(super) fn depends_on_services(&self, name: &Name) -> bool {
         // An endpoint may have any address, so every reverse lookup could match a Service.
         if parse_reverse_name(&to_lowercase_text(name)).is_some() {
@@ -77,47 +81,50 @@ impl Zone {
         self.name_in_domain("pod") == name.base_name()
     }
 
-    /// The name for these labels in the domain. Validation rules out invalid labels;
-    /// for one the domain itself is returned.
+    /// Returns the full DNS name that consists of `labels` and the cluster's domain. Invalid labels
+    /// would give an empty name, but the API's validation rules them out.
     fn name_in_domain(&self, labels: &str) -> Name {
         let separator = if labels.is_empty() { "" } else { "." };
         let text = format!("{labels}{separator}{}.", self.domain);
         Name::from_ascii(text).unwrap_or_default()
     }
 
-    /// The name of a Service, or of one of its hosts.
+    /// Returns the DNS name of a Service. If `host` is set, returns the name of that endpoint
+    /// within the Service.
     fn service_name(&self, host: Option<&str>, service: &ObjectName) -> Name {
         let host = host.map(|host| format!("{host}.")).unwrap_or_default();
         self.name_in_domain(&format!("{host}{}.{}.svc", service.name, service.namespace))
     }
 }
 
-/// Result of a query.
+/// The result of looking up a name in the cluster's own DNS data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// Records of the requested type.
+    /// The name has records of the requested type.
     Records {
-        /// The requested records.
+        /// The records that answer the question.
         answers: Vec<Record>,
-        /// Records that the client will need next.
+        /// Records that the client will probably need next, such as the addresses of the hosts in
+        /// SRV records.
         additionals: Vec<Record>,
     },
-    /// The name is an alias for an external name, which must be resolved.
+    /// The name is an alias for a name outside the cluster. The caller must resolve that external
+    /// name.
     Alias {
-        /// The aliases so far.
+        /// The CNAME records that lead from the requested name to `target`.
         records: Vec<Record>,
-        /// The external name.
+        /// The name outside the cluster that the last alias points to.
         target: Name,
     },
-    /// The name exists without records of this type.
+    /// The name exists, but has no records of the requested type.
     NoData,
-    /// The name does not exist.
+    /// The name does not exist (NXDOMAIN).
     NoName,
-    /// The name does not belong to the cluster.
+    /// The name does not belong to the cluster, so the query must be forwarded.
     Elsewhere,
 }
 
-/// Resolves a query with the view.
+/// Looks up the records of type `kind` for `name`, using the Services and endpoints in `view`.
 pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer {
     let text = to_lowercase_text(name);
     if let Some(ip) = parse_reverse_name(&text) {
@@ -151,6 +158,7 @@ pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer
     }
 }
 
+/// Answers a query for the cluster's domain itself (the zone apex), such as `cluster.local`.
 fn answer_apex(name: &Name, kind: RecordType, zone: &Zone) -> Answer {
     match kind {
         RecordType::SOA => answer_with_single_record(name, kind, zone.authority().data),
@@ -161,6 +169,8 @@ fn answer_apex(name: &Name, kind: RecordType, zone: &Zone) -> Answer {
     }
 }
 
+/// Answers a query for the name of a Service, or for a name under it. `prefix_labels` are the
+/// labels before the Service's name: none, an endpoint's host name, or a port and a protocol.
 fn answer_service(
     name: &Name,
     prefix_labels: &[&str],
@@ -212,8 +222,8 @@ fn answer_service(
     answer_with_addresses(name, kind, addresses)
 }
 
-/// Resolves an ExternalName service. Follows the alias while its target is in the
-/// cluster.
+/// Answers a query for an ExternalName Service, which is an alias for `target`. If the target is
+/// another ExternalName Service in the cluster, that alias is followed too.
 fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: &View) -> Answer {
     let to_absolute_name =
         |text: &str| Name::from_ascii(format!("{}.", text.trim_end_matches('.')));
@@ -234,7 +244,8 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
                     records.extend(answers);
                     Answer::Records { answers: records, additionals }
                 }
-                // The alias exists, whatever its target is.
+                // The alias itself exists, so the response is not NXDOMAIN even if the target does
+                // not exist.
                 _ => Answer::NoData,
             };
         };
@@ -242,7 +253,7 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
         records.push(record_with_default_ttl(&target, RData::CNAME(CNAME(next.clone()))));
         target = next;
     }
-    // The aliases form a loop.
+    // The aliases form a loop or too long a chain, or one of them has an invalid target.
     Answer::NoData
 }
 
@@ -257,18 +268,21 @@ fn external_name_of_service(name: &Name, zone: &Zone, view: &View) -> Option<Str
     let entry = view.entry(&ObjectName::new(namespace, service))?;
     entry.service.as_ref()?.external_name.clone()
 }
-/// An SRV record for each host and port, and the addresses of the hosts.
+/// Returns an answer with one SRV record for each host and port of the `targets`. The hosts'
+/// addresses are added as additional records.
 fn answer_with_srv_records(
     name: &Name,
     service_name: &ObjectName,
     targets: &[ResolvedAddress<'_>],
     zone: &Zone,
 ) -> Answer {
+    // All records get an equal share of a total weight of 100, but at least the weight 1.
     let record_count: usize = targets.iter().map(|target| target.ports.len().max(1)).sum();
     let weight = u16::try_from(100 / record_count).unwrap_or(0).max(1);
     let mut answers = Vec::new();
     let mut additionals = Vec::new();
-    // A pod with a host name has an endpoint for each family, and may be in several slices.
+    // The same host name can occur several times, because a pod has an endpoint for each IP family
+    // and may be in several EndpointSlices. Each record is added only once.
     let mut seen_ports = HashSet::new();
     let mut seen_ips = HashSet::new();
     for ResolvedAddress { host, ip, ports } in targets {
@@ -288,7 +302,8 @@ fn answer_with_srv_records(
     if answers.is_empty() { Answer::NoData } else { Answer::Records { answers, additionals } }
 }
 
-/// PTR records: the Service at a cluster IP, or the names of an endpoint.
+/// Answers a reverse lookup of `ip`. The PTR records contain the name of the Service that has this
+/// cluster IP, or the names of the endpoints that have this address.
 fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: &View) -> Answer {
     let endpoint_names_in = |service_name| {
         let entry = view.entry(service_name)?;
@@ -318,15 +333,17 @@ fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: 
     Answer::Records { answers, additionals: Vec::new() }
 }
 
-/// An address behind a name.
+/// One address to which a Service's DNS name resolves, with the ports at that address.
 struct ResolvedAddress<'a> {
-    /// The name of an endpoint within its Service; `None` for a cluster IP.
+    /// The endpoint's host name within its Service, or `None` if the address is a cluster IP.
     host: Option<String>,
     ip: IpAddr,
+    /// The name, protocol and number of each port.
     ports: Vec<(&'a str, Protocol, u16)>,
 }
 
-/// The targets of a Service's own name.
+/// Returns the addresses to which the Service's name resolves: its endpoints if the Service is
+/// headless, and its cluster IPs otherwise.
 fn service_targets<'a>(entry: &'a Entry, service: &'a Service) -> Vec<ResolvedAddress<'a>> {
     if service.headless {
         return endpoint_targets(entry, service).collect();
@@ -336,6 +353,8 @@ fn service_targets<'a>(entry: &'a Entry, service: &'a Service) -> Vec<ResolvedAd
     service.cluster_ips.iter().map(target).collect()
 }
 
+/// Returns the addresses of the Service's endpoints that DNS publishes. These are the ready
+/// endpoints, or all endpoints if the Service sets `publishNotReadyAddresses`.
 fn endpoint_targets<'a>(
     entry: &'a Entry,
     service: &'a Service,
@@ -356,7 +375,8 @@ fn endpoint_targets<'a>(
     })
 }
 
-/// An endpoint's name within its service: its host name, or its address with dashes.
+/// Returns the DNS label of an endpoint within its Service. This is the endpoint's `hostname` if it
+/// has one, and otherwise its address with dashes, such as `10-244-1-5`.
 fn endpoint_host_name(endpoint: &Endpoint, ip: IpAddr) -> String {
     if let Some(hostname) = &endpoint.hostname {
         return hostname.clone();
@@ -369,12 +389,13 @@ fn endpoint_host_name(endpoint: &Endpoint, ip: IpAddr) -> String {
     label
 }
 
-/// A name in lower case, without the final dot.
+/// Converts a DNS name into lower-case text without the final dot.
 pub(super) fn to_lowercase_text(name: &Name) -> String {
     name.to_ascii().trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// The address in a name below `in-addr.arpa` or `ip6.arpa`.
+/// Returns the IP address that a reverse lookup name under `in-addr.arpa` or `ip6.arpa` stands for.
+/// Returns `None` for any other name.
 pub(super) fn parse_reverse_name(name: &str) -> Option<IpAddr> {
     // An IPv4 name lists the four bytes of the address in reverse order.
     if let Some(reversed_octets) = name.strip_suffix(".in-addr.arpa") {
@@ -392,6 +413,7 @@ pub(super) fn parse_reverse_name(name: &str) -> Option<IpAddr> {
     Some(IpAddr::V6(number.into()))
 }
 
+/// Parses an IP address whose dots or colons were replaced with dashes, such as `10-244-1-5`.
 fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
     if let Ok(ip) = label.replace('-', ".").parse() {
         return Some(IpAddr::V4(ip));
@@ -399,6 +421,7 @@ fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
     label.replace('-', ":").parse().map(IpAddr::V6).ok()
 }
 
+/// Returns an answer with those `addresses` that have the requested record type, A or AAAA.
 fn answer_with_addresses(name: &Name, kind: RecordType, addresses: BTreeSet<IpAddr>) -> Answer {
     let answers: Vec<_> = addresses
         .into_iter()
@@ -419,6 +442,8 @@ pub(super) fn address_record_data(ip: IpAddr) -> RData {
     }
 }
 
+/// Returns the answer for a name that has exactly one record. The answer is `NoData` if the query
+/// is for another type of record.
 fn answer_with_single_record(name: &Name, kind: RecordType, data: RData) -> Answer {
     if data.record_type() != kind {
         return Answer::NoData;

@@ -1,4 +1,4 @@
-//! Tests of DNS responses. The expected values are CoreDNS's.
+//! Tests of the answers for cluster names. The expected values are the answers that CoreDNS gives.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,8 @@ fn endpoint(last_octet: u8, hostname: Option<&str>, ready: bool) -> Endpoint {
     }
 }
 
-/// `web` has a cluster IP, `db` is headless, `ext` and others are aliases.
+/// Returns a view with the Services for these tests. `web` has a cluster IP. `db`, `empty` and
+/// `eager` are headless. All other Services, such as `ext`, are ExternalName aliases.
 fn view_with_test_services() -> View {
     let mut view = View::default();
     let mut put = |name: &str, service| view.put_service(&ObjectName::new("shop", name), service);
@@ -74,6 +75,7 @@ fn view_with_test_services() -> View {
     view
 }
 
+/// Resolves `name`, and formats the answer as the short text that the test cases expect.
 fn answer_as_text(name: &str, kind: RecordType) -> String {
     let name = Name::from_ascii(format!("{name}.")).unwrap();
     let line = |record: &Record| format!("{} {}", record.record_type(), record.data);
@@ -151,7 +153,7 @@ fn questions_and_answers() {
         ("empty.shop.svc.cluster.local", R::A, "nxdomain"),
         ("eager.shop.svc.cluster.local", R::SRV, "nodata"),
         ("eager.shop.svc.cluster.local", R::A, "A 10.244.1.4"),
-        // Aliases.
+        // ExternalName Services, which are aliases.
         ("ext.shop.svc.cluster.local", R::A, "CNAME example.org. -> example.org."),
         ("ext.shop.svc.cluster.local", R::CNAME, "CNAME example.org."),
         ("alias.shop.svc.cluster.local", R::A, "CNAME web.shop.svc.cluster.local., A 10.96.0.7"),
@@ -163,7 +165,7 @@ fn questions_and_answers() {
         ("loop.shop.svc.cluster.local", R::A, "nodata"),
         ("void.shop.svc.cluster.local", R::A, "nodata"),
         ("ext.shop.svc.cluster.local", R::SRV, "nodata"),
-        // Pods.
+        // The names of pods, which contain the pod's address.
         ("10-244-1-9.shop.pod.cluster.local", R::A, "A 10.244.1.9"),
         ("10-244-1.shop.pod.cluster.local", R::A, "nxdomain"),
         // The zone itself, and names without records.
@@ -176,7 +178,8 @@ fn questions_and_answers() {
         ("shop.svc.cluster.local", R::A, "nodata"),
         ("nowhere.svc.cluster.local", R::A, "nxdomain"),
         ("example.org.cluster.local", R::A, "nxdomain"),
-        // External names.
+        // Names outside the cluster are forwarded, but unused addresses in the cluster's ranges are
+        // not.
         ("example.org", R::A, "forward"),
         ("mycluster.local", R::A, "forward"),
         ("9.9.244.10.in-addr.arpa", R::PTR, "nxdomain"),

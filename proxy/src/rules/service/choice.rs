@@ -1,12 +1,13 @@
-//! Selects the endpoints that this node uses for a port of a Service.
+//! Chooses the endpoints to which this node sends the connections of a Service port.
 //!
-//! These are the ready ones, or if there are none, those that terminate but still
-//! serve. Removing an endpoint does not break its connections, because the kernel stores
-//! the translation of each one.
+//! EndpointSlices list all pods of a Service, but not every pod should get new connections. The
+//! proxy uses the ready endpoints. If no endpoint is ready, the proxy uses the endpoints that are
+//! terminating but still serving. When an endpoint is no longer chosen, its open connections keep
+//! working, because conntrack remembers the destination of each connection.
 //!
-//! Topology hints narrow the ready endpoints to those for this node, or else for its
-//! zone. They count only if every ready endpoint has them and one is left. Traffic
-//! policies `Local` ignore them.
+//! Topology hints limit the ready endpoints to those that are meant for this node, or else for this
+//! node's zone. The hints are used only if every ready endpoint has hints, and at least one
+//! endpoint remains. The traffic policy `Local` ignores the hints.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,23 +19,25 @@ use super::NodeContext;
 use crate::rules::shared::Span;
 use crate::view::{Endpoint, Entry, Hints, Service, ServicePort};
 
-/// The endpoints of one port.
+/// The endpoints that this node uses for one port of a Service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct EndpointChoice {
-    /// All endpoints that any frontend may use, in order.
+    /// All endpoints that any frontend of the port may use. The endpoints on this node come first.
     pub(super) endpoints: Vec<SocketAddr>,
-    /// The part for traffic policies `Local`.
+    /// The indexes in `endpoints` that the traffic policy `Local` uses.
     pub(super) local: Range<usize>,
-    /// The part for traffic policies `Cluster`.
+    /// The indexes in `endpoints` that the traffic policy `Cluster` uses.
     pub(super) cluster_wide: Range<usize>,
-    /// All endpoints that keep their UDP flows, even if they get no new ones.
+    /// All endpoints that may keep their existing UDP flows, even if they get no new flows.
     pub(super) serving: Vec<SocketAddr>,
 }
 
 impl EndpointChoice {
-    /// Replaces the address of an API server on this node by the private one, as for the
-    /// DNS server. If the host's firewall drops incoming packets, a single rule of the
-    /// pod network then allows both, and no other service of the host.
+    /// Replaces this node's address in the endpoints by the node's private address.
+    ///
+    /// The proxy does this for an API server on this node. The DNS server also listens at the
+    /// private address. So if the host's firewall drops incoming packets, a single rule of the pod
+    /// network can allow both servers, without allowing any other service of the host.
     pub(super) fn use_private_address_for_node(&mut self, node: &NodeContext) {
         for endpoint in &mut self.endpoints {
             if node.has_address(endpoint.ip()) {

@@ -33,32 +33,33 @@ use choice::{EndpointChoice, choose_endpoints};
 /// The maximum length of an element's comment. A saved ruleset with a longer comment does not load.
 const MAX_COMMENT_CHARS: usize = 128;
 
-/// Parameters of the node for planning Services.
+/// The facts about this node and the cluster that are needed to plan the rules of a Service.
 #[derive(Debug, Clone)]
 pub struct NodeContext {
     /// This node's name.
     pub node_name: String,
-    /// This node's label `topology.kubernetes.io/zone`.
+    /// The zone of this node, from its label `topology.kubernetes.io/zone`.
     pub zone: Option<String>,
-    /// This node's own addresses.
+    /// The InternalIPs of this node.
     pub ips: Vec<IpAddr>,
-    /// The network all pods live in.
+    /// The address range of all pods.
     pub cluster_cidr: IpNet,
-    /// The network all cluster IPs come from.
+    /// The service range, from which all cluster IPs are allocated.
     pub service_cidr: IpNet,
-    /// The DNS address, whose port 53 the node itself serves.
+    /// The cluster's DNS address. Each node serves port 53 of this address itself.
     pub cluster_dns: IpAddr,
-    /// The agents' port on every node.
+    /// The port on which the agent of every node listens.
     pub agent_port: u16,
 }
 
 impl NodeContext {
-    /// The IP family of the table that is planned.
+    /// Returns the IP family of the table for which the rules are planned.
     pub fn family(&self) -> Family {
         Family::of(self.service_cidr)
     }
 
-    /// Whether an endpoint with this address is the node itself.
+    /// Returns whether an endpoint with this address is the node itself. If the node's IP is a
+    /// loopback address, endpoints use the offline address for the node instead.
     pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
         if self.ips.contains(&ip) {
             return true;
@@ -66,11 +67,14 @@ impl NodeContext {
         ip == self.family().offline() && self.has_loopback_ip()
     }
 
+    /// Returns whether one of the node's IPs is a loopback address, which other machines cannot
+    /// reach.
     fn has_loopback_ip(&self) -> bool {
         self.ips.iter().any(IpAddr::is_loopback)
     }
 
-    /// `here`, 192.0.2.10, with the default networks.
+    /// Returns a node for tests, with the name `here`, the address 192.0.2.10 and the default
+    /// address ranges.
     #[cfg(test)]
     pub(crate) fn example() -> Self {
         Self {
@@ -85,16 +89,20 @@ impl NodeContext {
     }
 }
 
-/// Traffic policy of a frontend.
+/// The traffic policy of a frontend. It decides which endpoints the frontend may use, and whether
+/// connections are masqueraded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TrafficPolicy {
-    /// A cluster IP.
+    /// The frontend is a cluster IP, and may use the endpoints on all nodes.
     Internal,
-    /// A cluster IP with `internalTrafficPolicy: Local`.
+    /// The frontend is a cluster IP with `internalTrafficPolicy: Local`, so it may use only the
+    /// endpoints on this node.
     InternalLocal,
-    /// An address or port for clients outside the cluster.
+    /// The frontend is an address or node port for clients outside the cluster, and may use the
+    /// endpoints on all nodes.
     External,
-    /// An external frontend with `externalTrafficPolicy: Local`.
+    /// The frontend is external and has `externalTrafficPolicy: Local`, so clients outside the
+    /// cluster may use only the endpoints on this node.
     ExternalLocal,
 }
 
@@ -121,8 +129,10 @@ pub fn claims(service: &Service, family: Family) -> impl Iterator<Item = (Key, b
     frontends.map(|frontend| (frontend.key, frontend.policy.is_external()))
 }
 
-/// The Service's part of the ruleset. `is_free` returns whether the Service may have a
-/// frontend, given whether the address is in its spec; others are left out.
+/// Plans the part of the ruleset that belongs to one Service.
+///
+/// `is_free` receives each frontend, and whether that frontend is external. It returns whether the
+/// Service may use the frontend. The other frontends get no rules.
 pub fn plan_service(
     name: &ObjectName,
     entry: &Entry,

@@ -7,6 +7,7 @@ use super::*;
 use crate::rules::Scope;
 use crate::view::{Endpoint, Hints, Protocol, Slice};
 
+// Each constant contains an endpoint's conditions `ready`, `serving` and `terminating`.
 const READY: (bool, bool, bool) = (true, true, false);
 const TERMINATING: (bool, bool, bool) = (false, true, true);
 const STARTING: (bool, bool, bool) = (false, false, false);
@@ -45,7 +46,7 @@ fn plan_example_service(service: Service, endpoints: Vec<Endpoint>) -> Fragment 
     )
 }
 
-/// `frontend -> chain`, one line each.
+/// Describes each frontend in the fragment as a line with its map, its key and its target chain.
 fn describe_verdicts(fragment: &Fragment) -> Vec<String> {
     let line = |((map, key), element): (&(MapName, Key), &Element)| match &element.value {
         Value::Verdict(target) => Some(format!("{map} {} {target}", describe_frontend(key))),
@@ -76,7 +77,8 @@ fn hints_narrow_the_endpoints_of_cluster_policies() {
     };
     let near = || hinted(2, "near", "a", "near");
     let far = || hinted(3, "far", "b", "far");
-    // Endpoints; those for the policies `Cluster` and `Local`.
+    // Each case has a name, the endpoints, and the last address bytes of the endpoints that the
+    // policies `Cluster` and `Local` should use.
     let cases = [
         ("this node", vec![hinted(1, "here", "a", "here"), near(), far()], vec![1], vec![1]),
         ("else this zone", vec![near(), far()], vec![2], vec![]),
@@ -126,7 +128,8 @@ fn usable_endpoints_are_selected_and_ordered() {
     let here = |last, state| endpoint(last, "here", state);
     let there = |last, state| endpoint(last, "there", state);
     let local = Service { internal_local: true, ..cluster_ip_service() };
-    // Service, endpoints; expected order, local span, whole span.
+    // Each case has a name, a Service and its endpoints. The expected results follow: the order of
+    // the endpoints, the range for the policy `Local`, and the range for `Cluster`.
     let cases = [
         ("none", cluster_ip_service(), vec![], vec![], 0..0, 0..0),
         ("not ready", cluster_ip_service(), vec![here(1, STARTING)], vec![], 0..0, 0..0),
@@ -254,7 +257,8 @@ fn affinity_has_chains_of_its_own() {
 fn clients_are_served_when_the_affinity_set_is_full() {
     let sticky = Service { affinity_seconds: Some(60), ..cluster_ip_service() };
     let fragment = plan_example_service(sticky, vec![endpoint(1, "here", READY)]);
-    // A full set ends the rule that would add the client.
+    // If the set is full, the kernel skips the rest of the rule that adds the client. So `dnat`
+    // must be in a separate rule.
     let chain = &fragment.chains["sticky/a/web/tcp/80/10.244.1.1/8080"];
     let words: Vec<&str> = (chain.rules.iter())
         .map(|rule| rule.statements.last().unwrap().as_object().unwrap().keys().next().unwrap())
