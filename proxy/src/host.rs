@@ -219,7 +219,8 @@ pub(crate) fn subscribe_to_route_changes(networks: Vec<IpNet>) -> anyhow::Result
         networks,
         comes_and_goes: |name| name.starts_with("skiff") || name.starts_with("veth"),
     };
-    RouteNotices::subscribe(interest).context("cannot listen for routes")
+    RouteNotices::subscribe(interest)
+        .context("cannot subscribe to the kernel's notifications about changed routes")
 }
 
 /// Returns the routes that the proxy needs for one service range, if the host has no other route to
@@ -300,7 +301,7 @@ pub async fn keep_routes(
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
             changed = notices.changed() => {
-                changed.context("the kernel no longer tells of routes")?;
+                changed.context("cannot receive the kernel's notifications about changed routes")?;
                 // Wait for the end of the burst, and for the back-off after recent repairs.
                 let back_off_ends = pace.next(Instant::now());
                 let burst_ends = skiff_clock::after(Instant::now(), DEBOUNCE_DELAY);
@@ -316,7 +317,8 @@ pub async fn keep_routes(
             match ensure_routes(range, node_ips).await {
                 Ok(was_missing) => repaired |= was_missing,
                 Err(err) => {
-                    warn!(error = chain(&err), %range, "this host has no way to service addresses");
+                    warn!(error = chain(&err), %range, "cannot update the route to the service range, so this host may be \
+                         unable to reach service addresses; will retry");
                     next_check = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
                 }
             }

@@ -140,7 +140,7 @@ async fn serve_until_cancelled(
     let serving =
         server.serve_with_custom_names(client.clone(), Some(dns_settings_file), cancel.clone());
     let dns_task = async {
-        let result = serving.await.context("the DNS server ended");
+        let result = serving.await.context("the DNS server stopped");
         cancel.cancel();
         result
     };
@@ -168,8 +168,9 @@ async fn set_up_ip_family(
     dns_server: SocketAddr,
 ) -> anyhow::Result<Rules> {
     let ranges = config.cluster_cidr.get(family).zip(config.service_cidr.get(family));
-    let (cluster_cidr, service_cidr) = ranges
-        .with_context(|| format!("the cluster has {family} services but no {family} pods"))?;
+    let (cluster_cidr, service_cidr) = ranges.with_context(|| {
+        format!("the cluster has an {family} service range, but no {family} pod range")
+    })?;
 
     // Collect the parameters of the rules. Only IPv4 needs a changed kernel setting.
     let saved = match family {
@@ -191,7 +192,11 @@ async fn set_up_ip_family(
     // An interface of this machine must have the node's address.
     let is_loopback = family == Family::V4 && config.node_ips.primary().is_loopback();
     if !is_loopback && host::interface_with_node_ip(family, config.node_ips)?.is_none() {
-        anyhow::bail!("this machine lacks an address of {}; correct --node-ip", config.node_ips);
+        anyhow::bail!(
+            "this machine lacks an address that is configured as a node IP ({}); correct \
+             --node-ip",
+            config.node_ips
+        );
     }
 
     // Load the rules that do not depend on any Service.
@@ -213,8 +218,9 @@ async fn set_up_ip_family(
 /// Removes the proxy's tables and routes, and restores the kernel settings that the proxy with this
 /// data directory has changed. Anything that is already missing is skipped.
 pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
-    let routes_result = host::remove_service_routes().await.context("the service route stays");
-    let rules_result = remove_rules(data_dir).await.context("the proxy's rules stay");
+    let routes_result =
+        host::remove_service_routes().await.context("cannot remove the route to the service range");
+    let rules_result = remove_rules(data_dir).await.context("cannot remove the proxy's rules");
     routes_result.and(rules_result)
 }
 

@@ -37,7 +37,7 @@ pub async fn run(
             Err(error) = serving => error,
             _ = kubelets.wait_for(BTreeSet::is_empty) => continue,
         };
-        warn!(%address, %error, "kubelets' pods have no DNS, will try again");
+        warn!(%address, %error, "cannot serve cluster DNS for the pods on kubelet nodes, will try again");
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -58,5 +58,5 @@ async fn run_dns_server(
         result = server.serve_with_custom_names(client.clone(), None, CancellationToken::new()) => result?,
         never = crate::watch::follow_services(client, view, listed_tx) => match never {},
     }
-    anyhow::bail!("the server ended")
+    anyhow::bail!("the DNS server stopped unexpectedly")
 }

@@ -111,7 +111,10 @@ impl Rules {
         // The full load has to wait for the Services from the masters, and the masters may be in
         // one of these networks. So update the base rules now, to keep the masters reachable.
         if let Err(err) = self.apply_base().await {
-            warn!(error = chain(&err), "cannot load the host's networks yet");
+            warn!(
+                error = chain(&err),
+                "cannot load the host's networks into the nftables rules yet"
+            );
         }
     }
 
@@ -294,7 +297,11 @@ impl Rules {
             match self.apply_with_host_addresses(commands).await {
                 Ok(()) => return Ok(()),
                 // This happens, for example, if an older version gave a set another type.
-                Err(err) => warn!(error = chain(&err), "session affinity is reset"),
+                Err(err) => warn!(
+                    error = chain(&err),
+                    "cannot keep the clients of the old nftables table, so session affinity is \
+                     reset"
+                ),
             }
         }
         self.apply_with_host_addresses(plan_replacement(family, ruleset)).await

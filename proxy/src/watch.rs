@@ -243,7 +243,7 @@ pub(crate) async fn run(
     // Subscribe to changes in the cluster and in the kernel.
     let watches = ClusterWatches::new(client, node_name, Arc::clone(&view));
     let mut table_notices =
-        TableNotices::subscribe(TABLE).context("cannot listen for changed tables")?;
+        TableNotices::subscribe(TABLE).context("cannot listen for changed nftables tables")?;
     let service_ranges = tables.iter().map(Rules::service_cidr).collect();
     let mut network_notices = host::subscribe_to_route_changes(service_ranges)?;
 
@@ -261,11 +261,13 @@ pub(crate) async fn run(
             () = cancel.cancelled() => return Ok(()),
             () = proxy.watches.receive_batch() => proxy.handle_changed_objects(),
             changed = network_notices.changed() => {
-                changed.context("the kernel no longer tells of routes")?;
+                changed.context("cannot receive the kernel's notifications about changed routes")?;
                 proxy.handle_changed_network().await;
             }
             touched = table_notices.changed() => {
-                if !touched.context("the kernel no longer tells of changed tables")?.own {
+                let touched = touched
+                    .context("cannot receive the kernel's notifications about nftables tables")?;
+                if !touched.own {
                     // Only the table of another process has changed.
                     continue;
                 }
@@ -420,7 +422,10 @@ impl ProxyState {
 
         // After a failure, the content of the tables is unknown. Load them again after a pause.
         if let Err(err) = result {
-            warn!(error = chain(&err), "cannot apply the rules, will load them all again");
+            warn!(
+                error = chain(&err),
+                "cannot apply the rules for Services, will load all rules again"
+            );
             passes::failed();
             self.request_full_load();
             self.schedule.pause_after_failure();
@@ -438,7 +443,7 @@ impl ProxyState {
         }
         let was_ready = self.signals.ready_tx.send_replace(true);
         if !was_ready {
-            info!(took = ?started.elapsed(), "rules and names of all services are served");
+            info!(took = ?started.elapsed(), "the rules and DNS names of all Services are ready");
         }
         Ok(())
     }
@@ -498,7 +503,11 @@ async fn ensure_routes_to_local_services(
     // Record the addresses first. A failed attempt is repeated only after the next change.
     let desired = routed_ips.insert(desired);
     if let Err(err) = host::ensure_local_service_routes(desired).await {
-        warn!(error = chain(&err), "a change of network may stall this host's clients of the API");
+        warn!(
+            error = chain(&err),
+            "cannot update the routes to DNS and the API, so a change of network may stall this \
+             host's clients of the API"
+        );
     }
 }
 

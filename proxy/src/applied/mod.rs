@@ -115,7 +115,11 @@ impl AppliedRules {
 
             // If a frontend was refused, the Service tries again in every later pass.
             if was_refused.get() {
-                debug!(service = %name, "an address and port of the service is reserved or belongs to another one");
+                debug!(
+                    service = %name,
+                    "a Service gets no rules for an address and port, because they are reserved \
+                     or belong to another Service"
+                );
                 self.contested.insert(name.clone());
             }
 

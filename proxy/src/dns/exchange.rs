@@ -156,7 +156,8 @@ async fn send_over_udp_or_tcp(server: SocketAddr, query: &Message) -> anyhow::Re
     let response_length = stream.read_u16().await?;
     buffer.resize(response_length.into(), 0);
     stream.read_exact(&mut buffer).await?;
-    read(&buffer).context("the response does not fit the query")
+    parse_response_to(query, &buffer)
+        .context("the name server's response over TCP does not match the query")
 }
 
 #[cfg(test)]

@@ -123,7 +123,8 @@ impl Forwarder {
         question: &Question,
     ) -> DnsResponse {
         let Some(_permit) = self.pending_queries.try_acquire(client) else {
-            debug!(%client, "too many queries wait for upstream name servers");
+            debug!(%client, "rejecting a DNS query, because too many queries are waiting for upstream name \
+                 servers");
             return ResponseCode::ServFail.into();
         };
 

@@ -130,7 +130,7 @@ pub(super) async fn watch_dns_settings(
     let parse_settings = |data: &BTreeMap<String, String>| {
         let data = data.iter().map(|(key, text)| (key.as_str(), text.as_str()));
         let settings = Settings::read(data).unwrap_or_else(|mistake| {
-            warn!(%mistake, "the ConfigMap {NAMESPACE}/{NAME} is ignored");
+            warn!(%mistake, "ignoring the ConfigMap {NAMESPACE}/{NAME}, because its DNS settings are invalid");
             Settings::default()
         });
         CustomNamesState::Loaded(Arc::new(CustomNames::new(settings, &own_addresses)))
@@ -176,7 +176,8 @@ pub(super) async fn watch_dns_settings(
             skiff_files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(save_settings).await {
-            warn!(%error, copy = ?settings_file, "cannot keep the DNS settings for a start without a master");
+            warn!(%error, copy = ?settings_file, "cannot save the custom DNS settings to a file, so they may be missing or \
+                 outdated after a restart when no master can be reached");
         }
     }
 }

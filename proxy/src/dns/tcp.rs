@@ -64,7 +64,7 @@ pub(super) async fn serve_tcp_clients(
         let handler = Arc::clone(&handler);
         let connection = async move {
             let Err(error) = answer_queries(stream, client, &handler).await;
-            debug!(%client, %error, "a DNS connection has ended");
+            debug!(%client, %error, "a client's DNS connection over TCP has ended");
             drop(permit);
         };
         tasks.spawn(guard(Work::Request, move || format!("DNS client {client}"), connection));
