@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use crate::shell::{as_root, as_user, needs_sudo, program};
 
 /// Programs of the system that messages recommend, and that need root.
-const SYSTEM: Scope = Scope {
+const SYSTEM_COMMANDS: Scope = Scope {
     commands: &[
         "systemctl",
         "journalctl",
@@ -20,7 +20,7 @@ const SYSTEM: Scope = Scope {
     flags: Vec::new(),
 };
 
-static DECLARED: OnceLock<Vec<Scope>> = OnceLock::new();
+static DECLARED_SCOPES: OnceLock<Vec<Scope>> = OnceLock::new();
 
 /// Commands that act on the same cluster, lab or lesson as the running one.
 #[derive(Debug)]
@@ -37,44 +37,47 @@ impl Scope {
         Self { commands, needs_root, flags }
     }
 
-    fn has(&self, command: &str) -> bool {
-        let mut rests = self.commands.iter().filter_map(|start| command.strip_prefix(*start));
-        !command.contains('\n') && rests.any(|rest| rest.is_empty() || rest.starts_with(' '))
+    fn includes_command(&self, command: &str) -> bool {
+        let mut remainders = self.commands.iter().filter_map(|start| command.strip_prefix(*start));
+        !command.contains('\n') && remainders.any(|rest| rest.is_empty() || rest.starts_with(' '))
     }
 
     /// Adds the flags that a command lacks, before a nested command or a redirection.
-    fn add_flags(&self, arguments: &str) -> String {
-        let end = [" -- ", " > "].into_iter().filter_map(|mark| arguments.find(mark)).min();
-        let (own, rest) = arguments.split_at(end.unwrap_or(arguments.len()));
-        let mut line = own.to_owned();
+    fn add_missing_flags(&self, arguments: &str) -> String {
+        let end =
+            [" -- ", " > "].into_iter().filter_map(|separator| arguments.find(separator)).min();
+        let (command_arguments, tail) = arguments.split_at(end.unwrap_or(arguments.len()));
+        let mut line = command_arguments.to_owned();
         for flag in &self.flags {
-            if !own.split(' ').any(|word| Some(word) == flag.split(' ').nth(1)) {
+            // A flag starts with a space, so its name is the second part.
+            let flag_name = flag.split(' ').nth(1);
+            if !command_arguments.split(' ').any(|word| Some(word) == flag_name) {
                 line += flag;
             }
         }
-        line + rest
+        line + tail
     }
 }
 
 /// Sets the scopes of this process. Only the first call counts.
 pub fn declare(scopes: Vec<Scope>) {
-    let _ = DECLARED.set(scopes);
+    let _ = DECLARED_SCOPES.set(scopes);
 }
 
 /// Completes each command in backticks that belongs to a declared scope.
 pub fn complete(message: &str) -> String {
-    let Some(declared) = DECLARED.get() else { return message.to_owned() };
-    complete_in(message, declared, start_of)
+    let Some(declared) = DECLARED_SCOPES.get() else { return message.to_owned() };
+    complete_quoted_commands(message, declared, command_prefix)
 }
 
 /// Like [`complete`], for the remedy of a trace, which also has commands without backticks.
 pub fn complete_remedy(remedy: &str) -> String {
-    let Some(declared) = DECLARED.get() else { return remedy.to_owned() };
-    complete(&complete_bare(remedy, declared, start_of))
+    let Some(declared) = DECLARED_SCOPES.get() else { return remedy.to_owned() };
+    complete(&complete_unquoted_commands(remedy, declared, command_prefix))
 }
 
 /// The words that start a program from the user's shell.
-fn start_of(name: &str, needs_root: bool) -> String {
+fn command_prefix(name: &str, needs_root: bool) -> String {
     match name {
         "skiff" | "skiffctl" if needs_root => as_root(&program(name)),
         "skiff" | "skiffctl" => as_user(&program(name)),
@@ -85,17 +88,21 @@ fn start_of(name: &str, needs_root: bool) -> String {
 
 /// Leads each `skiffctl` outside of backticks to the scope's cluster. Such a command has no marked
 /// end, so the flags go before the verb. It names its own namespace.
-fn complete_bare(remedy: &str, scopes: &[Scope], start: impl Fn(&str, bool) -> String) -> String {
-    let Some(scope) = scopes.iter().find(|scope| scope.has("skiffctl")) else {
+fn complete_unquoted_commands(
+    remedy: &str,
+    scopes: &[Scope],
+    prefix_for: impl Fn(&str, bool) -> String,
+) -> String {
+    let Some(scope) = scopes.iter().find(|scope| scope.includes_command("skiffctl")) else {
         return remedy.to_owned();
     };
-    let mut begin = start("skiffctl", scope.needs_root);
-    begin.extend(scope.flags.iter().map(String::as_str).filter(|flag| !flag.starts_with(" -n ")));
-    let parts = remedy.split('`').enumerate().map(|(place, part)| match place % 2 {
+    let mut prefix = prefix_for("skiffctl", scope.needs_root);
+    prefix.extend(scope.flags.iter().map(String::as_str).filter(|flag| !flag.starts_with(" -n ")));
+    let parts = remedy.split('`').enumerate().map(|(index, part)| match index % 2 {
         0 => {
             let words = part.split(' ').map(|word| match word {
-                "skiffctl" => begin.clone(),
-                "(skiffctl" => format!("({begin}"),
+                "skiffctl" => prefix.clone(),
+                "(skiffctl" => format!("({prefix}"),
                 _ => word.to_owned(),
             });
             Vec::from_iter(words).join(" ")
@@ -105,17 +112,22 @@ fn complete_bare(remedy: &str, scopes: &[Scope], start: impl Fn(&str, bool) -> S
     Vec::from_iter(parts).join("`")
 }
 
-/// `start` gives the words that start a program, as root or not.
-fn complete_in(message: &str, scopes: &[Scope], start: impl Fn(&str, bool) -> String) -> String {
+/// `prefix_for` gives the words that start a program, as root or not.
+fn complete_quoted_commands(
+    message: &str,
+    scopes: &[Scope],
+    prefix_for: impl Fn(&str, bool) -> String,
+) -> String {
     let Some((before, rest)) = message.split_once('`') else { return message.to_owned() };
     let Some((between, after)) = rest.rsplit_once('`') else { return message.to_owned() };
-    let system = SYSTEM;
+    let system = SYSTEM_COMMANDS;
     let parts = between.split('`').map(|part| {
-        let Some(scope) = scopes.iter().chain([&system]).find(|scope| scope.has(part)) else {
+        let Some(scope) = scopes.iter().chain([&system]).find(|scope| scope.includes_command(part))
+        else {
             return part.to_owned();
         };
         let (name, arguments) = part.split_at(part.find(' ').unwrap_or(part.len()));
-        format!("{}{}", start(name, scope.needs_root), scope.add_flags(arguments))
+        format!("{}{}", prefix_for(name, scope.needs_root), scope.add_missing_flags(arguments))
     });
     format!("{before}`{}`{after}", Vec::from_iter(parts).join("`"))
 }
@@ -133,7 +145,10 @@ mod tests {
             ("See it (skiffctl trace a).", "See it (skiffctl --context lab trace a)."),
             ("`skiffctl logs a` of my-skiffctl", "`skiffctl logs a` of my-skiffctl"),
         ] {
-            assert_eq!(complete_bare(remedy, &scopes, |name, _| name.to_owned()), expected);
+            assert_eq!(
+                complete_unquoted_commands(remedy, &scopes, |name, _| name.to_owned()),
+                expected
+            );
         }
     }
 
@@ -143,7 +158,7 @@ mod tests {
             Scope::new(&["skiff lab"], true, vec![" --dir /d".into(), String::new()]),
             Scope::new(&["skiffctl"], false, vec![" -n shop".into()]),
         ];
-        let start = |name: &str, needs_root: bool| match needs_root {
+        let prefix_for = |name: &str, needs_root: bool| match needs_root {
             true => format!("sudo {name}"),
             false => name.to_owned(),
         };
@@ -156,10 +171,10 @@ mod tests {
             ("a stray ` and `skiffctl logs a`", "a stray ` and `skiffctl logs a -n shop`"),
             ("`systemctl start docker`", "`sudo systemctl start docker`"),
         ] {
-            assert_eq!(complete_in(message, &scopes, start), expected);
+            assert_eq!(complete_quoted_commands(message, &scopes, prefix_for), expected);
         }
         for message in ["skiff lab up", "`skiff lab", "`skiff label`", "`sudo skiff lab`", "``"] {
-            assert_eq!(complete_in(message, &scopes, start), message);
+            assert_eq!(complete_quoted_commands(message, &scopes, prefix_for), message);
         }
     }
 }

@@ -12,7 +12,7 @@ const SUDO_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 /// Those on Debian and its descendants.
 const DEBIAN_SUDO_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The ending of the variables whose values appear in no message.
-const SECRET: &str = "_TOKEN";
+const SECRET_VARIABLE_SUFFIX: &str = "_TOKEN";
 
 /// A flag whose value is a path.
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +48,8 @@ impl PathFlag {
     /// The variable cannot stand in for the flag, because sudo and a new terminal lack it.
     pub fn with(self, path: &Path) -> String {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        let is_overridden = env::var_os(self.variable).is_some_and(|it| Path::new(&it) != path);
+        let is_overridden =
+            env::var_os(self.variable).is_some_and(|value| Path::new(&value) != path);
         match path == self.default_path() && !is_overridden {
             true => String::new(),
             false => format!(" {} {}", self.name, quote(&path)),
@@ -59,7 +60,9 @@ impl PathFlag {
 /// A text as one word of a shell.
 pub fn quote(word: impl AsRef<OsStr>) -> String {
     let text = word.as_ref().to_string_lossy();
-    let is_plain = text.chars().all(|it| it.is_alphanumeric() || "/._-,:=@+%".contains(it));
+    let is_plain = text
+        .chars()
+        .all(|character| character.is_alphanumeric() || "/._-,:=@+%".contains(character));
     match is_plain && !text.is_empty() {
         true => text.into_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),
@@ -73,10 +76,11 @@ pub fn is_root() -> bool {
 
 /// The user who has started this program with sudo. A root shell from `sudo -i` does not count.
 pub fn sudo_user() -> Option<String> {
-    let is_shell = env::var("SUDO_COMMAND").is_ok_and(|command| !command.contains("skiff"));
-    env::var("SUDO_USER")
-        .ok()
-        .filter(|user| is_root() && !is_shell && !matches!(&**user, "" | "root"))
+    let is_root_shell = env::var("SUDO_COMMAND").is_ok_and(|command| !command.contains("skiff"));
+    let user = env::var("SUDO_USER").ok()?;
+    let was_started_with_sudo =
+        is_root() && !is_root_shell && !matches!(user.as_str(), "" | "root");
+    was_started_with_sudo.then_some(user)
 }
 
 /// Whether the user's shell is not root's.
@@ -86,16 +90,16 @@ pub fn needs_sudo() -> bool {
 
 /// The file of `skiff` or `skiffctl` that belongs to the running program.
 pub fn program(name: &str) -> PathBuf {
-    let own = env::current_exe().unwrap_or_default();
+    let current_exe = env::current_exe().unwrap_or_default();
     // A download may have a version in its name.
-    let is_own = name == "skiff" && !own.ends_with("skiffctl");
-    let file = if is_own { own } else { own.with_file_name(name) };
+    let is_current_exe = name == "skiff" && !current_exe.ends_with("skiffctl");
+    let file = if is_current_exe { current_exe } else { current_exe.with_file_name(name) };
     if file.is_absolute() && file.exists() { file } else { name.into() }
 }
 
 /// The word that starts a program in the user's shell.
 pub fn as_user(program: &Path) -> String {
-    shortest(program, &env::var_os("PATH").unwrap_or_default())
+    name_or_full_path(program, &env::var_os("PATH").unwrap_or_default())
 }
 
 /// The words that start a program as root from the user's shell.
@@ -104,16 +108,20 @@ pub fn as_root(program: &Path) -> String {
         return as_user(program);
     }
     // Under sudo, the variable is there only if the user has passed it on.
-    let passed = env::vars_os().filter(|(name, _)| name == "KUBECONFIG" && is_root());
-    sudo_line(passed, &under_sudo(program), [])
+    let passed_variables = env::vars_os().filter(|(name, _)| name == "KUBECONFIG" && is_root());
+    sudo_command_line(passed_variables, &name_or_path_for_sudo(program), [])
 }
 
 /// This process's command line with sudo. Sudo drops variables, so the line sets those of Skiff
 /// and the `further` ones again.
 pub fn repeat_with_sudo(further: &[&str]) -> String {
-    let counts = |name: &str| name.starts_with("SKIFF_") || further.contains(&name);
-    let variables = env::vars_os().filter(|(name, _)| name.to_str().is_some_and(counts));
-    sudo_line(variables, &under_sudo(&program("skiff")), shown_arguments(env::args_os().skip(1)))
+    let is_passed_on = |name: &str| name.starts_with("SKIFF_") || further.contains(&name);
+    let variables = env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_passed_on));
+    sudo_command_line(
+        variables,
+        &name_or_path_for_sudo(&program("skiff")),
+        shown_arguments(env::args_os().skip(1)),
+    )
 }
 
 /// The user's arguments for a message. Unless the output goes to a terminal, it may end up in a log
@@ -122,15 +130,15 @@ pub fn repeat_with_sudo(further: &[&str]) -> String {
 pub fn shown_arguments(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     match io::stdout().is_terminal() && io::stderr().is_terminal() {
         true => arguments.into_iter().collect(),
-        false => without_token(arguments),
+        false => redact_tokens(arguments),
     }
 }
 
-fn without_token(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+fn redact_tokens(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut shown = Vec::new();
-    let mut is_token = false;
+    let mut is_token_flag = false;
     for word in arguments {
-        let follows_flag = std::mem::replace(&mut is_token, word == "--token");
+        let follows_flag = std::mem::replace(&mut is_token_flag, word == "--token");
         shown.push(match word.as_encoded_bytes().starts_with(b"--token=") {
             true => "--token=TOKEN".into(),
             false if follows_flag || is_join_secret(&word) => "TOKEN".into(),
@@ -144,20 +152,20 @@ fn without_token(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString>
 fn is_join_secret(word: &OsStr) -> bool {
     let is_part = |part: &str, length: usize| {
         part.len() == length
-            && part.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
+            && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
     };
     let parts = word.to_str().and_then(|word| word.split_once('.'));
     parts.is_some_and(|(id, secret)| is_part(id, 6) && is_part(secret, 16))
 }
 
-fn sudo_line(
+fn sudo_command_line(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     program: &str,
     arguments: impl IntoIterator<Item = OsString>,
 ) -> String {
     let mut words = vec!["sudo".to_owned()];
     for (name, value) in variables {
-        match name.as_encoded_bytes().ends_with(SECRET.as_bytes()) {
+        match name.as_encoded_bytes().ends_with(SECRET_VARIABLE_SUFFIX.as_bytes()) {
             true => words.insert(1, format!("--preserve-env={}", quote(name))),
             false => words.push(format!("{}={}", quote(name), quote(value))),
         }
@@ -167,18 +175,21 @@ fn sudo_line(
     words.join(" ")
 }
 
-fn under_sudo(program: &Path) -> String {
+fn name_or_path_for_sudo(program: &Path) -> String {
     let is_debian = Path::new("/etc/debian_version").exists();
-    shortest(program, OsStr::new(if is_debian { DEBIAN_SUDO_PATH } else { SUDO_PATH }))
+    name_or_full_path(program, OsStr::new(if is_debian { DEBIAN_SUDO_PATH } else { SUDO_PATH }))
 }
 
-/// The program's name if a search in `path` finds this file, or else its whole path.
-fn shortest(program: &Path, path: &OsStr) -> String {
+/// The program's name if a search in `search_path` finds this file, or else its whole path.
+fn name_or_full_path(program: &Path, search_path: &OsStr) -> String {
     let name = program.file_name().unwrap_or_default();
-    let found = env::split_paths(path).map(|dir| dir.join(name)).find(|file| file.is_file());
+    let first_match =
+        env::split_paths(search_path).map(|dir| dir.join(name)).find(|file| file.is_file());
     // In a lesson's shell, `skiffctl` is a link to `skiff`.
-    let own = env::current_exe().unwrap_or_default();
-    match found.is_some_and(|file| is_same_place(&file, program) || is_same_place(&file, &own)) {
+    let current_exe = env::current_exe().unwrap_or_default();
+    match first_match
+        .is_some_and(|file| is_same_place(&file, program) || is_same_place(&file, &current_exe))
+    {
         true => quote(name),
         false => quote(program),
     }
@@ -204,10 +215,11 @@ mod tests {
         let variables = variables.map(|(name, value)| (name.into(), value.into()));
         let arguments = ["lab", "exec", "node-1", "--", "echo", "a b"].map(OsString::from);
         assert_eq!(
-            sudo_line(variables, "skiff", arguments),
+            sudo_command_line(variables, "skiff", arguments),
             "sudo --preserve-env=SKIFF_TOKEN SKIFF_LAB_DIR='/my lab' skiff lab exec node-1 -- echo 'a b'"
         );
-        let line = sudo_line([("SKIFF_GATEWAY_TOKEN".into(), "secret".into())], "skiff", []);
+        let line =
+            sudo_command_line([("SKIFF_GATEWAY_TOKEN".into(), "secret".into())], "skiff", []);
         assert_eq!(line, "sudo --preserve-env=SKIFF_GATEWAY_TOKEN skiff");
     }
 
@@ -218,7 +230,7 @@ mod tests {
             ("/bin/sh", "/nonexistent", "/bin/sh"),
             ("/other copy/sh", "/bin", "'/other copy/sh'"),
         ] {
-            assert_eq!(shortest(Path::new(program), OsStr::new(path)), expected);
+            assert_eq!(name_or_full_path(Path::new(program), OsStr::new(path)), expected);
         }
     }
 
@@ -235,8 +247,8 @@ mod tests {
     #[test]
     fn the_value_of_the_token_flag_is_replaced() {
         let given = ["--token", "secret", "--token=secret", "agent"].map(OsString::from);
-        assert_eq!(without_token(given), ["--token", "TOKEN", "--token=TOKEN", "agent"]);
+        assert_eq!(redact_tokens(given), ["--token", "TOKEN", "--token=TOKEN", "agent"]);
         let given = ["abcdef.0123456789abcdef", "backup.tar"].map(OsString::from);
-        assert_eq!(without_token(given), ["TOKEN", "backup.tar"]);
+        assert_eq!(redact_tokens(given), ["TOKEN", "backup.tar"]);
     }
 }

@@ -11,25 +11,25 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 
 /// Stands for "never" on the monotonic clock, which has no maximum value.
-const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
+const LONGEST_WAIT: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
 /// `at` plus `wait`, saturating.
 pub fn later(at: Timestamp, wait: impl TryInto<SignedDuration>) -> Timestamp {
     let wait = wait.try_into().unwrap_or(SignedDuration::MAX);
-    let end = if wait.is_negative() { Timestamp::MIN } else { Timestamp::MAX };
-    at.checked_add(wait).unwrap_or(end)
+    let limit = if wait.is_negative() { Timestamp::MIN } else { Timestamp::MAX };
+    at.checked_add(wait).unwrap_or(limit)
 }
 
 /// `at` minus `time`, saturating.
 pub fn earlier(at: Timestamp, time: impl TryInto<SignedDuration>) -> Timestamp {
     let time = time.try_into().unwrap_or(SignedDuration::MAX);
-    let end = if time.is_negative() { Timestamp::MAX } else { Timestamp::MIN };
-    at.checked_sub(time).unwrap_or(end)
+    let limit = if time.is_negative() { Timestamp::MAX } else { Timestamp::MIN };
+    at.checked_sub(time).unwrap_or(limit)
 }
 
 /// `from` plus `wait` on the monotonic clock, at most thirty years ahead.
 pub fn after<Instant: Add<Duration, Output = Instant>>(from: Instant, wait: Duration) -> Instant {
-    from + wait.min(FAR)
+    from + wait.min(LONGEST_WAIT)
 }
 
 /// Converts to a signed duration, saturating.
@@ -64,7 +64,7 @@ mod tests {
         assert_eq!(earlier(at(100), SignedDuration::MAX), Timestamp::MIN);
         let now = std::time::Instant::now();
         assert_eq!(after(now, Duration::from_secs(30)), now + Duration::from_secs(30));
-        assert_eq!(after(now, Duration::MAX), now + FAR);
+        assert_eq!(after(now, Duration::MAX), now + LONGEST_WAIT);
         assert_eq!(left(at(130), at(100)), Duration::from_secs(30));
         assert_eq!(left(at(100), at(130)), Duration::ZERO);
     }

@@ -11,7 +11,7 @@ pub use watch::ClockWatch;
 /// Sleeps until a deadline of the monotonic clock, or forever if there is none.
 pub async fn sleep_until(deadline: Option<tokio::time::Instant>) {
     match deadline {
-        Some(at) => tokio::time::sleep_until(at).await,
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

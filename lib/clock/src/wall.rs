@@ -24,8 +24,8 @@ const COMPARE_PERIOD: Duration = Duration::from_secs(20);
 const SMALLEST_JUMP: SignedDuration = SignedDuration::from_secs(1);
 
 /// Sum of all jumps of the machine's clock.
-static JUMPS_MILLI: AtomicI64 = AtomicI64::new(0);
-static JUMPED: Notify = Notify::const_new();
+static TOTAL_JUMP_MILLIS: AtomicI64 = AtomicI64::new(0);
+static CLOCK_JUMPED: Notify = Notify::const_new();
 
 thread_local! {
     /// Sum of all calls of [`move_clock`].
@@ -41,37 +41,39 @@ pub fn now() -> Timestamp {
 /// its tasks on one thread, so each test has a clock of its own.
 pub fn move_clock(by: SignedDuration) {
     MOVED.set(MOVED.get().saturating_add(by));
-    JUMPED.notify_waiters();
+    CLOCK_JUMPED.notify_waiters();
 }
 
 /// A timer that also ends when the wall clock has jumped since its start. Start it before
 /// reading the time for a plan, so that no jump is missed.
 #[derive(Debug, Clone, Copy)]
 pub struct WallTimer {
-    jumps_before: SignedDuration,
+    total_jump_at_start: SignedDuration,
 }
 
 impl WallTimer {
     /// Starts noticing jumps.
     pub fn start() -> Self {
-        static WATCH: Once = Once::new();
-        WATCH.call_once(|| {
-            let base = (Timestamp::now(), Instant::now());
+        static START_WATCH_THREAD: Once = Once::new();
+        START_WATCH_THREAD.call_once(|| {
+            let baseline = (Timestamp::now(), Instant::now());
             // Without the thread, timers still end by the monotonic clock.
-            let _ = std::thread::Builder::new().name("clock".into()).spawn(move || watch(base));
+            let _ = std::thread::Builder::new()
+                .name("clock".into())
+                .spawn(move || watch_for_clock_jumps(baseline));
         });
-        Self { jumps_before: jumps() }
+        Self { total_jump_at_start: total_clock_jump() }
     }
 
     /// The distance that the clock has jumped since the start; negative if it was set back.
     pub fn jump(self) -> SignedDuration {
-        jumps().saturating_sub(self.jumps_before)
+        total_clock_jump().saturating_sub(self.total_jump_at_start)
     }
 
     /// Waits until the clock has jumped.
     pub async fn jumped(self) {
         loop {
-            let notified = JUMPED.notified();
+            let notified = CLOCK_JUMPED.notified();
             if !self.jump().is_zero() {
                 return;
             }
@@ -87,26 +89,28 @@ impl WallTimer {
     }
 }
 
-fn jumps() -> SignedDuration {
-    SignedDuration::from_millis(JUMPS_MILLI.load(Ordering::SeqCst)).saturating_add(MOVED.get())
+fn total_clock_jump() -> SignedDuration {
+    SignedDuration::from_millis(TOTAL_JUMP_MILLIS.load(Ordering::SeqCst))
+        .saturating_add(MOVED.get())
 }
 
-/// Compares the clocks for as long as the process runs. `base` has both at one moment.
-fn watch(mut base: (Timestamp, Instant)) -> std::io::Result<()> {
+/// Compares the clocks for as long as the process runs. `baseline` has both at one moment.
+fn watch_for_clock_jumps(mut baseline: (Timestamp, Instant)) -> std::io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let kernel = ClockWatch::new().ok();
+        let kernel_watch = ClockWatch::new().ok();
         loop {
             tokio::select! {
-                Some(()) = async { kernel.as_ref()?.was_set().await.ok() } => {}
+                Some(()) = async { kernel_watch.as_ref()?.was_set().await.ok() } => {}
                 () = tokio::time::sleep(COMPARE_PERIOD) => {}
             }
             let wall = Timestamp::now();
             let monotonic = Instant::now();
-            let jump = wall.duration_since(later(base.0, monotonic.duration_since(base.1)));
+            let expected_wall = later(baseline.0, monotonic.duration_since(baseline.1));
+            let jump = wall.duration_since(expected_wall);
             if jump.abs() >= SMALLEST_JUMP {
-                base = (wall, monotonic);
-                JUMPS_MILLI.fetch_add(jump.as_millis() as i64, Ordering::SeqCst);
-                JUMPED.notify_waiters();
+                baseline = (wall, monotonic);
+                TOTAL_JUMP_MILLIS.fetch_add(jump.as_millis() as i64, Ordering::SeqCst);
+                CLOCK_JUMPED.notify_waiters();
             }
         }
     })

@@ -12,13 +12,14 @@ pub const SECOND: i128 = 1_000_000_000;
 /// Parses a duration in Go's grammar into nanoseconds. The result saturates; Go itself refuses
 /// one that does not fit `i64`.
 pub fn go_nanos(text: &str) -> Option<i128> {
-    nanos(text, go_unit)
+    parse_nanos(text, nanos_per_go_unit)
 }
 
 /// Parses a duration that is not negative. It may have days of 24 hours, as in `7d` or `1d12h`.
 pub fn parse(text: &str) -> Option<Duration> {
-    let unit = |name: &str| if name == "d" { Some(86_400 * SECOND) } else { go_unit(name) };
-    let nanos = nanos(text, unit).filter(|nanos| *nanos >= 0)?;
+    let unit =
+        |name: &str| if name == "d" { Some(86_400 * SECOND) } else { nanos_per_go_unit(name) };
+    let nanos = parse_nanos(text, unit).filter(|nanos| *nanos >= 0)?;
     Some(Duration::new(u64::try_from(nanos / SECOND).ok()?, (nanos % SECOND) as u32))
 }
 
@@ -27,7 +28,7 @@ pub fn parse_lenient(text: &str) -> Option<Duration> {
     parse(text).or_else(|| text.parse::<jiff::SignedDuration>().ok()?.try_into().ok())
 }
 
-fn go_unit(name: &str) -> Option<i128> {
+fn nanos_per_go_unit(name: &str) -> Option<i128> {
     Some(match name {
         "ns" => 1,
         // The micro sign, and the Greek letter mu.
@@ -40,7 +41,7 @@ fn go_unit(name: &str) -> Option<i128> {
     })
 }
 
-fn nanos(text: &str, unit: fn(&str) -> Option<i128>) -> Option<i128> {
+fn parse_nanos(text: &str, nanos_per_unit: fn(&str) -> Option<i128>) -> Option<i128> {
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {
         return Some(0);
@@ -50,7 +51,7 @@ fn nanos(text: &str, unit: fn(&str) -> Option<i128>) -> Option<i128> {
     loop {
         let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
         let (name, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
-        total = total.saturating_add(multiply(number, unit(name)?)?);
+        total = total.saturating_add(multiply_by_decimal(number, nanos_per_unit(name)?)?);
         if after.is_empty() {
             return Some(if text.starts_with('-') { -total } else { total });
         }
@@ -59,24 +60,25 @@ fn nanos(text: &str, unit: fn(&str) -> Option<i128>) -> Option<i128> {
 }
 
 /// Multiplies `unit` by a number such as `5`, `5.`, `.5` or `5.5`, and rounds as Go does.
-fn multiply(number: &str, unit: i128) -> Option<i128> {
+fn multiply_by_decimal(number: &str, unit: i128) -> Option<i128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return None;
     }
-    let append =
+    let append_digit =
         |sum: i128, digit: u8| sum.saturating_mul(10).saturating_add((digit - b'0').into());
     // Digits of the fraction count while they fit 63 bits.
     let mut numerator = 0;
     let mut denominator = 1.0;
     for digit in fraction.bytes() {
-        if append(numerator, digit) > 1 << 63 {
+        if append_digit(numerator, digit) > 1 << 63 {
             break;
         }
-        (numerator, denominator) = (append(numerator, digit), denominator * 10.0);
+        numerator = append_digit(numerator, digit);
+        denominator *= 10.0;
     }
-    let part = (numerator as f64 * (unit as f64 / denominator)) as i128;
-    Some(whole.bytes().fold(0, append).saturating_mul(unit).saturating_add(part))
+    let fraction_nanos = (numerator as f64 * (unit as f64 / denominator)) as i128;
+    Some(whole.bytes().fold(0, append_digit).saturating_mul(unit).saturating_add(fraction_nanos))
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json sto
 ";
 
 /// The entries that a master needs to start with its store.
-const WITH_STORE: [&str; 9] = [
+const NEEDED_BY_STORE: [&str; 9] = [
     "pki",
     "store.json",
     "store.known",
@@ -57,48 +57,50 @@ pub fn is_ours(path: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     ENTRIES.split_whitespace().any(|entry| {
         let Some((name, suffix)) = path.split_at_checked(entry.len()) else { return false };
-        let fits = |(wanted, found): (u8, u8)| match wanted {
-            b'?' => matches!(found, b'0'..=b'9' | b'a'..=b'f'),
-            _ => wanted == found,
+        let byte_matches = |(expected, actual): (u8, u8)| match expected {
+            b'?' => matches!(actual, b'0'..=b'9' | b'a'..=b'f'),
+            _ => expected == actual,
         };
         let pid = suffix.strip_prefix('.').and_then(|rest| rest.strip_suffix(".new"));
-        entry.bytes().zip(name.bytes()).all(fits)
-            && (matches!(suffix, "" | ".new" | ".tmp") || pid.is_some_and(is_number))
+        let name_matches = entry.bytes().zip(name.bytes()).all(byte_matches);
+        let is_known_suffix = matches!(suffix, "" | ".new" | ".tmp") || pid.is_some_and(is_number);
+        name_matches && is_known_suffix
     })
 }
 
 /// Skiff's files and trees in `data_dir`, without the lock. Looks into no link or mount
 /// below it.
 pub fn entries(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mount = |dir: &Path| mount_id(File::open(dir)?.as_fd());
-    let mut found = Vec::new();
+    let mount_of = |dir: &Path| mount_id(File::open(dir)?.as_fd());
+    let mut paths = Vec::new();
     for name in DIRECTORIES.into_iter().chain([""]) {
         let dir = data_dir.join(name);
-        if !dir.is_dir() || dir.is_symlink() || mount(&dir)? != mount(data_dir)? {
+        if !dir.is_dir() || dir.is_symlink() || mount_of(&dir)? != mount_of(data_dir)? {
             continue;
         }
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             if Path::new(name).join(entry.file_name()).to_str().is_some_and(is_ours) {
-                found.push(entry.path());
+                paths.push(entry.path());
             }
         }
     }
-    Ok(found)
+    Ok(paths)
 }
 
 /// Removes Skiff's files, and then `data_dir` if it is an empty plain directory. The
 /// lock goes last, so that an interrupted purge leaves a recognizable data directory.
 /// A store behind a link or a mount stays, and with it its keys, records and the lock.
 pub fn purge(data_dir: &Path) -> io::Result<()> {
-    let (with_store, others): (Vec<_>, Vec<_>) = entries(data_dir)?
-        .into_iter()
-        .partition(|entry| WITH_STORE.iter().any(|name| entry.starts_with(data_dir.join(name))));
+    let (needed_by_store, others): (Vec<_>, Vec<_>) =
+        entries(data_dir)?.into_iter().partition(|entry| {
+            NEEDED_BY_STORE.iter().any(|name| entry.starts_with(data_dir.join(name)))
+        });
     others.iter().try_for_each(|entry| remove_tree(entry))?;
     if holds_store(data_dir) {
         return Ok(());
     }
-    with_store.iter().try_for_each(|entry| remove_tree(entry))?;
+    needed_by_store.iter().try_for_each(|entry| remove_tree(entry))?;
     DIRECTORIES.iter().try_for_each(|name| remove_if_empty(&data_dir.join(name)))?;
     remove_tree(&data_dir.join(LOCK_FILE))?;
     remove_if_empty(data_dir)
@@ -112,9 +114,9 @@ pub fn holds_store(data_dir: &Path) -> bool {
 /// Removes a directory, unless it has content or is a link or a mount point.
 pub fn remove_if_empty(dir: &Path) -> io::Result<()> {
     use ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ResourceBusy};
-    let stays = [NotFound, DirectoryNotEmpty, NotADirectory, ResourceBusy];
+    let ignored_errors = [NotFound, DirectoryNotEmpty, NotADirectory, ResourceBusy];
     match fs::remove_dir(dir) {
-        Err(error) if stays.contains(&error.kind()) => Ok(()),
+        Err(error) if ignored_errors.contains(&error.kind()) => Ok(()),
         removed => removed,
     }
 }
@@ -125,21 +127,21 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::remove::tests::{bind, touch};
+    use crate::remove::tests::{bind_mount, touch};
 
     const POSTRM: &str = include_str!("../../../packaging/deb/postrm");
     const POD: &str = "pods/8b0ad6a4-6c3e-4d5c-9a43-3d0c4c6a6f3b/subpaths/a";
 
-    fn by_package(data_dir: &Path) {
+    fn purge_with_postrm(data_dir: &Path) {
         let script = POSTRM.replace("/run/systemd/system", "/nonexistent");
         let script = script.replace("/etc/skiff", "/nonexistent");
         let script = script.replace("/var/cache", "/nonexistent");
         let script = script.replace("/var/lib/skiff", data_dir.to_str().unwrap());
-        let ran = Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
-        assert!(ran.status.success(), "{ran:?}");
+        let output = Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
 
-    const WAYS: [fn(&Path); 2] = [|dir| drop(purge(dir)), by_package];
+    const PURGE_IMPLEMENTATIONS: [fn(&Path); 2] = [|dir| drop(purge(dir)), purge_with_postrm];
 
     #[test]
     fn the_package_has_the_same_list() {
@@ -148,22 +150,26 @@ mod tests {
     }
 
     #[test]
-    fn only_skiffs_files_go() {
-        let ours = [LOCK_FILE, POD, "pki/ca.key", "pki/ca.key.17.new", "agent/pki/identity.json"];
-        let theirs =
+    fn only_skiffs_files_are_removed() {
+        let skiff_files =
+            [LOCK_FILE, POD, "pki/ca.key", "pki/ca.key.17.new", "agent/pki/identity.json"];
+        let user_files =
             ["photos/a", "pods/show/a", "volumes/a", "pki/ca.key.old", "seccomp/a", "store/log/a"];
-        for (way, purge) in WAYS.iter().enumerate() {
+        for (implementation, purge) in PURGE_IMPLEMENTATIONS.iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let [data, disk, other] = ["data", "disk", "other"].map(|name| dir.path().join(name));
             for (target, link) in [(&disk, &data), (&other, &disk.join("store"))] {
                 fs::create_dir(target).unwrap();
                 symlink(target, link).unwrap();
             }
-            ours.iter().chain(&theirs).for_each(|file| touch(&data.join(file)));
+            skiff_files.iter().chain(&user_files).for_each(|file| touch(&data.join(file)));
             for _ in 0..2 {
                 purge(&data);
-                let left = ours.into_iter().chain(theirs).filter(|file| disk.join(file).exists());
-                assert_eq!(left.collect::<Vec<_>>(), theirs, "{way}");
+                let left = skiff_files
+                    .into_iter()
+                    .chain(user_files)
+                    .filter(|file| disk.join(file).exists());
+                assert_eq!(left.collect::<Vec<_>>(), user_files, "{implementation}");
             }
         }
     }
@@ -173,30 +179,30 @@ mod tests {
         if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
             return;
         }
-        for (way, purge) in WAYS.iter().enumerate() {
+        for (implementation, purge) in PURGE_IMPLEMENTATIONS.iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let [data, host] = ["data", "host"].map(|name| dir.path().join(name));
             let kept = [data.join(LOCK_FILE), data.join(POD).join("photo"), host.join("photo")];
             kept.iter().for_each(|file| touch(file));
-            let bound = bind(&host, &data.join(POD));
+            let bound = bind_mount(&host, &data.join(POD));
             purge(&data);
-            assert!(kept.iter().all(|file| file.exists()), "{way}");
+            assert!(kept.iter().all(|file| file.exists()), "{implementation}");
             drop(bound);
 
             // The data directory itself may be a mount point.
-            let bound = bind(&data, &data);
+            let bound = bind_mount(&data, &data);
             purge(&data);
-            assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "{way}");
+            assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "{implementation}");
             drop(bound);
             touch(&kept[0]);
             purge(&data);
-            assert!(!data.exists(), "{way}");
+            assert!(!data.exists(), "{implementation}");
         }
     }
 
     #[test]
     fn a_store_that_stays_keeps_its_keys() {
-        for (way, purge) in WAYS.iter().enumerate() {
+        for (implementation, purge) in PURGE_IMPLEMENTATIONS.iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let [data, disk] = ["data", "disk"].map(|name| dir.path().join(name));
             let kept = [LOCK_FILE, "pki/sealing.key", "store.json"].map(|name| data.join(name));
@@ -204,10 +210,10 @@ mod tests {
             touch(&disk.join("FORMAT"));
             symlink(&disk, data.join("store")).unwrap();
             purge(&data);
-            assert!(kept.iter().all(|file| file.exists()), "{way}");
+            assert!(kept.iter().all(|file| file.exists()), "{implementation}");
             fs::remove_file(disk.join("FORMAT")).unwrap();
             purge(&data);
-            assert!(!kept.iter().any(|file| file.exists()), "{way}");
+            assert!(!kept.iter().any(|file| file.exists()), "{implementation}");
         }
     }
 }

@@ -35,41 +35,41 @@ pub enum Access {
 
 /// Replaces the content of `path`, or creates the file. Its directory must exist.
 pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
-    replace_with(path, content, access, |_| Ok(()))
+    replace_via_temp_file(path, content, access, |_| Ok(()))
 }
 
 /// Replaces the content of an existing file, and keeps its owner and mode.
 pub fn rewrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let old = fs::metadata(path)?;
-    replace_with(path, content, Access::Private, |file| {
+    replace_via_temp_file(path, content, Access::Private, |file| {
         std::os::unix::fs::fchown(file, Some(old.uid()), Some(old.gid()))?;
         file.set_permissions(old.permissions())
     })
 }
 
-fn replace_with(
+fn replace_via_temp_file(
     path: &Path,
     content: &[u8],
     access: Access,
-    adjust: impl FnOnce(&File) -> io::Result<()>,
+    adjust_metadata: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let beside = beside(path);
-    let written = create(&beside, access).and_then(|mut file| {
+    let temp_path = temp_path_beside(path);
+    let written = create_fresh_file(&temp_path, access).and_then(|mut file| {
         file.write_all(content)?;
-        adjust(&file)?;
+        adjust_metadata(&file)?;
         file.sync_all()?;
-        rename(&beside, path)
+        rename(&temp_path, path)
     });
     if written.is_err() {
         // Return the first error; a remaining temporary file is harmless.
-        let _ = fs::remove_file(&beside);
+        let _ = fs::remove_file(&temp_path);
     }
     written
 }
 
 /// Like [`replace`], but writes only other content, and so can be repeated on a full disk.
 pub fn ensure(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
-    if fs::read(path).is_ok_and(|known| known == content) {
+    if fs::read(path).is_ok_and(|existing| existing == content) {
         return Ok(());
     }
     replace(path, content, access)
@@ -83,33 +83,34 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Syncs the directory of `path`, after it was created, renamed or removed.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(parent_of(path))?.sync_all()
+    File::open(parent_dir_of(path))?.sync_all()
 }
 
 /// Whether two paths lead to one file, or would if it existed, however they are spelt.
-pub fn is_same_place(one: &Path, other: &Path) -> bool {
-    let id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
-    match (id(one), id(other)) {
+pub fn is_same_place(first: &Path, second: &Path) -> bool {
+    let file_id =
+        |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    match (file_id(first), file_id(second)) {
         (None, None) => {
-            one.file_name().is_some_and(|name| other.file_name() == Some(name))
-                && is_same_place(parent_of(one), parent_of(other))
+            first.file_name().is_some_and(|name| second.file_name() == Some(name))
+                && is_same_place(parent_dir_of(first), parent_dir_of(second))
         }
-        (one, other) => one == other,
+        (first_id, second_id) => first_id == second_id,
     }
 }
 
-fn parent_of(path: &Path) -> &Path {
+fn parent_dir_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// A temporary name that no other process uses.
-fn beside(path: &Path) -> PathBuf {
+fn temp_path_beside(path: &Path) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(format!(".{}.new", std::process::id()));
     name.into()
 }
 
-fn create(path: &Path, access: Access) -> io::Result<File> {
+fn create_fresh_file(path: &Path, access: Access) -> io::Result<File> {
     let mode = match access {
         Access::Private => 0o600,
         Access::Public => 0o644,

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-const PREFIX: &str = ".skiff-";
-const SUFFIX: &str = ".part";
+const TEMP_FILE_PREFIX: &str = ".skiff-";
+const TEMP_FILE_SUFFIX: &str = ".part";
 
 /// The destination that a path names.
 pub enum Output {
@@ -28,7 +28,7 @@ impl Output {
             return Ok(Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()));
         }
         match path.metadata() {
-            Ok(found) if found.is_file() => path.canonicalize().map(Self::File),
+            Ok(metadata) if metadata.is_file() => path.canonicalize().map(Self::File),
             Ok(_) => File::create(path).map(Self::Stream),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 std::path::absolute(path).map(Self::File)
@@ -47,7 +47,10 @@ impl Output {
             // It may be another user's.
             let _ = remove_if_abandoned(&entry);
         }
-        let part = tempfile::Builder::new().prefix(PREFIX).suffix(SUFFIX).tempfile_in(dir)?;
+        let part = tempfile::Builder::new()
+            .prefix(TEMP_FILE_PREFIX)
+            .suffix(TEMP_FILE_SUFFIX)
+            .tempfile_in(dir)?;
         // On a file system without locks, no file counts as abandoned.
         let _ = part.as_file().try_lock();
         Ok(part)
@@ -80,10 +83,11 @@ pub fn is_stdout(path: &Path) -> bool {
 }
 
 fn remove_if_abandoned(entry: &fs::DirEntry) -> io::Result<()> {
-    let is_part = |name: &str| name.starts_with(PREFIX) && name.ends_with(SUFFIX);
+    let is_temp_file =
+        |name: &str| name.starts_with(TEMP_FILE_PREFIX) && name.ends_with(TEMP_FILE_SUFFIX);
     // An empty one may be about to get its lock.
-    if entry.file_name().to_str().is_some_and(is_part)
-        && entry.metadata().is_ok_and(|found| found.is_file() && found.len() > 0)
+    if entry.file_name().to_str().is_some_and(is_temp_file)
+        && entry.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
         && File::options().read(true).write(true).open(entry.path())?.try_lock().is_ok()
     {
         fs::remove_file(entry.path())?;

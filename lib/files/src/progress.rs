@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 /// Returns to the start of a terminal's line, and erases it.
-const ERASE: &str = "\r\x1b[K";
+const ERASE_LINE: &str = "\r\x1b[K";
 
 /// One line that changes on a terminal; elsewhere a line every five seconds.
 pub struct Progress {
@@ -13,44 +13,44 @@ pub struct Progress {
     total: u64,
     start: Instant,
     /// Milliseconds from the start to the next output.
-    due: AtomicU64,
+    next_output_millis: AtomicU64,
 }
 
 impl Progress {
     /// Starts a transfer of `total` bytes; zero if unknown.
     pub fn new(total: u64) -> Self {
-        Self { total, start: Instant::now(), due: AtomicU64::new(400) }
+        Self { total, start: Instant::now(), next_output_millis: AtomicU64::new(400) }
     }
 
     /// Like [`Self::new`], but silent without a terminal, as under cron.
     pub fn on_terminal(total: u64) -> Self {
         let due = if std::io::stderr().is_terminal() { 400 } else { u64::MAX };
-        Self { total, start: Instant::now(), due: AtomicU64::new(due) }
+        Self { total, start: Instant::now(), next_output_millis: AtomicU64::new(due) }
     }
 
     /// Reports the bytes so far.
     pub fn show(&self, bytes: u64) {
         let millis = self.start.elapsed().as_millis() as u64;
-        if millis < self.due.load(Ordering::Relaxed) {
+        if millis < self.next_output_millis.load(Ordering::Relaxed) {
             return;
         }
         let percent = (bytes * 100).checked_div(self.total);
         let share =
             percent.map(|percent| format!(" of {} ({}%)", size(self.total), percent.min(100)));
         let (before, after, pause) =
-            if std::io::stderr().is_terminal() { (ERASE, "", 400) } else { ("", "\n", 5000) };
+            if std::io::stderr().is_terminal() { (ERASE_LINE, "", 400) } else { ("", "\n", 5000) };
         let rate = size(bytes * 1000 / millis);
         let done = size(bytes);
         let share = share.unwrap_or_default();
         let _ = write!(std::io::stderr(), "{before}  {done}{share}, {rate}/s{after}");
-        self.due.store(millis + pause, Ordering::Relaxed);
+        self.next_output_millis.store(millis + pause, Ordering::Relaxed);
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
         if std::io::stderr().is_terminal() {
-            let _ = write!(std::io::stderr(), "{ERASE}");
+            let _ = write!(std::io::stderr(), "{ERASE_LINE}");
         }
     }
 }

@@ -14,8 +14,8 @@ use std::path::Path;
 use rustix::fs::{AtFlags, StatxFlags, statx, unlinkat};
 use rustix::io::Errno;
 
-use crate::parent_of;
-use crate::tree::{Entry, open_dir, walk_from};
+use crate::parent_dir_of;
+use crate::tree::{Entry, open_dir, walk_from_open_dir};
 
 /// Removes the file, link or directory at `path`, with content of any depth. A missing
 /// one is fine.
@@ -23,25 +23,28 @@ use crate::tree::{Entry, open_dir, walk_from};
 /// Never follows a symbolic link at or below `path`, and never enters a mount there: at
 /// the first one it stops with [`ErrorKind::ResourceBusy`].
 pub fn remove_tree(path: &Path) -> io::Result<()> {
-    remove_with(path, mount_id)
+    remove_tree_checking_mounts(path, mount_id)
 }
 
-fn remove_with(path: &Path, mount_id: fn(BorrowedFd<'_>) -> io::Result<u64>) -> io::Result<()> {
+fn remove_tree_checking_mounts(
+    path: &Path,
+    mount_id: fn(BorrowedFd<'_>) -> io::Result<u64>,
+) -> io::Result<()> {
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(ErrorKind::InvalidInput, format!("{path:?} names no file")));
     };
     let name = std::ffi::CString::new(name.as_encoded_bytes())?;
-    let parent = match File::open(parent_of(path)) {
+    let parent = match File::open(parent_dir_of(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         opened => opened?,
     };
-    let mounted = |name: &CStr| {
+    let mount_error = |name: &CStr| {
         let message = format!("something is mounted at {name:?} in {}; unmount it", path.display());
         io::Error::new(ErrorKind::ResourceBusy, message)
     };
     let unlink = |parent: BorrowedFd<'_>, name: &CStr, flags| match unlinkat(parent, name, flags) {
         Ok(()) | Err(Errno::NOENT) => Ok(()),
-        Err(Errno::BUSY) => Err(mounted(name)),
+        Err(Errno::BUSY) => Err(mount_error(name)),
         Err(error) => Err(error.into()),
     };
     let root = match open_dir(&parent, &name) {
@@ -49,9 +52,9 @@ fn remove_with(path: &Path, mount_id: fn(BorrowedFd<'_>) -> io::Result<u64>) -> 
         Err(Errno::NOTDIR | Errno::LOOP) => return unlink(parent.as_fd(), &name, AtFlags::empty()),
         opened => opened?,
     };
-    let own = mount_id(parent.as_fd())?;
-    let check = |dir: BorrowedFd<'_>, name: &CStr| {
-        if mount_id(dir)? == own { Ok(()) } else { Err(mounted(name)) }
+    let parent_mount = mount_id(parent.as_fd())?;
+    let check_same_mount = |dir: BorrowedFd<'_>, name: &CStr| {
+        if mount_id(dir)? == parent_mount { Ok(()) } else { Err(mount_error(name)) }
     };
     let enter = |entry: &Entry<'_>| {
         if !entry.is_dir() {
@@ -59,25 +62,27 @@ fn remove_with(path: &Path, mount_id: fn(BorrowedFd<'_>) -> io::Result<u64>) -> 
         }
         Ok(true)
     };
-    check(root.as_fd(), &name)?;
-    walk_from(root, check, enter, |parent, name| unlink(parent, name, AtFlags::REMOVEDIR))?;
+    check_same_mount(root.as_fd(), &name)?;
+    walk_from_open_dir(root, check_same_mount, enter, |parent, name| {
+        unlink(parent, name, AtFlags::REMOVEDIR)
+    })?;
     unlink(parent.as_fd(), &name, AtFlags::REMOVEDIR)
 }
 
 /// The id of the mount that an open file is on.
 pub(crate) fn mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
     match statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID) {
-        Ok(found) if found.stx_mask & StatxFlags::MNT_ID.bits() != 0 => Ok(found.stx_mnt_id),
-        _ => mount_id_in_proc(file),
+        Ok(status) if status.stx_mask & StatxFlags::MNT_ID.bits() != 0 => Ok(status.stx_mnt_id),
+        _ => mount_id_from_proc(file),
     }
 }
 
 /// The same before Linux 5.8, whose `statx` lacks it.
-fn mount_id_in_proc(file: BorrowedFd<'_>) -> io::Result<u64> {
+fn mount_id_from_proc(file: BorrowedFd<'_>) -> io::Result<u64> {
     let info = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()));
-    let id = |line: &str| line.strip_prefix("mnt_id:")?.trim().parse().ok();
+    let parse_mount_id = |line: &str| line.strip_prefix("mnt_id:")?.trim().parse().ok();
     info.ok()
-        .and_then(|info| info.lines().find_map(id))
+        .and_then(|info| info.lines().find_map(parse_mount_id))
         .ok_or_else(|| io::Error::other("the kernel does not report mounts; mount /proc"))
 }
 
@@ -91,15 +96,15 @@ pub(crate) mod tests {
     use super::*;
 
     /// A bind mount, until it is dropped.
-    pub(crate) struct Bound(PathBuf);
+    pub(crate) struct BindMount(PathBuf);
 
-    pub(crate) fn bind(from: &Path, to: &Path) -> Bound {
+    pub(crate) fn bind_mount(from: &Path, to: &Path) -> BindMount {
         let mounted = Command::new("mount").arg("--bind").args([from, to]).status().unwrap();
         assert!(mounted.success(), "mounts need root");
-        Bound(to.to_owned())
+        BindMount(to.to_owned())
     }
 
-    impl Drop for Bound {
+    impl Drop for BindMount {
         fn drop(&mut self) {
             Command::new("umount").arg("--lazy").arg(&self.0).status().unwrap();
         }
@@ -111,7 +116,7 @@ pub(crate) mod tests {
         fs::write(path, "text").unwrap();
     }
 
-    fn by_script(path: &Path) -> bool {
+    fn remove_with_shell_script(path: &Path) -> bool {
         let script = Command::new("bash")
             .args(["-c", r#". ../../scripts/lib.sh; remove_tree "$0""#])
             .arg(path)
@@ -120,10 +125,10 @@ pub(crate) mod tests {
     }
 
     /// New kernels, old kernels, and shell scripts.
-    const WAYS: [fn(&Path) -> bool; 3] = [
+    const REMOVE_IMPLEMENTATIONS: [fn(&Path) -> bool; 3] = [
         |path| remove_tree(path).is_ok(),
-        |path| remove_with(path, mount_id_in_proc).is_ok(),
-        by_script,
+        |path| remove_tree_checking_mounts(path, mount_id_from_proc).is_ok(),
+        remove_with_shell_script,
     ];
 
     #[test]
@@ -132,41 +137,47 @@ pub(crate) mod tests {
             return;
         }
         let cases = [("host", "a tree"), ("host", "a tree/a/b"), ("host/file", "a tree/a/b/file")];
-        for (way, remove) in WAYS.iter().enumerate() {
+        for (implementation, remove) in REMOVE_IMPLEMENTATIONS.iter().enumerate() {
             for (from, to) in cases {
                 let dir = tempfile::tempdir().unwrap();
-                let at = |name| dir.path().join(name);
-                touch(&at("host/file"));
-                touch(&at("a tree/a/b/file"));
-                symlink(".", at("link")).unwrap();
-                let bound = bind(&at(from), &at(to));
-                assert!(!remove(&at("link/host/../a tree/")), "{way}: {to}");
+                let path_of = |name| dir.path().join(name);
+                touch(&path_of("host/file"));
+                touch(&path_of("a tree/a/b/file"));
+                symlink(".", path_of("link")).unwrap();
+                let bound = bind_mount(&path_of(from), &path_of(to));
+                assert!(!remove(&path_of("link/host/../a tree/")), "{implementation}: {to}");
                 drop(bound);
-                assert!(remove(&at("link/a tree")), "{way}: {to}");
-                assert!(at("host/file").exists() && !at("a tree").exists(), "{way}: {to}");
+                assert!(remove(&path_of("link/a tree")), "{implementation}: {to}");
+                assert!(
+                    path_of("host/file").exists() && !path_of("a tree").exists(),
+                    "{implementation}: {to}"
+                );
             }
         }
     }
 
     #[test]
     fn no_link_is_followed() {
-        for (way, remove) in WAYS.iter().enumerate() {
+        for (implementation, remove) in REMOVE_IMPLEMENTATIONS.iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
-            let at = |name| dir.path().join(name);
-            touch(&at("host/file"));
-            touch(&at("tree/file"));
-            symlink(at("host"), at("tree/link")).unwrap();
-            symlink(at("host"), at("link")).unwrap();
-            assert!(!remove(&at("tree/..")), "{way}");
+            let path_of = |name| dir.path().join(name);
+            touch(&path_of("host/file"));
+            touch(&path_of("tree/file"));
+            symlink(path_of("host"), path_of("tree/link")).unwrap();
+            symlink(path_of("host"), path_of("link")).unwrap();
+            assert!(!remove(&path_of("tree/..")), "{implementation}");
             for name in ["link/", "tree", "tree", "tree/file"] {
-                assert!(remove(&at(name)) && !at(name).exists(), "{way}: {name}");
+                assert!(
+                    remove(&path_of(name)) && !path_of(name).exists(),
+                    "{implementation}: {name}"
+                );
             }
-            assert!(at("host/file").exists(), "{way}");
+            assert!(path_of("host/file").exists(), "{implementation}");
         }
     }
 
     #[test]
-    fn a_tree_deeper_than_the_stack_goes() {
+    fn a_tree_deeper_than_the_stack_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let mut here = File::open(dir.path()).unwrap().into();
         for _ in 0..5_000 {

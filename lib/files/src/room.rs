@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use crate::progress::size;
 
 /// Bytes between two looks at the disk. A smaller write is never refused.
-const STEP: u64 = 1 << 20;
+const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 /// Largest distance from a threshold, and largest write to a disk that is below it already.
-const MARGIN: u64 = 256 << 20;
+const MAX_MARGIN_BYTES: u64 = 256 << 20;
 /// Memory that a write to a tmpfs leaves: twice the default eviction threshold.
-const MEMORY: u64 = 200 << 20;
+const RESERVED_MEMORY_BYTES: u64 = 200 << 20;
 
 /// The free bytes that this machine's disks have to keep.
 #[derive(Debug, Clone, Default)]
@@ -38,22 +38,35 @@ impl Thresholds {
 
     /// The room for a write to `path`, which need not exist yet.
     pub fn room(&self, path: &Path) -> io::Result<Room> {
-        self.room_above(path, |free, threshold| floor(free, threshold).max(threshold))
+        self.room_above_floor(path, |free, threshold| {
+            free_space_floor(free, threshold).max(threshold)
+        })
     }
 
     /// The same for API objects, which a disk below its threshold still takes.
     pub fn room_for_objects(&self, path: &Path) -> io::Result<Room> {
-        self.room_above(path, floor)
+        self.room_above_floor(path, free_space_floor)
     }
 
-    fn room_above(&self, path: &Path, floor: fn(u64, u64) -> u64) -> io::Result<Room> {
-        let disk = Disk::of(path)?;
-        let on_disk = |dir: &Path| Disk::of(dir).is_ok_and(|other| other.is_same(&disk));
-        let found = self.0.iter().filter(|(dir, _)| on_disk(dir)).map(|(_, bytes)| *bytes).max();
-        let threshold = found.map_or(0, |own| own.unwrap_or((disk.total / 10).min(5 << 30)));
-        let beyond_memory = disk.memory().map_or(0, |spare| disk.free.saturating_sub(spare));
-        let floor = floor(disk.free, threshold).max(beyond_memory);
-        Ok(Room { disk: disk.handle, floor, unchecked: 0 })
+    fn room_above_floor(&self, path: &Path, floor_for: fn(u64, u64) -> u64) -> io::Result<Room> {
+        let disk = DiskSpace::containing(path)?;
+        let is_on_disk = |dir: &Path| {
+            DiskSpace::containing(dir).is_ok_and(|other| other.shares_space_with(&disk))
+        };
+        let highest =
+            self.0.iter().filter(|(dir, _)| is_on_disk(dir)).map(|(_, bytes)| *bytes).max();
+        let threshold = match highest {
+            Some(Some(configured)) => configured,
+            // The default threshold is 10% of the disk, but at most 5 GiB.
+            Some(None) => (disk.total / 10).min(5 << 30),
+            // Neither a node nor a store uses this disk.
+            None => 0,
+        };
+        // A tmpfs may report more free space than the available memory can provide.
+        let beyond_memory =
+            disk.usable_tmpfs_memory().map_or(0, |spare| disk.free.saturating_sub(spare));
+        let floor = floor_for(disk.free, threshold).max(beyond_memory);
+        Ok(Room { disk: disk.handle, floor, unchecked_bytes: 0 })
     }
 }
 
@@ -62,7 +75,7 @@ impl Thresholds {
 pub struct Room {
     disk: File,
     floor: u64,
-    unchecked: u64,
+    unchecked_bytes: u64,
 }
 
 impl Room {
@@ -78,25 +91,28 @@ impl Room {
         let disk = rustix::fs::fstatvfs(&self.disk)?;
         let free = disk.f_bavail * disk.f_frsize;
         // Some network file systems report no size.
-        if bytes < STEP || disk.f_blocks == 0 || free.saturating_sub(self.floor) >= bytes {
+        if bytes < CHECK_INTERVAL_BYTES
+            || disk.f_blocks == 0
+            || free.saturating_sub(self.floor) >= bytes
+        {
             return Ok(());
         }
-        let kept = match self.floor {
+        let reserve_note = match self.floor {
             0 => String::new(),
             floor => {
                 format!(", and keeps {} for the store and so that no pod is evicted", size(floor))
             }
         };
-        let message = format!("no space: the disk has only {} free{kept}", size(free));
+        let message = format!("no space: the disk has only {} free{reserve_note}", size(free));
         Err(io::Error::new(ErrorKind::StorageFull, message))
     }
 
     /// Counts `bytes` that are about to be written, and checks the disk once per MiB.
     pub fn take(&mut self, bytes: u64) -> io::Result<()> {
-        self.unchecked += bytes;
-        if self.unchecked >= STEP && self.floor > 0 {
-            self.check(self.unchecked)?;
-            self.unchecked = 0;
+        self.unchecked_bytes += bytes;
+        if self.unchecked_bytes >= CHECK_INTERVAL_BYTES && self.floor > 0 {
+            self.check(self.unchecked_bytes)?;
+            self.unchecked_bytes = 0;
         }
         Ok(())
     }
@@ -140,44 +156,45 @@ impl<T: Seek> Seek for Guarded<T> {
 
 /// The free bytes at which a write stops. A tight disk still takes a small one, such as the
 /// backup before its repair.
-fn floor(free: u64, threshold: u64) -> u64 {
+fn free_space_floor(free: u64, threshold: u64) -> u64 {
     match free.checked_sub(threshold) {
-        Some(spare) => threshold + (threshold / 2).min(spare / 2).min(MARGIN),
-        None => free - (free / 2).min(MARGIN),
+        Some(spare) => threshold + (threshold / 2).min(spare / 2).min(MAX_MARGIN_BYTES),
+        None => free - (free / 2).min(MAX_MARGIN_BYTES),
     }
 }
 
-struct Disk {
+struct DiskSpace {
     handle: File,
     device: u64,
     total: u64,
     free: u64,
 }
 
-impl Disk {
-    fn of(path: &Path) -> io::Result<Self> {
+impl DiskSpace {
+    fn containing(path: &Path) -> io::Result<Self> {
         use rustix::fs::{Mode, OFlags, fstatvfs, open};
         let open = |dir: &Path| open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
         let handle = std::path::absolute(path)?.ancestors().find_map(open);
         let handle = File::from(handle.ok_or(ErrorKind::NotFound)?);
         let device = handle.metadata()?.dev();
         let disk = fstatvfs(&handle)?;
-        let [total, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks * disk.f_frsize);
+        let total = disk.f_blocks * disk.f_frsize;
+        let free = disk.f_bavail * disk.f_frsize;
         Ok(Self { handle, device, total, free })
     }
 
     /// Subvolumes, datasets and overlays have device numbers of their own, but share free space.
-    fn is_same(&self, other: &Self) -> bool {
+    fn shares_space_with(&self, other: &Self) -> bool {
         self.device == other.device || self.free.abs_diff(other.free) <= self.free >> 14
     }
 
     /// The memory that this disk may take, if it is a tmpfs.
-    fn memory(&self) -> Option<u64> {
+    fn usable_tmpfs_memory(&self) -> Option<u64> {
         rustix::fs::fstatfs(&self.handle).ok().filter(|disk| disk.f_type == 0x0102_1994)?;
         let info = std::fs::read_to_string("/proc/meminfo").ok()?;
         let kib = info.split_once("MemAvailable:")?.1.split_whitespace().next()?;
         let available = kib.parse::<u64>().ok()? << 10;
-        Some(available - floor(available, MEMORY))
+        Some(available - free_space_floor(available, RESERVED_MEMORY_BYTES))
     }
 }
 
@@ -195,18 +212,18 @@ mod tests {
             ("below", 4000, 5000, 3744),
             ("nearly full", 10, 5000, 5),
         ] {
-            assert_eq!(floor(free << 20, threshold << 20) >> 20, expected, "{case}");
+            assert_eq!(free_space_floor(free << 20, threshold << 20) >> 20, expected, "{case}");
         }
     }
 
     #[test]
     fn the_threshold_of_the_node_replaces_the_default() {
         let dir = tempfile::tempdir().unwrap();
-        let free = Disk::of(dir.path()).unwrap().free;
+        let free = DiskSpace::containing(dir.path()).unwrap().free;
         let file = dir.path().join("new/file");
         let room = |bytes| Thresholds::around(dir.path()).with(dir.path(), bytes).room(&file);
         let mut tight = room(free / 2).unwrap();
-        tight.take(STEP).unwrap();
+        tight.take(CHECK_INTERVAL_BYTES).unwrap();
         assert_eq!(tight.take(free / 3 * 2).unwrap_err().kind(), ErrorKind::StorageFull);
         assert!(room(0).unwrap().floor <= tight.floor);
         let below = Thresholds::default().with(dir.path(), free * 2);

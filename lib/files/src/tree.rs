@@ -32,13 +32,13 @@ impl Entry<'_> {
 }
 
 /// A parent of the current directory.
-struct Level {
+struct AncestorDir {
     /// Device and inode.
     id: (u64, u64),
     /// Name of the child that the walk has entered.
-    name: CString,
+    entered_child: CString,
     /// Subdirectories that are still to be visited.
-    rest: Vec<CString>,
+    unvisited: Vec<CString>,
 }
 
 /// Calls `enter` for everything below `root`; it returns whether to descend into a
@@ -49,50 +49,54 @@ pub fn walk(
     enter: impl FnMut(&Entry<'_>) -> io::Result<bool>,
     leave: impl FnMut(BorrowedFd<'_>, &CStr) -> io::Result<()>,
 ) -> io::Result<()> {
-    walk_from(File::open(root)?.into(), |_, _| Ok(()), enter, leave)
+    walk_from_open_dir(File::open(root)?.into(), |_, _| Ok(()), enter, leave)
 }
 
 /// Like [`walk`]. `check` can refuse each directory that the walk opens.
-pub(crate) fn walk_from(
-    mut here: OwnedFd,
+pub(crate) fn walk_from_open_dir(
+    mut current_dir: OwnedFd,
     check: impl Fn(BorrowedFd<'_>, &CStr) -> io::Result<()>,
     mut enter: impl FnMut(&Entry<'_>) -> io::Result<bool>,
     mut leave: impl FnMut(BorrowedFd<'_>, &CStr) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut above: Vec<Level> = Vec::new();
-    let mut rest = enter_all(&here, &mut enter)?;
+    let mut ancestors: Vec<AncestorDir> = Vec::new();
+    let mut unvisited = visit_dir_entries(&current_dir, &mut enter)?;
     loop {
-        if let Some(name) = rest.pop() {
-            let below = match open_dir(&here, &name) {
+        if let Some(name) = unvisited.pop() {
+            let child_dir = match open_dir(&current_dir, &name) {
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => continue,
                 opened => opened?,
             };
-            check(below.as_fd(), &name)?;
-            above.push(Level { id: id_of(&here)?, name, rest });
-            here = below;
-            rest = enter_all(&here, &mut enter)?;
+            check(child_dir.as_fd(), &name)?;
+            ancestors.push(AncestorDir {
+                id: device_and_inode(&current_dir)?,
+                entered_child: name,
+                unvisited,
+            });
+            current_dir = child_dir;
+            unvisited = visit_dir_entries(&current_dir, &mut enter)?;
             continue;
         }
-        let Some(level) = above.pop() else { return Ok(()) };
-        here = open_dir(&here, c"..")?;
-        if id_of(&here)? != level.id {
-            let message = format!("the directory {:?} was moved meanwhile", level.name);
+        let Some(ancestor) = ancestors.pop() else { return Ok(()) };
+        current_dir = open_dir(&current_dir, c"..")?;
+        if device_and_inode(&current_dir)? != ancestor.id {
+            let message = format!("the directory {:?} was moved meanwhile", ancestor.entered_child);
             return Err(io::Error::other(message));
         }
-        rest = level.rest;
-        leave(here.as_fd(), &level.name)?;
+        unvisited = ancestor.unvisited;
+        leave(current_dir.as_fd(), &ancestor.entered_child)?;
     }
 }
 
 /// Calls `enter` for all entries of a directory. Returns the subdirectories to visit.
-fn enter_all(
+fn visit_dir_entries(
     dir: &OwnedFd,
     enter: &mut impl FnMut(&Entry<'_>) -> io::Result<bool>,
 ) -> io::Result<Vec<CString>> {
-    let mut below = Vec::new();
-    for found in Dir::read_from(dir)? {
-        let found = found?;
-        let name = found.file_name();
+    let mut subdirs = Vec::new();
+    for dir_entry in Dir::read_from(dir)? {
+        let dir_entry = dir_entry?;
+        let name = dir_entry.file_name();
         if name == c"." || name == c".." {
             continue;
         }
@@ -107,10 +111,10 @@ fn enter_all(
         };
         let entry = Entry { parent: dir.as_fd(), name, stat };
         if enter(&entry)? && entry.is_dir() {
-            below.push(name.to_owned());
+            subdirs.push(name.to_owned());
         }
     }
-    Ok(below)
+    Ok(subdirs)
 }
 
 pub(crate) fn open_dir(parent: impl AsFd, name: &CStr) -> rustix::io::Result<OwnedFd> {
@@ -118,7 +122,7 @@ pub(crate) fn open_dir(parent: impl AsFd, name: &CStr) -> rustix::io::Result<Own
     openat(parent, name, flags, Mode::empty())
 }
 
-fn id_of(dir: &OwnedFd) -> io::Result<(u64, u64)> {
+fn device_and_inode(dir: &OwnedFd) -> io::Result<(u64, u64)> {
     let stat = fstat(dir)?;
     Ok((stat.st_dev, stat.st_ino))
 }

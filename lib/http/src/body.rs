@@ -9,29 +9,29 @@ use std::task::{Context, Poll};
 use hyper::body::{Body, Buf as _, Bytes, Frame, SizeHint};
 
 type BoxError = Box<dyn Error + Send + Sync>;
-type Polled = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
+type FramePoll = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
-pub(crate) struct AnyBody(pub(crate) Pin<Box<dyn Frames>>);
+pub(crate) struct AnyBody(pub(crate) Pin<Box<dyn ErasedBody>>);
 
 /// A [`Body`] without its associated types.
-pub(crate) trait Frames: Send {
-    fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled;
+pub(crate) trait ErasedBody: Send {
+    fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll;
     fn has_ended(&self) -> bool;
-    fn length(&self) -> SizeHint;
+    fn remaining_size(&self) -> SizeHint;
 }
 
-impl<B: Body<Error: Into<BoxError>> + Send> Frames for B {
-    fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+impl<B: Body<Error: Into<BoxError>> + Send> ErasedBody for B {
+    fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
         // Data that is `Bytes` already is not copied.
-        let bytes = |mut data: B::Data| data.copy_to_bytes(data.remaining());
-        B::poll_frame(self, context).map_ok(|frame| frame.map_data(bytes)).map_err(Into::into)
+        let to_bytes = |mut data: B::Data| data.copy_to_bytes(data.remaining());
+        B::poll_frame(self, context).map_ok(|frame| frame.map_data(to_bytes)).map_err(Into::into)
     }
 
     fn has_ended(&self) -> bool {
         self.is_end_stream()
     }
 
-    fn length(&self) -> SizeHint {
+    fn remaining_size(&self) -> SizeHint {
         self.size_hint()
     }
 }
@@ -40,7 +40,7 @@ impl Body for AnyBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
         self.0.as_mut().poll_bytes(context)
     }
 
@@ -49,7 +49,7 @@ impl Body for AnyBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.length()
+        self.0.remaining_size()
     }
 }
 

@@ -9,7 +9,7 @@ use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
 use crate::x509::chain::{self, Purpose};
-use crate::x509::{PROVIDER, algorithms, handshake};
+use crate::x509::{PROVIDER, handshake, signature_algorithms};
 
 /// Asks a client for a certificate of these authorities, and accepts any or none. The
 /// handshake only proves that the client has the certificate's key.
@@ -53,14 +53,14 @@ impl ClientCertVerifier for AnyClient {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        algorithms().supported_schemes()
+        signature_algorithms().supported_schemes()
     }
 }
 
 /// Accepts the client certificates of some authorities.
 #[derive(Debug)]
 pub struct KnownClient {
-    strict: Arc<dyn ClientCertVerifier>,
+    rustls_verifier: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
     is_mandatory: bool,
 }
@@ -68,8 +68,8 @@ pub struct KnownClient {
 impl KnownClient {
     /// Requires a certificate of one of `roots`. Fails if there are none.
     pub fn new(roots: Arc<RootCertStore>) -> Result<Self, VerifierBuilderError> {
-        let strict = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
-        Ok(Self { strict: strict.build()?, roots, is_mandatory: true })
+        let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
+        Ok(Self { rustls_verifier: builder.build()?, roots, is_mandatory: true })
     }
 
     /// Also accepts clients without a certificate.
@@ -84,7 +84,7 @@ impl ClientCertVerifier for KnownClient {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.strict.root_hint_subjects()
+        self.rustls_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -93,8 +93,15 @@ impl ClientCertVerifier for KnownClient {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.strict.verify_client_cert(leaf, intermediates, now).or_else(|error| {
-            chain::reconsider(error, leaf, intermediates, &self.roots, Purpose::Client, now)?;
+        self.rustls_verifier.verify_client_cert(leaf, intermediates, now).or_else(|error| {
+            chain::recheck_with_go_rules(
+                error,
+                leaf,
+                intermediates,
+                &self.roots,
+                Purpose::Client,
+                now,
+            )?;
             Ok(ClientCertVerified::assertion())
         })
     }
@@ -118,6 +125,6 @@ impl ClientCertVerifier for KnownClient {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        algorithms().supported_schemes()
+        signature_algorithms().supported_schemes()
     }
 }

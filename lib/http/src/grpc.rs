@@ -22,7 +22,7 @@ pub use tonic::{Code, Request, Status};
 use crate::Http2Sender;
 
 /// Marks a status as the server's. `tonic` reports its own findings in the same type.
-const FROM_SERVER: &str = "skiff-from-server";
+const FROM_SERVER_HEADER: &str = "skiff-from-server";
 
 /// The reason why a call failed. Only a status of the server tells whether it had an effect.
 #[derive(Debug)]
@@ -52,22 +52,30 @@ pub struct Answers {
     http_status: StatusCode,
 }
 
-type Calling = Pin<Box<dyn Future<Output = Result<Answers, Error>> + Send>>;
-type Messages = Pin<Box<dyn Stream<Item = Vec<u8>> + Send>>;
+type CallFuture = Pin<Box<dyn Future<Output = Result<Answers, Error>> + Send>>;
+type RequestMessageStream = Pin<Box<dyn Stream<Item = Vec<u8>> + Send>>;
 
 impl Client {
     /// Calls a method with one encoded message.
-    pub fn call(&self, method: &'static str, request: Request<Vec<u8>>) -> Calling {
-        self.send(method, request.map(|message| Box::pin(tokio_stream::once(message)) as _))
+    pub fn call(&self, method: &'static str, request: Request<Vec<u8>>) -> CallFuture {
+        self.start_call(method, request.map(|message| Box::pin(tokio_stream::once(message)) as _))
     }
 
     /// Like [`Client::call`], but keeps the request's stream open as long as the answers.
-    pub fn call_and_keep_open(&self, method: &'static str, request: Request<Vec<u8>>) -> Calling {
-        let open = |message| tokio_stream::once(message).chain(tokio_stream::pending());
-        self.send(method, request.map(|message| Box::pin(open(message)) as _))
+    pub fn call_and_keep_open(
+        &self,
+        method: &'static str,
+        request: Request<Vec<u8>>,
+    ) -> CallFuture {
+        let open_stream = |message| tokio_stream::once(message).chain(tokio_stream::pending());
+        self.start_call(method, request.map(|message| Box::pin(open_stream(message)) as _))
     }
 
-    fn send(&self, method: &'static str, request: Request<Messages>) -> Calling {
+    fn start_call(
+        &self,
+        method: &'static str,
+        request: Request<RequestMessageStream>,
+    ) -> CallFuture {
         let Self { mut sender, origin, max_answer_bytes } = self.clone();
         Box::pin(async move {
             let http_status = std::sync::OnceLock::new();
@@ -77,10 +85,10 @@ impl Client {
                 async move {
                     let mut response = response.await?;
                     http_status.get_or_init(|| response.status());
-                    mark_status(response.headers_mut());
+                    mark_server_status(response.headers_mut());
                     // `tonic` would refuse even the uncompressed messages of such a stream.
                     response.headers_mut().remove("grpc-encoding");
-                    hyper::Result::Ok(response.map(mark_trailers))
+                    hyper::Result::Ok(response.map(mark_server_status_in_trailers))
                 }
             });
             let response = tonic::client::Grpc::with_origin(service, origin)
@@ -88,7 +96,8 @@ impl Client {
                 .streaming(request, PathAndQuery::from_static(method), RawCodec)
                 .await;
             let http_status = http_status.into_inner().unwrap_or_default();
-            let messages = response.map_err(|status| classify(status, http_status))?.into_inner();
+            let messages =
+                response.map_err(|status| classify_call_error(status, http_status))?.into_inner();
             Ok(Answers { messages, http_status })
         })
     }
@@ -100,7 +109,7 @@ impl Answers {
         let message = self.messages.message().await;
         let decode = |bytes| A::decode(bytes).map_err(|error| Status::internal(error.to_string()));
         let answer = message.and_then(|message| message.map(decode).transpose());
-        answer.map_err(|status| classify(status, self.http_status))
+        answer.map_err(|status| classify_call_error(status, self.http_status))
     }
 
     /// The message of a method that has one answer.
@@ -112,24 +121,24 @@ impl Answers {
     }
 }
 
-fn mark_trailers(body: hyper::body::Incoming) -> Body {
+fn mark_server_status_in_trailers(body: hyper::body::Incoming) -> Body {
     Body::new(body.map_frame(|mut frame| {
-        frame.trailers_mut().map(mark_status);
+        frame.trailers_mut().map(mark_server_status);
         frame
     }))
 }
 
-fn mark_status(headers: &mut HeaderMap) {
+fn mark_server_status(headers: &mut HeaderMap) {
     // No caller reads the details, and `tonic` panics if they are not Base64.
     headers.remove("grpc-status-details-bin");
     if headers.contains_key("grpc-status") {
-        headers.insert(FROM_SERVER, HeaderValue::from_static(""));
+        headers.insert(FROM_SERVER_HEADER, HeaderValue::from_static(""));
     }
 }
 
-fn classify(mut status: Status, http_status: StatusCode) -> Error {
+fn classify_call_error(mut status: Status, http_status: StatusCode) -> Error {
     // With another HTTP status than 200, the answer is that of a proxy.
-    if status.metadata_mut().remove(FROM_SERVER).is_some() && http_status == StatusCode::OK {
+    if status.metadata_mut().remove(FROM_SERVER_HEADER).is_some() && http_status == StatusCode::OK {
         Error::Status(status)
     } else if status.source().is_some() {
         Error::Broken(status)
@@ -194,9 +203,15 @@ mod tests {
     type Trailers = &'static [(&'static str, &'static str)];
 
     /// Calls a server that sends `body` byte by byte.
-    async fn call(http_status: u16, body: &'static [u8], trailers: Trailers) -> Answers {
+    async fn call_test_server(
+        http_status: u16,
+        body: &'static [u8],
+        trailers: Trailers,
+    ) -> Answers {
         let answer = hyper::service::service_fn(move |_| async move {
-            let pairs = trailers.iter().map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap()));
+            let pairs = trailers
+                .iter()
+                .map(|trailer| (trailer.0.parse().unwrap(), trailer.1.parse().unwrap()));
             let data = body.chunks(1).map(|byte| Frame::data(Bytes::from_static(byte)));
             let frames = data.chain([Frame::trailers(pairs.collect())]).map(Ok::<_, Infallible>);
             let body = StreamBody::new(tokio_stream::iter(frames));
@@ -212,7 +227,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_complete_messages_are_taken() {
-        let mut answers = call(200, &[0, 0, 0, 0, 2, 8, 7, 0, 0, 0, 0, 0, 0], &[]).await;
+        let mut answers =
+            call_test_server(200, &[0, 0, 0, 0, 2, 8, 7, 0, 0, 0, 0, 0, 0], &[]).await;
         assert_eq!(answers.next::<u32>().await.unwrap(), Some(7));
         assert_eq!(answers.next::<u32>().await.unwrap(), Some(0));
         assert!(matches!(answers.next::<u32>().await, Err(Error::Malformed(..))));
@@ -245,15 +261,16 @@ mod tests {
             ("not Protobuf", 200, &[0, 0, 0, 0, 1, 8], OK, "malformed 200 Internal"),
         ];
         for (name, http_status, body, trailers, expected) in cases {
-            let found = match call(http_status, body, trailers).await.single::<u32>().await {
-                Ok(answer) => format!("{answer:?}"),
-                Err(Error::Status(status)) => format!("{:?}", status.code()),
-                Err(Error::Broken(status)) => format!("broken {status}"),
-                Err(Error::Malformed(http, status)) => {
-                    format!("malformed {} {:?}", http.as_u16(), status.code())
-                }
-            };
-            assert_eq!(found, expected, "{name}");
+            let outcome =
+                match call_test_server(http_status, body, trailers).await.single::<u32>().await {
+                    Ok(answer) => format!("{answer:?}"),
+                    Err(Error::Status(status)) => format!("{:?}", status.code()),
+                    Err(Error::Broken(status)) => format!("broken {status}"),
+                    Err(Error::Malformed(http, status)) => {
+                        format!("malformed {} {:?}", http.as_u16(), status.code())
+                    }
+                };
+            assert_eq!(outcome, expected, "{name}");
         }
     }
 }

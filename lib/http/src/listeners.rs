@@ -22,14 +22,16 @@ impl Listeners {
     /// Adds the machine's `private` address to a socket that is bound to one other address. A
     /// failure is logged: servers that share a machine may differ in their addresses only.
     pub fn with_private(first: TcpListener, private: IpAddr) -> Self {
-        let is_narrow = |bound: &SocketAddr| !bound.ip().is_unspecified() && bound.ip() != private;
-        let second = first.local_addr().ok().filter(is_narrow).and_then(|bound| {
-            let address = SocketAddr::new(private, bound.port());
-            let warn = |error: &io::Error| {
-                tracing::warn!(%address, %error, "cannot listen for this machine's own pods");
-            };
-            listen(address).inspect_err(warn).ok()
-        });
+        let excludes_private =
+            |bound: &SocketAddr| !bound.ip().is_unspecified() && bound.ip() != private;
+        let Some(bound) = first.local_addr().ok().filter(excludes_private) else {
+            return Self(first, None);
+        };
+        let address = SocketAddr::new(private, bound.port());
+        let warn = |error: &io::Error| {
+            tracing::warn!(%address, %error, "cannot listen for this machine's own pods");
+        };
+        let second = bind_listener(address).inspect_err(warn).ok();
         Self(first, second)
     }
 
@@ -48,7 +50,7 @@ impl Listeners {
     }
 }
 
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
     socket.set_reuseaddr(true)?;
     #[cfg(target_os = "linux")]

@@ -12,13 +12,17 @@ use tokio::io::AsyncReadExt;
 
 use super::*;
 
-fn authority() -> CertifiedIssuer<'static, KeyPair> {
+fn new_authority() -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::new(["a.test".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn issue(ca: &CertifiedIssuer<'_, KeyPair>, name: &str, last_year: i32) -> CertifiedKey {
+fn issue_certificate(
+    ca: &CertifiedIssuer<'_, KeyPair>,
+    name: &str,
+    last_year: i32,
+) -> CertifiedKey {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
@@ -26,7 +30,7 @@ fn issue(ca: &CertifiedIssuer<'_, KeyPair>, name: &str, last_year: i32) -> Certi
     read_identity(chain.as_bytes(), key.serialize_pem().as_bytes()).unwrap()
 }
 
-async fn connects(
+async fn handshake_succeeds(
     client: Arc<ClientConfig>,
     server: &CertifiedKey,
     version: &'static SupportedProtocolVersion,
@@ -43,13 +47,13 @@ async fn connects(
 
 #[tokio::test]
 async fn each_trust_accepts_only_its_servers() {
-    let ca = authority();
-    let good = issue(&ca, "a.test", 3000);
-    let foreign = issue(&authority(), "a.test", 3000);
+    let ca = new_authority();
+    let good = issue_certificate(&ca, "a.test", 3000);
+    let foreign = issue_certificate(&new_authority(), "a.test", 3000);
     let servers = [
         ("good", good.clone()),
-        ("misnamed", issue(&ca, "b.test", 3000)),
-        ("expired", issue(&ca, "a.test", 2000)),
+        ("misnamed", issue_certificate(&ca, "b.test", 3000)),
+        ("expired", issue_certificate(&ca, "a.test", 2000)),
         ("foreign", foreign.clone()),
         ("keyless", CertifiedKey::new(good.cert, foreign.key)),
         (
@@ -70,7 +74,9 @@ async fn each_trust_accepts_only_its_servers() {
         (config(Trust::RootsAndNames(roots(&ca.pem()), Box::new(|_| false))), ""),
         (config(Trust::bundle(vec![ca.der().clone()])), "good itself"),
         (
-            config(Trust::bundle(servers.iter().map(|(_, one)| one.cert[0].clone()).collect())),
+            config(Trust::bundle(
+                servers.iter().map(|(_, identity)| identity.cert[0].clone()).collect(),
+            )),
             "good foreign itself",
         ),
         (config(Trust::Pinned(Box::new(move |der| der == pin))), "good"),
@@ -80,7 +86,9 @@ async fn each_trust_accepts_only_its_servers() {
         for version in [&TLS12, &TLS13] {
             let mut accepted = Vec::new();
             for (name, server) in &servers {
-                accepted.extend(connects(client.clone(), server, version).await.then_some(*name));
+                accepted.extend(
+                    handshake_succeeds(client.clone(), server, version).await.then_some(*name),
+                );
             }
             assert_eq!(accepted.join(" "), expected, "{version:?}");
         }

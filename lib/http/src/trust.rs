@@ -10,23 +10,23 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::x509::chain::{self, Purpose};
-use crate::x509::{self, algorithms, handshake};
+use crate::x509::{self, handshake, signature_algorithms};
 
 /// A test of a certificate in DER format.
-type Predicate = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
+type CertificatePredicate = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
 /// The servers that a client accepts.
 pub enum Trust {
     /// The certificate is signed by one of these authorities, current, and has the server's name.
     Roots(Arc<RootCertStore>),
     /// Like `Roots`, but the predicate judges the certificate's names.
-    RootsAndNames(Arc<RootCertStore>, Predicate),
+    RootsAndNames(Arc<RootCertStore>, CertificatePredicate),
     /// Like `Roots`, but a certificate that is itself in the list needs no signature. Many
     /// webhooks have one self-signed certificate, marked as an authority, and Go accepts it.
     Bundle(Arc<RootCertStore>, Vec<CertificateDer<'static>>),
     /// Like `Roots`, with the authority in the server's chain that the predicate recognizes.
     /// It must have signed the server's certificate directly.
-    Pinned(Predicate),
+    Pinned(CertificatePredicate),
     /// Any certificate, if the server has its key.
     AnyCertificate,
     /// Any server, even with a key that ring cannot check. For servers
@@ -42,7 +42,7 @@ pub fn system_certificates() -> Vec<CertificateDer<'static>> {
 impl Trust {
     /// Makes a [`Trust::Bundle`].
     pub fn bundle(certificates: Vec<CertificateDer<'static>>) -> Self {
-        Self::Bundle(Arc::new(authorities(certificates.iter())), certificates)
+        Self::Bundle(Arc::new(root_store_of_signers(certificates.iter())), certificates)
     }
 }
 
@@ -55,16 +55,16 @@ impl ServerCertVerifier for Trust {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let check_name = || chain::check_name(leaf, name);
+        let check_name = || chain::check_server_name(leaf, name);
         match self {
             Self::Bundle(_, listed) if listed.contains(leaf) => {
                 check_name()?;
-                chain::check_one(&x509::parse(leaf)?, Purpose::Server, now)?;
+                chain::check_single_certificate(&x509::parse(leaf)?, Purpose::Server, now)?;
             }
             Self::Bundle(roots, listed) => {
                 check_chain(leaf, intermediates, roots, now)?;
-                if let Some(current) = without_expired(listed, now) {
-                    check_chain(leaf, intermediates, &current, now)
+                if let Some(valid_roots) = roots_without_expired(listed, now) {
+                    check_chain(leaf, intermediates, &valid_roots, now)
                         .map_err(|_| CertificateError::Expired)?;
                 }
                 check_name()?;
@@ -116,7 +116,7 @@ impl ServerCertVerifier for Trust {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        algorithms().supported_schemes()
+        signature_algorithms().supported_schemes()
     }
 }
 
@@ -137,28 +137,43 @@ fn check_chain(
     if roots.is_empty() {
         return Err(CertificateError::UnknownIssuer.into());
     }
-    let all = algorithms().all;
+    let all_algorithms = signature_algorithms().all;
     ParsedCertificate::try_from(leaf)
         .and_then(|leaf| {
-            verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)
+            verify_server_cert_signed_by_trust_anchor(
+                &leaf,
+                roots,
+                intermediates,
+                now,
+                all_algorithms,
+            )
         })
-        .or_else(|error| chain::reconsider(error, leaf, intermediates, roots, Purpose::Server, now))
+        .or_else(|error| {
+            chain::recheck_with_go_rules(error, leaf, intermediates, roots, Purpose::Server, now)
+        })
 }
 
 /// The certificates that may sign others.
-fn authorities<'a>(listed: impl Iterator<Item = &'a CertificateDer<'static>>) -> RootCertStore {
-    let signers = listed.filter(|der| x509::parse(der).is_ok_and(|one| chain::may_issue(&one, 0)));
+fn root_store_of_signers<'a>(
+    listed: impl Iterator<Item = &'a CertificateDer<'static>>,
+) -> RootCertStore {
+    let signers = listed.filter(|der| {
+        x509::parse(der).is_ok_and(|certificate| chain::may_sign_certificates(&certificate, 0))
+    });
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(signers.cloned());
     roots
 }
 
 /// The current authorities, unless all are current. rustls ignores the times of roots.
-fn without_expired(listed: &[CertificateDer<'static>], now: UnixTime) -> Option<RootCertStore> {
-    let current = Vec::from_iter(
-        listed
-            .iter()
-            .filter(|der| x509::parse(der).is_ok_and(|one| chain::check_time(&one, now).is_ok())),
-    );
-    (current.len() < listed.len()).then(|| authorities(current.into_iter()))
+fn roots_without_expired(
+    listed: &[CertificateDer<'static>],
+    now: UnixTime,
+) -> Option<RootCertStore> {
+    let is_valid_now = |der: &[u8]| {
+        x509::parse(der)
+            .is_ok_and(|certificate| chain::check_validity_period(&certificate, now).is_ok())
+    };
+    let valid = Vec::from_iter(listed.iter().filter(|der| is_valid_now(der)));
+    (valid.len() < listed.len()).then(|| root_store_of_signers(valid.into_iter()))
 }

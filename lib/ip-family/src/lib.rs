@@ -115,8 +115,9 @@ impl<T: Copy + Into<IpNet>> PerFamily<T> {
     /// Adds the first of `values` whose family is missing.
     #[must_use]
     pub fn with(self, values: impl IntoIterator<Item = T>) -> Self {
-        let other = || values.into_iter().find(|value| Family::of(*value) != self.family());
-        Self { secondary: self.secondary.or_else(other), ..self }
+        let of_other_family =
+            || values.into_iter().find(|value| Family::of(*value) != self.family());
+        Self { secondary: self.secondary.or_else(of_other_family), ..self }
     }
 
     /// The first value.

@@ -4,14 +4,17 @@ use base64::Engine as _;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde_json::Value;
 
-const STANDARD: GeneralPurpose = GeneralPurpose::new(
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
 /// Decodes padded base64. Line breaks and the spare bits of the last character are ignored.
 pub fn base64(text: &str) -> Option<Vec<u8>> {
-    STANDARD.decode(text).or_else(|_| STANDARD.decode(text.replace(['\r', '\n'], ""))).ok()
+    LENIENT_BASE64
+        .decode(text)
+        .or_else(|_| LENIENT_BASE64.decode(text.replace(['\r', '\n'], "")))
+        .ok()
 }
 
 /// Reads base64, a list of numbers as `serde` writes bytes, or `null` for no bytes.

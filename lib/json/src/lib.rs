@@ -23,23 +23,26 @@ pub use unicode::{lossy, well_formed};
 
 /// Reads a value that has no type in Go, such as a custom object or a manifest in `kubectl`.
 pub fn read(json: &[u8]) -> Result<Value> {
-    parse(json).map(with_integers)
+    parse_repairing_unicode(json).map(with_whole_floats_as_integers)
 }
 
 /// Reads a sequence of values, each as [`read`] does.
 pub fn read_all(json: &[u8]) -> Result<Vec<Value>> {
     let json = well_formed(json);
-    Deserializer::from_slice(&json).into_iter().map(|value| value.map(with_integers)).collect()
+    Deserializer::from_slice(&json)
+        .into_iter()
+        .map(|value| value.map(with_whole_floats_as_integers))
+        .collect()
 }
 
 /// Reads a JSON patch or a merge patch for a built-in kind.
 pub fn read_raw(json: &[u8]) -> Result<Value> {
-    parse(json)
+    parse_repairing_unicode(json)
 }
 
 /// Reads an object of a built-in kind.
 pub fn read_typed(json: &[u8]) -> Result<Value> {
-    parse(json).map(|typed::Merged(value)| value)
+    parse_repairing_unicode(json).map(|typed::MergedValue(value)| value)
 }
 
 /// Approximate size of a value in JSON, in bytes.
@@ -57,12 +60,14 @@ pub fn size(value: &Value) -> usize {
 /// Turns all numbers without a fraction into integers, since Go writes 1.0 as 1.
 pub fn make_integers(value: &mut Value) {
     // Up to here, both types hold every integer.
-    const EXACT: f64 = 9_007_199_254_740_992.0;
+    const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
     match value {
         Value::Array(items) => items.iter_mut().for_each(make_integers),
         Value::Object(map) => map.values_mut().for_each(make_integers),
         Value::Number(number) if number.is_f64() => {
-            if let Some(whole) = number.as_f64().filter(|n| n.fract() == 0.0 && n.abs() <= EXACT) {
+            if let Some(whole) =
+                number.as_f64().filter(|n| n.fract() == 0.0 && n.abs() <= MAX_EXACT_INTEGER)
+            {
                 *number = (whole as i64).into();
             }
         }
@@ -70,12 +75,12 @@ pub fn make_integers(value: &mut Value) {
     }
 }
 
-fn with_integers(mut value: Value) -> Value {
+fn with_whole_floats_as_integers(mut value: Value) -> Value {
     make_integers(&mut value);
     value
 }
 
-fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+fn parse_repairing_unicode<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
     serde_json::from_slice(json).or_else(|_| serde_json::from_slice(&well_formed(json)))
 }
 

@@ -7,26 +7,26 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 /// A value in which the objects of a repeated key are merged.
-pub(crate) struct Merged(pub(crate) Value);
+pub(crate) struct MergedValue(pub(crate) Value);
 
-impl<'de> Deserialize<'de> for Merged {
+impl<'de> Deserialize<'de> for MergedValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Merging).map(Self)
+        deserializer.deserialize_any(MergingVisitor).map(Self)
     }
 }
 
-fn merge(map: &mut Map<String, Value>, key: String, value: Value) {
+fn insert_or_merge(map: &mut Map<String, Value>, key: String, value: Value) {
     match (map.entry(key).or_insert(Value::Null), value) {
         (Value::Object(first), Value::Object(second)) => {
-            second.into_iter().for_each(|(key, value)| merge(first, key, value));
+            second.into_iter().for_each(|(key, value)| insert_or_merge(first, key, value));
         }
         (first, second) => *first = second,
     }
 }
 
-struct Merging;
+struct MergingVisitor;
 
-impl<'de> Visitor<'de> for Merging {
+impl<'de> Visitor<'de> for MergingVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -35,15 +35,15 @@ impl<'de> Visitor<'de> for Merging {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
-        while let Some((key, Merged(value))) = entries.next_entry()? {
-            merge(&mut map, key, value);
+        while let Some((key, MergedValue(value))) = entries.next_entry()? {
+            insert_or_merge(&mut map, key, value);
         }
         Ok(Value::Object(map))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
-        while let Some(Merged(item)) = items.next_element()? {
+        while let Some(MergedValue(item)) = items.next_element()? {
             list.push(item);
         }
         Ok(Value::Array(list))

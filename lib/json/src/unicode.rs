@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 /// Length of `\uXXXX`.
-const ESCAPE: usize = 6;
+const ESCAPE_LENGTH: usize = 6;
 
 /// Converts bytes to text. Unlike in [`String::from_utf8_lossy`], each invalid byte gets a
 /// replacement of its own.
@@ -12,7 +12,9 @@ pub fn lossy(bytes: &[u8]) -> Cow<'_, str> {
         return text.into();
     }
     let chunks = bytes.utf8_chunks();
-    chunks.map(|it| it.valid().to_owned() + &"\u{fffd}".repeat(it.invalid().len())).collect()
+    chunks
+        .map(|chunk| chunk.valid().to_owned() + &"\u{fffd}".repeat(chunk.invalid().len()))
+        .collect()
 }
 
 /// The JSON text without invalid UTF-8 and without escapes of lone surrogates.
@@ -21,14 +23,18 @@ pub fn well_formed(json: &[u8]) -> Cow<'_, [u8]> {
         Cow::Borrowed(_) => Cow::Borrowed(json),
         Cow::Owned(text) => Cow::Owned(text.into_bytes()),
     };
-    let mut at = 0;
-    while let Some(plain) = json.iter().skip(at).position(|byte| *byte == b'\\') {
-        at += plain;
-        at += match (code_unit(&json, at), code_unit(&json, at + ESCAPE)) {
-            (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => 2 * ESCAPE,
+    let mut offset = 0;
+    while let Some(distance_to_backslash) = json.iter().skip(offset).position(|byte| *byte == b'\\')
+    {
+        offset += distance_to_backslash;
+        offset += match (
+            escaped_code_unit_at(&json, offset),
+            escaped_code_unit_at(&json, offset + ESCAPE_LENGTH),
+        ) {
+            (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => 2 * ESCAPE_LENGTH,
             (Some(0xd800..0xe000), _) => {
-                json.to_mut()[at..at + ESCAPE].copy_from_slice(br"\ufffd");
-                ESCAPE
+                json.to_mut()[offset..offset + ESCAPE_LENGTH].copy_from_slice(br"\ufffd");
+                ESCAPE_LENGTH
             }
             // The escaped character may be a backslash.
             _ => 2,
@@ -37,7 +43,7 @@ pub fn well_formed(json: &[u8]) -> Cow<'_, [u8]> {
     json
 }
 
-fn code_unit(json: &[u8], at: usize) -> Option<u16> {
-    let digits = json.get(at..at + ESCAPE)?.strip_prefix(br"\u")?;
+fn escaped_code_unit_at(json: &[u8], offset: usize) -> Option<u16> {
+    let digits = json.get(offset..offset + ESCAPE_LENGTH)?.strip_prefix(br"\u")?;
     u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
 }

@@ -13,33 +13,33 @@ use std::time::Duration;
 pub use compat::{Allocator, with_thread_cache};
 
 /// Bytes of work that begin a burst, and those of all bursts between two trims.
-const BURST: u64 = 1 << 20;
-const TRIM_AFTER: u64 = 16 << 20;
+const BURST_START_BYTES: u64 = 1 << 20;
+const TRIM_AFTER_BYTES: u64 = 16 << 20;
 
 /// A burst is over when less than [`LITTLE`] was used within this time.
-const QUIET: Duration = Duration::from_secs(5);
-const LITTLE: u64 = 1 << 20;
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+const QUIET_BYTES: u64 = 1 << 20;
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod glibc {
     /// The most arenas: for the first thread, for each of the runtime's two, and
     /// one for all that come and go.
-    const ARENAS: libc::c_int = 4;
+    const MAX_ARENAS: libc::c_int = 4;
 
     /// Free bytes at the end of an arena that are kept, and the size from which a
     /// block is returned as soon as it is freed. Left alone, both grow with the
     /// largest block that was ever freed, up to 64 and 32 MiB.
-    const KEPT: libc::c_int = 2 << 20;
-    const LARGE: libc::c_int = 1 << 20;
+    const TRIM_THRESHOLD_BYTES: libc::c_int = 2 << 20;
+    const MMAP_THRESHOLD_BYTES: libc::c_int = 1 << 20;
 
     pub(super) fn limit_arenas() {
         // SAFETY: takes no pointer, and a thread that has an arena keeps it. Every
         // glibc since 2.10 knows the parameter; one that did not would say so and
         // change nothing. The same holds for the others.
         unsafe {
-            libc::mallopt(libc::M_ARENA_MAX, ARENAS);
-            libc::mallopt(libc::M_TRIM_THRESHOLD, KEPT);
-            libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE);
+            libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
+            libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
+            libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
         }
     }
 
@@ -69,31 +69,34 @@ pub fn trim() {
 /// seconds after a burst of them, memory is trimmed.
 /// Costs one addition; a thread exists only during a burst.
 pub fn record_work(bytes: usize) {
-    static USED: AtomicU64 = AtomicU64::new(0);
-    static UNTRIMMED: AtomicU64 = AtomicU64::new(0);
-    static WAITING: AtomicBool = AtomicBool::new(false);
-    let before = USED.fetch_add(bytes as u64, Ordering::Relaxed);
-    if before + (bytes as u64) < BURST || WAITING.swap(true, Ordering::Relaxed) {
+    static RECORDED_BYTES: AtomicU64 = AtomicU64::new(0);
+    static UNTRIMMED_BYTES: AtomicU64 = AtomicU64::new(0);
+    static IS_THREAD_WAITING: AtomicBool = AtomicBool::new(false);
+    let before = RECORDED_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
+    if before + (bytes as u64) < BURST_START_BYTES
+        || IS_THREAD_WAITING.swap(true, Ordering::Relaxed)
+    {
         return;
     }
-    let wait = || {
+    let trim_after_burst = || {
         loop {
-            let before = USED.load(Ordering::Relaxed);
-            std::thread::sleep(QUIET);
-            if USED.load(Ordering::Relaxed) - before < LITTLE {
+            let before = RECORDED_BYTES.load(Ordering::Relaxed);
+            std::thread::sleep(QUIET_PERIOD);
+            if RECORDED_BYTES.load(Ordering::Relaxed) - before < QUIET_BYTES {
                 break;
             }
         }
-        let used = USED.swap(0, Ordering::Relaxed);
-        let is_large = UNTRIMMED.fetch_add(used, Ordering::Relaxed) + used >= TRIM_AFTER;
-        WAITING.store(false, Ordering::Relaxed);
-        if is_large {
-            UNTRIMMED.store(0, Ordering::Relaxed);
+        let used = RECORDED_BYTES.swap(0, Ordering::Relaxed);
+        let should_trim =
+            UNTRIMMED_BYTES.fetch_add(used, Ordering::Relaxed) + used >= TRIM_AFTER_BYTES;
+        IS_THREAD_WAITING.store(false, Ordering::Relaxed);
+        if should_trim {
+            UNTRIMMED_BYTES.store(0, Ordering::Relaxed);
             trim();
         }
     };
-    if std::thread::Builder::new().name("skiff-malloc".into()).spawn(wait).is_err() {
+    if std::thread::Builder::new().name("skiff-malloc".into()).spawn(trim_after_burst).is_err() {
         // The next one tries again.
-        WAITING.store(false, Ordering::Relaxed);
+        IS_THREAD_WAITING.store(false, Ordering::Relaxed);
     }
 }

@@ -53,7 +53,7 @@ impl Family {
 
     /// Adds a sample.
     pub fn add(&mut self, labels: Labels<'_>, value: impl Display) {
-        self.write("", labels, &value);
+        self.append_sample("", labels, &value);
     }
 
     /// Adds a sample, and returns the family.
@@ -64,7 +64,7 @@ impl Family {
 
     /// Adds a sample with the time of its measurement.
     pub fn add_at(&mut self, labels: Labels<'_>, value: impl Display, unix_millis: i64) {
-        self.write("", labels, &format_args!("{value} {unix_millis}"));
+        self.append_sample("", labels, &format_args!("{value} {unix_millis}"));
     }
 
     /// Adds a series of a histogram. `counts` has the observations within each bucket alone:
@@ -73,10 +73,10 @@ impl Family {
         let mut total = 0;
         for (bound, count) in bounds.iter().map(f64::to_string).chain(["+Inf".into()]).zip(counts) {
             total += count;
-            self.write("_bucket", &[labels, &[("le", &bound)]].concat(), &total);
+            self.append_sample("_bucket", &[labels, &[("le", &bound)]].concat(), &total);
         }
-        self.write("_sum", labels, &sum);
-        self.write("_count", labels, &total);
+        self.append_sample("_sum", labels, &sum);
+        self.append_sample("_count", labels, &total);
     }
 
     /// Tests whether it has any sample.
@@ -90,7 +90,7 @@ impl Family {
         Self { name: name.to_owned(), header, samples: String::new() }
     }
 
-    fn write(&mut self, suffix: &str, labels: Labels<'_>, value: &dyn Display) {
+    fn append_sample(&mut self, suffix: &str, labels: Labels<'_>, value: &dyn Display) {
         let text = &mut self.samples;
         text.extend([&self.name, suffix]);
         for (position, (name, value)) in labels.iter().enumerate() {
@@ -122,17 +122,17 @@ mod tests {
 
     #[test]
     fn a_histogram_is_written_as_the_library_writes_it() {
-        let odd = "é\"\\\n";
+        let special_text = "é\"\\\n";
         let bounds = [0.00025, 1.0];
         let registry = Registry::new();
-        let options = HistogramOpts::new("m", odd).buckets(bounds.into());
-        let theirs = HistogramVec::new(options, &["a"]).unwrap();
+        let options = HistogramOpts::new("m", special_text).buckets(bounds.into());
+        let library_histogram = HistogramVec::new(options, &["a"]).unwrap();
         for value in [0.0, 0.5, 1.0, 7.0] {
-            theirs.with_label_values(&[odd]).observe(value);
+            library_histogram.with_label_values(&[special_text]).observe(value);
         }
-        registry.register(Box::new(theirs)).unwrap();
-        let mut ours = Family::histogram("m", odd);
-        ours.add_buckets(&[("a", odd)], &bounds, &[1, 2, 1], 8.5);
-        assert_eq!(page([ours]), registered(&registry));
+        registry.register(Box::new(library_histogram)).unwrap();
+        let mut family = Family::histogram("m", special_text);
+        family.add_buckets(&[("a", special_text)], &bounds, &[1, 2, 1], 8.5);
+        assert_eq!(page([family]), registered(&registry));
     }
 }

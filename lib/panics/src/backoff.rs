@@ -7,28 +7,28 @@ use tokio::time::{Instant, sleep};
 use crate::guard::guard;
 use crate::report::Work;
 
-const FIRST: Duration = Duration::from_millis(500);
-const LONGEST: Duration = Duration::from_secs(60);
+const FIRST_DELAY: Duration = Duration::from_millis(500);
+const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
 /// Exponential back-off, which starts anew after a time without panics.
 #[derive(Debug, Default)]
 pub struct Backoff {
     /// The time of the last panic, and the pause after it.
-    last: Option<(Instant, Duration)>,
+    last_panic: Option<(Instant, Duration)>,
 }
 
 impl Backoff {
     /// Notes a panic, and returns the pause before the next attempt.
     pub fn failed(&mut self) -> Duration {
-        let recent = self.last.filter(|_| self.is_recent());
-        let pause = recent.map_or(FIRST, |(_, pause)| (pause * 2).min(LONGEST));
-        self.last = Some((Instant::now(), pause));
+        let recent = self.last_panic.filter(|_| self.is_recent());
+        let pause = recent.map_or(FIRST_DELAY, |(_, pause)| (pause * 2).min(LONGEST_DELAY));
+        self.last_panic = Some((Instant::now(), pause));
         pause
     }
 
     /// Whether the last panic still lengthens the next pause.
     pub fn is_recent(&self) -> bool {
-        self.last.is_some_and(|(at, _)| at.elapsed() < LONGEST * 5)
+        self.last_panic.is_some_and(|(panicked_at, _)| panicked_at.elapsed() < LONGEST_DELAY * 5)
     }
 }
 

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use tokio::task::JoinHandle;
 
 use crate::planted;
-use crate::report::{Panicked, Work, report};
+use crate::report::{Panicked, Work, count_and_log_panic};
 
 thread_local! {
     /// Whether a guard on this thread's stack will catch a panic.
@@ -19,15 +19,15 @@ thread_local! {
 
 /// Makes every panic outside a guard abort the process. `main` calls it first.
 pub fn install() {
-    let print = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if !IS_GUARDED.get() {
-            print(panic);
+            previous_hook(panic);
             std::process::abort();
         }
         UNWINDING.set(Some(panic.to_string()));
     }));
-    planted::read_environment();
+    planted::plant_from_environment();
 }
 
 /// Runs `run` and catches its panic. `object` names the subject for the log.
@@ -44,9 +44,9 @@ pub fn catch<T>(
 
 /// The part of [`catch`] that is compiled once, not for each caller.
 fn catch_and_log(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut()) {
-    let _scope = Scope::enter(true);
+    let _scope = PanicBoundaryScope::enter(true);
     let caught = catch_unwind(AssertUnwindSafe(|| {
-        planted::trigger(work, object);
+        planted::panic_if_planted(work, object);
         run();
     }));
     match caught {
@@ -54,7 +54,7 @@ fn catch_and_log(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut())
         Err(payload) if payload.is::<Panicked>() => {
             tracing::error!(object = object(), "failed after a panic in a subtask");
         }
-        Err(_) => report(work, &object(), UNWINDING.take().as_deref()),
+        Err(_) => count_and_log_panic(work, &object(), UNWINDING.take().as_deref()),
     }
 }
 
@@ -88,7 +88,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 
 /// Runs a change that must not stay half done: its panic aborts, even within a guard.
 pub fn fatal<T>(run: impl FnOnce() -> T) -> T {
-    let _scope = Scope::enter(false);
+    let _scope = PanicBoundaryScope::enter(false);
     run()
 }
 
@@ -113,18 +113,18 @@ impl<O: Fn() -> String, F: Future> Future for Guarded<O, F> {
 }
 
 /// Sets `IS_GUARDED` until it is dropped.
-struct Scope {
-    outer: bool,
+struct PanicBoundaryScope {
+    was_guarded: bool,
 }
 
-impl Scope {
+impl PanicBoundaryScope {
     fn enter(is_guarded: bool) -> Self {
-        Self { outer: IS_GUARDED.replace(is_guarded) }
+        Self { was_guarded: IS_GUARDED.replace(is_guarded) }
     }
 }
 
-impl Drop for Scope {
+impl Drop for PanicBoundaryScope {
     fn drop(&mut self) {
-        IS_GUARDED.set(self.outer);
+        IS_GUARDED.set(self.was_guarded);
     }
 }

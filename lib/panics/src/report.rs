@@ -25,12 +25,13 @@ pub enum Work {
 }
 
 /// Label values, in the order of [`Work`].
-const LABELS: [&str; 5] = ["request", "controller", "scheduling", "pod", "connection"];
-static COUNTS: [AtomicU64; LABELS.len()] = [const { AtomicU64::new(0) }; LABELS.len()];
+const WORK_LABELS: [&str; 5] = ["request", "controller", "scheduling", "pod", "connection"];
+static PANIC_COUNTS: [AtomicU64; WORK_LABELS.len()] =
+    [const { AtomicU64::new(0) }; WORK_LABELS.len()];
 
 impl Work {
-    pub(crate) fn label(self) -> &'static str {
-        LABELS[self as usize]
+    pub(crate) fn metric_label(self) -> &'static str {
+        WORK_LABELS[self as usize]
     }
 }
 
@@ -50,13 +51,13 @@ impl Panicked {
 /// The caught panics of this process, for `/metrics`.
 pub fn metric() -> Family {
     let mut family = Family::counter(METRIC, "Panics that ended a piece of work. Each is a bug.");
-    for (label, count) in LABELS.iter().zip(&COUNTS) {
+    for (label, count) in WORK_LABELS.iter().zip(&PANIC_COUNTS) {
         family.add(&[("work", label)], count.load(Relaxed));
     }
     family
 }
 
-pub(crate) fn report(work: Work, object: &str, panic: Option<&str>) {
-    COUNTS[work as usize].fetch_add(1, Relaxed);
-    tracing::error!(work = work.label(), object, panic, "{LOG_MESSAGE}");
+pub(crate) fn count_and_log_panic(work: Work, object: &str, panic: Option<&str>) {
+    PANIC_COUNTS[work as usize].fetch_add(1, Relaxed);
+    tracing::error!(work = work.metric_label(), object, panic, "{LOG_MESSAGE}");
 }

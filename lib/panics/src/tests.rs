@@ -19,12 +19,12 @@ async fn a_panic_that_is_passed_on_counts_once() {
 
 #[tokio::test(start_paused = true)]
 async fn pauses_grow_to_a_limit() {
-    let begun = tokio::time::Instant::now();
+    let test_start = tokio::time::Instant::now();
     let mut starts = Vec::new();
     let start = || {
-        starts.push(begun.elapsed().as_secs());
-        let is_mended = starts.len() == 10;
-        async move { assert!(is_mended) }
+        starts.push(test_start.elapsed().as_secs());
+        let is_fixed = starts.len() == 10;
+        async move { assert!(is_fixed) }
     };
     keep_running("widgets", start).await;
     assert_eq!(starts, [0, 0, 1, 3, 7, 15, 31, 63, 123, 183]);

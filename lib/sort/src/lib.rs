@@ -54,7 +54,9 @@ mod tests {
     fn every_short_list_is_ordered_as_by_the_stable_sort() {
         for len in 0..=6_u32 {
             for number in 0..len.pow(len) {
-                let digits = Vec::from_iter((0..len).map(|at| (number / len.pow(at) % len, at)));
+                let digits = Vec::from_iter(
+                    (0..len).map(|position| (number / len.pow(position) % len, position)),
+                );
                 let mut sorted = digits.clone();
                 let mut plain = digits.clone();
                 let mut cached = digits;

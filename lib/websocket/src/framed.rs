@@ -9,51 +9,54 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-const CLOSE: u8 = 0x88;
+const CLOSE_FRAME_FIRST_BYTE: u8 = 0x88;
 
 /// A connection to a WebSocket client. No write to it spans two frames, and the flush after a
 /// close frame shuts it down for writing.
 pub struct Framed<S> {
     connection: S,
-    position: Position,
+    position: FramePosition,
 }
 
 impl<S> Framed<S> {
     /// Wraps a connection right after its handshake.
     pub fn new(connection: S) -> Self {
-        Self { connection, position: Position::default() }
+        Self { connection, position: FramePosition::default() }
     }
 }
 
 /// A position in a server's frames, which have no masks (RFC 6455, section 5.2).
 #[derive(Clone, Copy, Default)]
-struct Position {
+struct FramePosition {
     header: [u8; 10],
     /// Bytes of the current frame that have passed.
     offset: usize,
     is_closed: bool,
 }
 
-impl Position {
+impl FramePosition {
     /// Moves over `bytes`, but not beyond the end of a frame. Returns the distance.
     fn advance(&mut self, bytes: &[u8]) -> usize {
-        let missing = self.header.iter_mut().skip(self.offset);
-        missing.zip(bytes).for_each(|(place, byte)| *place = *byte);
+        let missing_header = self.header.iter_mut().skip(self.offset);
+        missing_header.zip(bytes).for_each(|(place, byte)| *place = *byte);
         // Bytes that have not come yet are zero, so the length is never too great, and it is
         // exact once the header has passed.
-        let [first, second, long @ ..] = self.header;
+        let [first, second, extended_length @ ..] = self.header;
         let length = match second & 0x7f {
-            126 => 4 + u64::from(u16::from_be_bytes([long[0], long[1]])),
-            127 => u64::from_be_bytes(long).saturating_add(10),
+            126 => 4 + u64::from(u16::from_be_bytes([extended_length[0], extended_length[1]])),
+            127 => u64::from_be_bytes(extended_length).saturating_add(10),
             short => 2 + u64::from(short),
         };
-        let left = usize::try_from(length).unwrap_or(usize::MAX) - self.offset;
-        if bytes.len() < left {
+        let remaining = usize::try_from(length).unwrap_or(usize::MAX) - self.offset;
+        if bytes.len() < remaining {
             self.offset += bytes.len();
         } else {
-            *self = Self { is_closed: self.is_closed || first == CLOSE, ..Self::default() };
+            *self = Self {
+                is_closed: self.is_closed || first == CLOSE_FRAME_FIRST_BYTE,
+                ..Self::default()
+            };
         }
-        left.min(bytes.len())
+        remaining.min(bytes.len())
     }
 }
 
@@ -73,12 +76,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Framed<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let mut ahead = self.position;
-        if ahead.is_closed {
+        let mut next_position = self.position;
+        if next_position.is_closed {
             // The library may add a pong.
             return Poll::Ready(Ok(bytes.len()));
         }
-        let frame = &bytes[..ahead.advance(bytes)];
+        let frame = &bytes[..next_position.advance(bytes)];
         let count = ready!(Pin::new(&mut self.connection).poll_write(context, frame))?;
         Poll::Ready(Ok(self.position.advance(&bytes[..count])))
     }
@@ -107,7 +110,11 @@ mod tests {
     async fn writes_end_with_frames_however_the_bytes_are_split() {
         let mut wire = Vec::new();
         let ends = [0, 1, 125, 126, 0, 256, 65_535, 65_536, 3].map(|length| {
-            let frame = Frame::message(vec![CLOSE; length], OpCode::Data(Data::Binary), true);
+            let frame = Frame::message(
+                vec![CLOSE_FRAME_FIRST_BYTE; length],
+                OpCode::Data(Data::Binary),
+                true,
+            );
             frame.format(&mut wire).unwrap();
             wire.len()
         });

@@ -18,14 +18,14 @@ use crate::{Framed, Message};
 /// other side has ended.
 pub const LINGER: Duration = Duration::from_secs(3600);
 
-const READ_BYTES: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// An open WebSocket.
 pub struct Socket(WebSocketStream<Framed<Box<dyn skiff_http::Stream>>>);
 
 impl Socket {
     pub(crate) async fn new(connection: Box<dyn skiff_http::Stream>, max_bytes: usize) -> Self {
-        let config = WebSocketConfig::default().read_buffer_size(max_bytes.min(READ_BYTES));
+        let config = WebSocketConfig::default().read_buffer_size(max_bytes.min(READ_BUFFER_BYTES));
         let config = Some(config.max_frame_size(Some(max_bytes)).max_message_size(Some(max_bytes)));
         Self(WebSocketStream::from_raw_socket(Framed::new(connection), Role::Server, config).await)
     }
@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    async fn start(
+    async fn start_server_and_client(
         outgoing: BoxStream<'static, Message>,
     ) -> (WebSocketStream<DuplexStream>, mpsc::Receiver<Bytes>) {
         let (client, server) = tokio::io::duplex(64);
@@ -114,27 +114,29 @@ mod tests {
     }
 
     /// The bytes up to the connection's end, which must come without an answer or a wait.
-    async fn rest(client: &mut WebSocketStream<DuplexStream>) -> Vec<u8> {
+    async fn read_until_closed(client: &mut WebSocketStream<DuplexStream>) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         client.get_mut().read_to_end(&mut bytes).await.unwrap();
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
         bytes
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_gets_all_messages_the_code_1000_and_the_end() {
-        let (mut client, mut incoming) = start(stream::repeat("a".into()).take(99).boxed()).await;
+        let (mut client, mut incoming) =
+            start_server_and_client(stream::repeat("a".into()).take(99).boxed()).await;
         sleep(2 * LINGER).await;
         let expected = [&b"\x81\x01a".repeat(99)[..], b"\x88\x02\x03\xe8"].concat();
-        assert_eq!(rest(&mut client).await, expected);
+        assert_eq!(read_until_closed(&mut client).await, expected);
         client.send("late".into()).await.unwrap();
         assert_eq!(incoming.next().await.unwrap(), "late");
     }
 
     #[tokio::test(start_paused = true)]
     async fn messages_outlive_their_client() {
-        let (mut client, incoming) = start(stream::repeat("unread".into()).boxed()).await;
+        let (mut client, incoming) =
+            start_server_and_client(stream::repeat("unread".into()).boxed()).await;
         for text in ["a", "b", "c"] {
             client.send(text.into()).await.unwrap();
         }
@@ -147,9 +149,9 @@ mod tests {
     async fn a_close_and_a_refused_message_are_answered() {
         let cases = [(Message::Close(None), &b"\x88\0"[..]), ("a".into(), b"\x88\x04\x03\xeano")];
         for (message, expected) in cases {
-            let (mut client, _) = start(stream::pending().boxed()).await;
+            let (mut client, _) = start_server_and_client(stream::pending().boxed()).await;
             client.send(message).await.unwrap();
-            assert_eq!(rest(&mut client).await, expected);
+            assert_eq!(read_until_closed(&mut client).await, expected);
         }
     }
 }

@@ -23,7 +23,10 @@ impl Upgrade {
             && is_websocket(headers)
             && tokens(headers, "connection").any(|token| token.eq_ignore_ascii_case("upgrade"))
             && headers.get(header::SEC_WEBSOCKET_VERSION)? == "13";
-        let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_valid)?;
+        if !is_valid {
+            return None;
+        }
+        let key = headers.get(header::SEC_WEBSOCKET_KEY)?;
         let accept_key = derive_accept_key(key.as_bytes()).try_into().ok()?;
         Some(Self { accept_key, connection: parts.extensions.remove()? })
     }
@@ -50,7 +53,9 @@ impl Upgrade {
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
         headers.insert(header::SEC_WEBSOCKET_ACCEPT, self.accept_key);
-        if let Some(protocol) = HeaderValue::from_str(protocol).ok().filter(|it| !it.is_empty()) {
+        if let Some(protocol) =
+            HeaderValue::from_str(protocol).ok().filter(|value| !value.is_empty())
+        {
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
         }
         response

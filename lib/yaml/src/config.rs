@@ -12,24 +12,28 @@ use crate::{Error, Scalar};
 
 /// Writes a value as one document. Its strings and keys are strings in YAML 1.1 and 1.2.
 pub fn write_config(value: &Value) -> Result<String, Error> {
-    let text = serde_yaml::to_string(&marked(value)).map_err(Error::custom)?;
+    let text = serde_yaml::to_string(&with_quotes_forced(value)).map_err(Error::custom)?;
     // This matches only the ends of marked strings: a quote inside one follows a backslash,
     // and other strings have none.
     Ok(text.replace(r#"\0""#, "\""))
 }
 
-fn marked(value: &Value) -> Value {
-    let mark = |text: &str| if is_plain(text) { text.to_owned() } else { format!("{text}\0") };
+fn with_quotes_forced(value: &Value) -> Value {
+    let force_quotes = |text: &str| {
+        if is_safe_without_quotes(text) { text.to_owned() } else { format!("{text}\0") }
+    };
     match value {
-        Value::String(text) => mark(text).into(),
-        Value::Array(items) => items.iter().map(marked).collect(),
-        Value::Object(map) => map.iter().map(|(key, it)| (mark(key), marked(it))).collect(),
+        Value::String(text) => force_quotes(text).into(),
+        Value::Array(items) => items.iter().map(with_quotes_forced).collect(),
+        Value::Object(map) => {
+            map.iter().map(|(key, value)| (force_quotes(key), with_quotes_forced(value))).collect()
+        }
         other => other.clone(),
     }
 }
 
 /// Whether the text is a name, a path, a URL or base64 that no reader takes for another type.
-fn is_plain(text: &str) -> bool {
+fn is_safe_without_quotes(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@+=[]".contains(c))
         && Scalar::of(&text.to_ascii_lowercase()) == Scalar::Text
@@ -61,7 +65,7 @@ mod tests {
     fn nothing_is_lost() {
         let parts =
             ["", "a", "0", "\0", "\\", "\\0", "\"", "'", " ", "\n", "\t", ":", "#", "\u{85}", "é"];
-        let pairs = parts.iter().flat_map(|one| parts.map(|two| format!("{one}{two}")));
+        let pairs = parts.iter().flat_map(|first| parts.map(|second| format!("{first}{second}")));
         let texts = pairs.flat_map(|pair| parts.map(|third| format!("{pair}{third}")));
         for text in texts.chain(["long words ".repeat(200)]) {
             let file = json!({&text: [&text, null, true, -1, 1.5, u64::MAX, [], {}]});

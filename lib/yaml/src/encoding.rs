@@ -5,21 +5,21 @@ use crate::Error;
 /// Decodes UTF-8, and UTF-16 with a byte order mark, which PowerShell's `>` writes. The mark
 /// is removed.
 pub fn decode(bytes: &[u8]) -> Result<String, Error> {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
+    let to_code_unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ => {
             let text = str::from_utf8(bytes).map_err(|error| Error {
                 hint: Some("save the file as UTF-8, or retype the special character".into()),
-                ..Error::at_byte(bytes, error.valid_up_to(), "invalid UTF-8")
+                ..Error::at_byte_offset(bytes, error.valid_up_to(), "invalid UTF-8")
             })?;
             return Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned());
         }
     };
-    let (pairs, rest) = bytes[2..].as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+    let (pairs, odd_byte) = bytes[2..].as_chunks::<2>();
+    let units: Vec<u16> = pairs.iter().copied().map(to_code_unit).collect();
     match String::from_utf16(&units) {
-        Ok(text) if rest.is_empty() => Ok(text),
+        Ok(text) if odd_byte.is_empty() => Ok(text),
         _ => Err(Error::new(1, "the text begins as UTF-16 does and is not")),
     }
 }

@@ -17,12 +17,12 @@ impl Error {
         Self { line: Some(line), column: None, why: why.into(), hint: None }
     }
 
-    pub(crate) fn at_byte(bytes: &[u8], at: usize, why: impl Into<String>) -> Self {
-        Self::new(1 + bytes.iter().take(at).filter(|byte| **byte == b'\n').count(), why)
+    pub(crate) fn at_byte_offset(bytes: &[u8], offset: usize, why: impl Into<String>) -> Self {
+        Self::new(1 + bytes.iter().take(offset).filter(|byte| **byte == b'\n').count(), why)
     }
 
     /// Only the line and the cause.
-    pub(crate) fn brief(self) -> Self {
+    pub(crate) fn without_column_and_hint(self) -> Self {
         Self { column: None, hint: None, ..self }
     }
 }

@@ -15,14 +15,14 @@ use crate::Error;
 
 /// A step through a text.
 pub(crate) struct Event {
-    pub(crate) kind: Kind,
+    pub(crate) kind: EventKind,
     /// The name that the node gets for aliases.
     pub(crate) anchor: Option<String>,
     pub(crate) tag: Option<String>,
     pub(crate) line: usize,
 }
 
-pub(crate) enum Kind {
+pub(crate) enum EventKind {
     Document,
     List,
     /// An object begins; its keys and values follow in turn.
@@ -38,10 +38,10 @@ pub(crate) enum Kind {
     Alias(String),
 }
 
-/// Gives each event to `take`, until the text ends, is invalid, or `take` refuses.
-pub(crate) fn read(
+/// Gives each event to `handle_event`, until the text ends, is invalid, or `handle_event` refuses.
+pub(crate) fn for_each_event(
     text: &str,
-    mut take: impl FnMut(Event) -> Result<(), Error>,
+    mut handle_event: impl FnMut(Event) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut parser = MaybeUninit::<sys::yaml_parser_t>::uninit();
     let mut event = MaybeUninit::<sys::yaml_event_t>::uninit();
@@ -58,11 +58,11 @@ pub(crate) fn read(
         let mut result = Ok(());
         while result.is_ok() {
             if sys::yaml_parser_parse(parser, event).fail {
-                result = Err(problem(&*parser, text));
+                result = Err(error_from_parser(&*parser, text));
             } else if (*event).type_ == sys::YAML_STREAM_END_EVENT {
                 break;
             } else {
-                result = copy(&*event).map_or(Ok(()), &mut take);
+                result = copy_libyaml_event(&*event).map_or(Ok(()), &mut handle_event);
                 sys::yaml_event_delete(event);
             }
         }
@@ -74,24 +74,24 @@ pub(crate) fn read(
 /// # Safety
 ///
 /// The event must be as the parser filled it.
-unsafe fn copy(event: &sys::yaml_event_t) -> Option<Event> {
+unsafe fn copy_libyaml_event(event: &sys::yaml_event_t) -> Option<Event> {
     let data = &event.data;
     // SAFETY: The type says which field of the union is set. Names are C strings or null,
     // and a scalar's value has its stated length.
     unsafe {
         let (kind, anchor, tag) = match event.type_ {
-            sys::YAML_DOCUMENT_START_EVENT => (Kind::Document, null_mut(), null_mut()),
+            sys::YAML_DOCUMENT_START_EVENT => (EventKind::Document, null_mut(), null_mut()),
             sys::YAML_SEQUENCE_START_EVENT => {
-                (Kind::List, data.sequence_start.anchor, data.sequence_start.tag)
+                (EventKind::List, data.sequence_start.anchor, data.sequence_start.tag)
             }
             sys::YAML_MAPPING_START_EVENT => {
-                (Kind::Object, data.mapping_start.anchor, data.mapping_start.tag)
+                (EventKind::Object, data.mapping_start.anchor, data.mapping_start.tag)
             }
             sys::YAML_SEQUENCE_END_EVENT | sys::YAML_MAPPING_END_EVENT => {
-                (Kind::End, null_mut(), null_mut())
+                (EventKind::End, null_mut(), null_mut())
             }
             sys::YAML_ALIAS_EVENT => {
-                (Kind::Alias(c_string(data.alias.anchor)?), null_mut(), null_mut())
+                (EventKind::Alias(copy_c_string(data.alias.anchor)?), null_mut(), null_mut())
             }
             sys::YAML_SCALAR_EVENT => {
                 let scalar = data.scalar;
@@ -99,31 +99,34 @@ unsafe fn copy(event: &sys::yaml_event_t) -> Option<Event> {
                 let text = String::from_utf8_lossy(bytes).into_owned();
                 let plain = scalar.style == sys::YAML_PLAIN_SCALAR_STYLE;
                 let double_quoted = scalar.style == sys::YAML_DOUBLE_QUOTED_SCALAR_STYLE;
-                (Kind::Scalar { text, plain, double_quoted }, scalar.anchor, scalar.tag)
+                (EventKind::Scalar { text, plain, double_quoted }, scalar.anchor, scalar.tag)
             }
             _ => return None,
         };
         let line = event.start_mark.line as usize + 1;
-        Some(Event { kind, anchor: c_string(anchor), tag: c_string(tag), line })
+        Some(Event { kind, anchor: copy_c_string(anchor), tag: copy_c_string(tag), line })
     }
 }
 
 /// Converts the error of a failed parser, with its line in `text`.
-fn problem(parser: &sys::yaml_parser_t, text: &str) -> Error {
-    // SAFETY: The parser sets problem and context to static C strings, or to null.
-    let (why, context) =
-        unsafe { (c_string(parser.problem.cast()), c_string(parser.context.cast())) };
+fn error_from_parser(parser: &sys::yaml_parser_t, text: &str) -> Error {
+    // SAFETY: The parser sets `problem` to a static C string, or to null.
+    let why = unsafe { copy_c_string(parser.problem.cast()) };
+    // SAFETY: The parser sets `context` to a static C string, or to null.
+    let context = unsafe { copy_c_string(parser.context.cast()) };
     let why = why.unwrap_or_default();
     if parser.error == sys::YAML_READER_ERROR {
-        return Error::at_byte(text.as_bytes(), parser.problem_offset as usize, why);
+        return Error::at_byte_offset(text.as_bytes(), parser.problem_offset as usize, why);
     }
-    let at = parser.problem_mark;
-    let begun = parser.context_mark;
-    let mut error = Error::new(at.line as usize + 1, why);
-    error.column = Some(at.column as usize + 1);
-    error.hint = match text.as_bytes().get(at.index as usize) {
+    let problem_mark = parser.problem_mark;
+    let context_mark = parser.context_mark;
+    let mut error = Error::new(problem_mark.line as usize + 1, why);
+    error.column = Some(problem_mark.column as usize + 1);
+    error.hint = match text.as_bytes().get(problem_mark.index as usize) {
         Some(b'\t') => Some("indent with spaces, not tabs".to_owned()),
-        _ if begun.line < at.line => context.map(|it| format!("{it} from line {}", begun.line + 1)),
+        _ if context_mark.line < problem_mark.line => {
+            context.map(|context| format!("{context} from line {}", context_mark.line + 1))
+        }
         _ => None,
     };
     error
@@ -132,7 +135,7 @@ fn problem(parser: &sys::yaml_parser_t, text: &str) -> Error {
 /// # Safety
 ///
 /// `start` must be null, or point to a C string.
-unsafe fn c_string(start: *const u8) -> Option<String> {
+unsafe fn copy_c_string(start: *const u8) -> Option<String> {
     // SAFETY: By the caller's promise.
     (!start.is_null()).then(|| unsafe { CStr::from_ptr(start.cast()) }.to_string_lossy().into())
 }

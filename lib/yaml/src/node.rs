@@ -6,7 +6,7 @@ use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{Deserializer, IntoDeserializer, Visitor};
 use serde_json::{Number, Value};
 
-use crate::scalar::json_number;
+use crate::scalar::float_to_json_number;
 use crate::{Error, Scalar};
 
 /// A scalar, a list or an object. An alias shares the node of its anchor.
@@ -35,14 +35,16 @@ impl Node {
 
     pub(crate) fn to_value(&self) -> Result<Value, Error> {
         let number = |number: Option<Number>, text: &str| {
-            let refusal = || Error::new(self.line, format!("{text} is not a JSON number"));
-            number.map(Value::Number).ok_or_else(refusal)
+            let invalid_number = || Error::new(self.line, format!("{text} is not a JSON number"));
+            number.map(Value::Number).ok_or_else(invalid_number)
         };
         match &self.content {
             Content::Scalar(Scalar::Null, _) => Ok(Value::Null),
             Content::Scalar(Scalar::Bool(value), _) => Ok(Value::Bool(*value)),
             Content::Scalar(Scalar::Int(int), text) => number(Number::from_i128(*int), text),
-            Content::Scalar(Scalar::Float(float), text) => number(json_number(*float), text),
+            Content::Scalar(Scalar::Float(float), text) => {
+                number(float_to_json_number(*float), text)
+            }
             Content::Scalar(Scalar::Text, text) => Ok(text.as_str().into()),
             Content::List(items) => items.iter().map(|item| item.to_value()).collect(),
             Content::Object(entries) => {
@@ -52,7 +54,7 @@ impl Node {
     }
 
     /// Gives an error this node's line, unless it has that of an inner node.
-    fn locate<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    fn add_line_to_error<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         result.map_err(|mut error| {
             error.line.get_or_insert(self.line);
             error
@@ -66,7 +68,7 @@ impl<'de> Deserializer<'de> for &Node {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.locate(match &self.content {
+        self.add_line_to_error(match &self.content {
             Content::Scalar(..) => {
                 self.to_value()?.deserialize_any(visitor).map_err(serde::de::Error::custom)
             }
@@ -82,8 +84,8 @@ impl<'de> Deserializer<'de> for &Node {
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match &self.content {
-            Content::Scalar(Scalar::Null, _) => self.locate(visitor.visit_str("")),
-            Content::Scalar(_, text) => self.locate(visitor.visit_str(text)),
+            Content::Scalar(Scalar::Null, _) => self.add_line_to_error(visitor.visit_str("")),
+            Content::Scalar(_, text) => self.add_line_to_error(visitor.visit_str(text)),
             _ => self.deserialize_any(visitor),
         }
     }
@@ -120,7 +122,7 @@ impl<'de> Deserializer<'de> for &Node {
     ) -> Result<V::Value, Error> {
         match &self.content {
             Content::Scalar(_, text) => {
-                self.locate(visitor.visit_enum(text.as_str().into_deserializer()))
+                self.add_line_to_error(visitor.visit_enum(text.as_str().into_deserializer()))
             }
             _ => self.deserialize_any(visitor),
         }

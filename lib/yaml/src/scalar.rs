@@ -8,7 +8,7 @@ use serde_json::Number;
 use crate::Error;
 
 /// Prefix of the tags that are written with `!!`.
-pub(crate) const STANDARD_TAG: &str = "tag:yaml.org,2002:";
+pub(crate) const STANDARD_TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
 /// The meaning of a scalar.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -37,24 +37,28 @@ impl Scalar {
             ".nan" | ".NaN" | ".NAN" => Self::Float(f64::NAN),
             ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => Self::Float(f64::INFINITY),
             "-.inf" | "-.Inf" | "-.INF" => Self::Float(f64::NEG_INFINITY),
-            _ => number(text).unwrap_or(Self::Text),
+            _ => parse_number(text).unwrap_or(Self::Text),
         }
     }
 
     /// The meaning of `text` with a tag. Unknown tags make a text; `!!binary` decodes it.
-    pub(crate) fn tagged(text: &mut String, tag: &str, line: usize) -> Result<Self, Error> {
-        match (tag.strip_prefix(STANDARD_TAG).unwrap_or_default(), Self::of(text)) {
-            ("null", found @ Self::Null)
-            | ("bool", found @ Self::Bool(_))
-            | ("int", found @ Self::Int(_))
-            | ("float", found @ Self::Float(_)) => Ok(found),
+    pub(crate) fn from_tagged_text(
+        text: &mut String,
+        tag: &str,
+        line: usize,
+    ) -> Result<Self, Error> {
+        match (tag.strip_prefix(STANDARD_TAG_PREFIX).unwrap_or_default(), Self::of(text)) {
+            ("null", scalar @ Self::Null)
+            | ("bool", scalar @ Self::Bool(_))
+            | ("int", scalar @ Self::Int(_))
+            | ("float", scalar @ Self::Float(_)) => Ok(scalar),
             ("float", Self::Int(int)) => Ok(Self::Float(int as f64)),
             ("null" | "bool" | "int" | "float", _) => {
                 Err(Error::new(line, format!("the value does not fit {tag}")))
             }
             ("binary", _) => {
                 let invalid = || Error::new(line, "!!binary value contains invalid base64 data");
-                *text = binary(text).ok_or_else(invalid)?;
+                *text = decode_binary_scalar(text).ok_or_else(invalid)?;
                 Ok(Self::Text)
             }
             _ => Ok(Self::Text),
@@ -62,19 +66,19 @@ impl Scalar {
     }
 
     /// The key that a scalar becomes in JSON; `None` for null.
-    pub(crate) fn to_key(self, text: &str) -> Option<String> {
+    pub(crate) fn to_json_key(self, text: &str) -> Option<String> {
         Some(match self {
             Self::Null => return None,
             Self::Bool(key) => key.to_string(),
             Self::Int(key) => key.to_string(),
-            Self::Float(key) => float_key(key as f32),
+            Self::Float(key) => format_float_key(key as f32),
             Self::Text => text.to_owned(),
         })
     }
 }
 
 /// Whether a scalar without quotes is text in YAML 1.2. Digits after a leading zero count as text.
-pub(crate) fn is_text_in_1_2(text: &str) -> bool {
+pub(crate) fn is_string_in_yaml_1_2(text: &str) -> bool {
     match Scalar::of(text) {
         Scalar::Null => false,
         Scalar::Bool(value) => !text.eq_ignore_ascii_case(&value.to_string()),
@@ -88,15 +92,15 @@ pub(crate) fn is_text_in_1_2(text: &str) -> bool {
 }
 
 /// A float in JSON. Go writes a whole one without a fraction, so `replicas: 1.0` is valid.
-pub(crate) fn json_number(float: f64) -> Option<Number> {
+pub(crate) fn float_to_json_number(float: f64) -> Option<Number> {
     let whole = (float.abs() < 1e21).then(|| float.to_string().parse().ok()).flatten();
     whole.and_then(Number::from_i128).or_else(|| Number::from_f64(float))
 }
 
-fn number(text: &str) -> Option<Scalar> {
+fn parse_number(text: &str) -> Option<Scalar> {
     let is_digit = |side: Option<char>| side.is_some_and(|side| side.is_ascii_digit());
-    let is_between_digits = |(at, _): (usize, &str)| {
-        is_digit(text[..at].chars().next_back()) && is_digit(text[at + 1..].chars().next())
+    let is_between_digits = |(offset, _): (usize, &str)| {
+        is_digit(text[..offset].chars().next_back()) && is_digit(text[offset + 1..].chars().next())
     };
     match text.chars().next()? {
         '0'..='9' | '+' | '-' => {}
@@ -105,10 +109,10 @@ fn number(text: &str) -> Option<Scalar> {
     }
     let text = text.replace('_', "");
     let float = || text.parse().ok().filter(|float: &f64| float.is_finite());
-    integer(&text).map(Scalar::Int).or_else(|| float().map(Scalar::Float))
+    parse_integer(&text).map(Scalar::Int).or_else(|| float().map(Scalar::Float))
 }
 
-fn integer(text: &str) -> Option<i128> {
+fn parse_integer(text: &str) -> Option<i128> {
     // In binary alone, the sign may follow the prefix.
     if let Some(signed) = text.strip_prefix("0b").filter(|rest| rest.starts_with(['+', '-'])) {
         return i64::from_str_radix(signed, 2).ok().map(i128::from);
@@ -121,21 +125,25 @@ fn integer(text: &str) -> Option<i128> {
         _ if unsigned.starts_with('0') => (8, unsigned),
         _ => (10, unsigned),
     };
-    let size = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
-    let int = if text.starts_with('-') { -i128::from(size) } else { i128::from(size) };
-    (unsigned.len() == text.len() || i64::try_from(int).is_ok()).then_some(int)
+    let magnitude = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
+    let int = if text.starts_with('-') { -i128::from(magnitude) } else { i128::from(magnitude) };
+    // An integer with a sign must fit into an `i64`.
+    let has_sign = unsigned.len() != text.len();
+    (!has_sign || i64::try_from(int).is_ok()).then_some(int)
 }
 
 /// Decodes base64. Each byte that is not UTF-8 becomes U+FFFD, as in Go's JSON.
-fn binary(text: &str) -> Option<String> {
+fn decode_binary_scalar(text: &str) -> Option<String> {
     Some(skiff_json::lossy(&skiff_json::base64(text)?).into_owned())
 }
 
 /// A float as Go formats it with `%g`.
-fn float_key(float: f32) -> String {
+fn format_float_key(float: f32) -> String {
     let scientific = format!("{float:e}");
-    match scientific.split_once('e').and_then(|(digits, power)| Some((digits, power.parse().ok()?)))
-    {
+    let digits_and_power = scientific
+        .split_once('e')
+        .and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?)));
+    match digits_and_power {
         Some((_, -4..6_i32)) => float.to_string(),
         Some((digits, power)) => format!("{digits}e{power:+03}"),
         None if float.is_nan() => ".nan".to_owned(),

@@ -134,7 +134,10 @@ fn size_and_time_are_limited() {
         ("anchors", (0..MEGA / 16).map(|n| format!("a{n}: &a{n} b\n")).collect::<String>()),
         ("colons", "a: ".to_owned() + &"b:".repeat(MEGA)),
         ("quotes", "a: '".to_owned() + &"''".repeat(MEGA) + "'"),
-        ("spaces", format!("a: b{}{}", " ".repeat(BLANKS), "c ".repeat(MEGA / 4))),
+        (
+            "spaces",
+            format!("a: b{}{}", " ".repeat(MAX_WHITESPACE_RUN_BYTES), "c ".repeat(MEGA / 4)),
+        ),
         ("comments", "#\n".repeat(MEGA)),
         ("opened and closed", "a: [".to_owned() + &"[],".repeat(MEGA / 8) + "]"),
         ("words", "a: [".to_owned() + &"x,".repeat(MEGA) + "]"),
@@ -147,13 +150,13 @@ fn size_and_time_are_limited() {
 
 /// Pairs of a text and its value, or a text alone if it is refused. The answers are those of
 /// kubectl 1.34 to `kubectl label --local -o json -f FILE x=y`, for an object with `v: TEXT`.
-fn kubectl() -> Vec<Vec<Value>> {
+fn recorded_kubectl_cases() -> Vec<Vec<Value>> {
     serde_json::from_str(include_str!("kubectl.json")).unwrap()
 }
 
 #[test]
 fn values_are_those_of_kubectl() {
-    for case in kubectl() {
+    for case in recorded_kubectl_cases() {
         let text = case[0].as_str().unwrap();
         let read = read_all(&format!("v: {text}")).ok();
         assert_eq!(read.as_ref().map(|all| &all[0]["v"]), case.get(1), "{text}");
@@ -162,7 +165,7 @@ fn values_are_those_of_kubectl() {
 
 #[test]
 fn written_values_read_back_the_same() {
-    for value in kubectl().into_iter().flatten() {
+    for value in recorded_kubectl_cases().into_iter().flatten() {
         let key = value.as_str().unwrap_or_default();
         let object = json!({ key: [value, {key: value}] });
         assert_eq!(read(&write(&object).unwrap()).unwrap(), object);
@@ -193,7 +196,7 @@ fn errors_in_files_have_place_and_cause() {
 
 #[test]
 fn files_are_limited_only_in_their_aliases() {
-    assert!(read(&format!("[{}]", "x,".repeat(2 * UNTRUSTED.nodes))).is_ok());
+    assert!(read(&format!("[{}]", "x,".repeat(2 * UNTRUSTED_SIZE_LIMIT.nodes))).is_ok());
     assert!(read(&billion_laughs()).is_err());
 }
 

@@ -10,27 +10,27 @@
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
-use crate::events::{self, Event, Kind};
-use crate::scalar::{STANDARD_TAG, is_text_in_1_2};
+use crate::events::{self, Event, EventKind};
+use crate::scalar::{STANDARD_TAG_PREFIX, is_string_in_yaml_1_2};
 use crate::{Content, Error, Node, Scalar, mask};
 
 /// Greatest depth, with aliases expanded.
-const DEPTH: usize = 128;
+const MAX_DEPTH: usize = 128;
 
 /// Greatest number of reported duplicate keys.
 pub(crate) const MAX_DUPLICATES: usize = 100;
 
 /// A number of nodes, and of bytes in their scalars and tags.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Size {
+pub(crate) struct TreeSize {
     pub(crate) nodes: usize,
-    pub(crate) text: usize,
+    pub(crate) text_bytes: usize,
 }
 
-impl Size {
+impl TreeSize {
     /// The limit for a user's own file, which only aliases of aliases reach.
-    pub(crate) fn for_file(text: &str) -> Self {
-        Self { nodes: 2 * text.len() + 1_000_000, text: 2 * text.len() + (256 << 20) }
+    pub(crate) fn limit_for_file(text: &str) -> Self {
+        Self { nodes: 2 * text.len() + 1_000_000, text_bytes: 2 * text.len() + (256 << 20) }
     }
 }
 
@@ -54,31 +54,37 @@ pub(crate) enum Dialect {
 }
 
 impl Tree {
-    pub(crate) fn parse(text: &str, limit: Size) -> Result<Self, Error> {
-        Self::parse_with(text, limit, Dialect::Kubernetes)
+    pub(crate) fn parse(text: &str, limit: TreeSize) -> Result<Self, Error> {
+        Self::parse_in_dialect(text, limit, Dialect::Kubernetes)
     }
 
-    pub(crate) fn parse_with(text: &str, limit: Size, dialect: Dialect) -> Result<Self, Error> {
-        let builder = |is_masked| Builder { limit, dialect, is_masked, ..Builder::default() };
-        Self::build(text, builder(false)).or_else(|error| {
-            let may_help =
+    pub(crate) fn parse_in_dialect(
+        text: &str,
+        limit: TreeSize,
+        dialect: Dialect,
+    ) -> Result<Self, Error> {
+        let builder =
+            |is_masked| TreeBuilder { limit, dialect, is_masked, ..TreeBuilder::default() };
+        Self::build_from_events(text, builder(false)).or_else(|error| {
+            // These two errors may come from syntax that only Kubernetes' parser accepts.
+            let masking_may_help =
                 matches!(&*error.why, "found unexpected ':'" | "found unknown escape character");
-            match may_help.then(|| mask::apply(text)).flatten() {
-                Some(masked) => Self::build(&masked, builder(true)),
-                None => Err(error),
+            if masking_may_help && let Some(masked) = mask::insert_markers(text) {
+                return Self::build_from_events(&masked, builder(true));
             }
+            Err(error)
         })
     }
 
-    fn build(text: &str, mut builder: Builder) -> Result<Self, Error> {
-        match events::read(text, |event| builder.push(event)) {
+    fn build_from_events(text: &str, mut builder: TreeBuilder) -> Result<Self, Error> {
+        match events::for_each_event(text, |event| builder.handle_event(event)) {
             Ok(()) => Ok(builder.tree),
-            Err(error) => Err(builder.explain(error)),
+            Err(error) => Err(builder.add_open_collection_hint(error)),
         }
     }
 
     /// The first document, if all others are empty.
-    pub(crate) fn only(&self) -> Result<Rc<Node>, Error> {
+    pub(crate) fn single_document(&self) -> Result<Rc<Node>, Error> {
         if let Some(second) = self.documents.iter().skip(1).find(|node| !node.is_null()) {
             return Err(Error::new(second.line, "expected only one document"));
         }
@@ -90,25 +96,25 @@ impl Tree {
 
 /// A complete node, with its measures when its aliases are expanded.
 #[derive(Clone)]
-struct Built {
+struct CompletedNode {
     node: Rc<Node>,
-    size: Size,
+    size: TreeSize,
     height: usize,
 }
 
 /// A list or an object whose end is still to come.
-struct Open {
+struct OpenCollection {
     line: usize,
     is_list: bool,
     anchor: Option<usize>,
     /// The size of all before it.
-    before: Size,
+    size_before: TreeSize,
     height: usize,
     /// Items, or keys and values in turn.
-    children: Vec<Child>,
+    children: Vec<ChildNode>,
 }
 
-struct Child {
+struct ChildNode {
     node: Rc<Node>,
     /// For an alias its own line, and not that of its anchor.
     line: usize,
@@ -116,101 +122,113 @@ struct Child {
 }
 
 #[derive(Default)]
-struct Builder {
+struct TreeBuilder {
     tree: Tree,
-    open: Vec<Open>,
+    open_collections: Vec<OpenCollection>,
     /// For each anchor's name, the latest index in `anchored`.
     anchors: HashMap<String, usize>,
     /// Nodes with an anchor; `None` while they are open.
-    anchored: Vec<Option<Built>>,
-    size: Size,
-    limit: Size,
+    anchored_nodes: Vec<Option<CompletedNode>>,
+    size: TreeSize,
+    limit: TreeSize,
     dialect: Dialect,
     is_masked: bool,
 }
 
-impl Builder {
-    fn push(&mut self, Event { kind, anchor, tag, line }: Event) -> Result<(), Error> {
+impl TreeBuilder {
+    fn handle_event(&mut self, Event { kind, anchor, tag, line }: Event) -> Result<(), Error> {
         let anchor = anchor.map(|name| {
-            self.anchors.insert(name, self.anchored.len());
-            self.anchored.push(None);
-            self.anchored.len() - 1
+            self.anchors.insert(name, self.anchored_nodes.len());
+            self.anchored_nodes.push(None);
+            self.anchored_nodes.len() - 1
         });
-        let mut size = Size { nodes: 1, text: tag.as_ref().map_or(0, String::len) };
+        let mut size = TreeSize { nodes: 1, text_bytes: tag.as_ref().map_or(0, String::len) };
         match kind {
-            Kind::Document => self.anchors = HashMap::new(),
-            Kind::List | Kind::Object => {
-                let is_list = matches!(kind, Kind::List);
+            EventKind::Document => self.anchors = HashMap::new(),
+            EventKind::List | EventKind::Object => {
+                let is_list = matches!(kind, EventKind::List);
                 let before = self.size;
-                self.count(line, size, 1)?;
-                self.open.push(Open {
+                self.count_against_limits(line, size, 1)?;
+                self.open_collections.push(OpenCollection {
                     line,
                     is_list,
                     anchor,
-                    before,
+                    size_before: before,
                     height: 1,
                     children: Vec::new(),
                 });
             }
-            Kind::End => self.close()?,
-            Kind::Alias(name) => {
-                let built = self.aliased(&name, line)?;
-                self.count(line, built.size, built.height)?;
-                self.add(built, None, line, false);
+            EventKind::End => self.close_collection()?,
+            EventKind::Alias(name) => {
+                let built = self.resolve_alias(&name, line)?;
+                self.count_against_limits(line, built.size, built.height)?;
+                self.add_to_parent(built, None, line, false);
             }
-            Kind::Scalar { mut text, plain, double_quoted } => {
+            EventKind::Scalar { mut text, plain, double_quoted } => {
                 if self.is_masked {
-                    text = mask::remove(&text, double_quoted);
+                    text = mask::remove_markers(&text, double_quoted);
                 }
-                let is_merge_key = text == "<<" && may_merge(plain, tag.as_deref());
+                let is_merge_key = text == "<<" && has_merge_key_style(plain, tag.as_deref());
                 let scalar = match tag {
-                    Some(tag) => Scalar::tagged(&mut text, &tag, line)?,
-                    None if self.dialect == Dialect::Yaml12 && is_text_in_1_2(&text) => {
+                    Some(tag) => Scalar::from_tagged_text(&mut text, &tag, line)?,
+                    None if self.dialect == Dialect::Yaml12 && is_string_in_yaml_1_2(&text) => {
                         Scalar::Text
                     }
-                    None if self.dialect == Dialect::Kustomize && self.is_kustomize_text(&text) => {
+                    None if self.dialect == Dialect::Kustomize
+                        && self.is_string_for_kustomize(&text) =>
+                    {
                         Scalar::Text
                     }
                     None if plain => Scalar::of(&text),
                     None => Scalar::Text,
                 };
                 // Decoded `!!binary` can be longer than its source.
-                size.text += text.len();
-                self.count(line, size, 0)?;
+                size.text_bytes += text.len();
+                self.count_against_limits(line, size, 0)?;
                 let node = Rc::new(Node { line, content: Content::Scalar(scalar, text) });
-                self.add(Built { node, size, height: 0 }, anchor, line, is_merge_key);
+                self.add_to_parent(
+                    CompletedNode { node, size, height: 0 },
+                    anchor,
+                    line,
+                    is_merge_key,
+                );
             }
         }
         Ok(())
     }
 
     /// Whether Kustomize keeps the next scalar as it is written.
-    fn is_kustomize_text(&self, text: &str) -> bool {
-        let is_at = |open: &Open, key: &str| {
+    fn is_string_for_kustomize(&self, text: &str) -> bool {
+        let is_in_field = |open: &OpenCollection, key: &str| {
             let last = open.children.last().map(|child| &child.node.content);
             matches!(last, Some(Content::Scalar(_, text)) if text == key)
         };
-        match (Scalar::of(text), &self.open[..]) {
+        match (Scalar::of(text), &self.open_collections[..]) {
             (Scalar::Null, _) => false,
             (_, [root, inner, _])
-                if is_at(root, "metadata")
-                    && (is_at(inner, "annotations") || is_at(inner, "labels")) =>
+                if is_in_field(root, "metadata")
+                    && (is_in_field(inner, "annotations") || is_in_field(inner, "labels")) =>
             {
                 true
             }
-            (Scalar::Bool(_), _) => is_text_in_1_2(text),
+            (Scalar::Bool(_), _) => is_string_in_yaml_1_2(text),
             _ => false,
         }
     }
 
     /// Counts a node against the limits.
-    fn count(&mut self, line: usize, size: Size, height: usize) -> Result<(), Error> {
+    fn count_against_limits(
+        &mut self,
+        line: usize,
+        size: TreeSize,
+        height: usize,
+    ) -> Result<(), Error> {
         self.size.nodes += size.nodes;
-        self.size.text += size.text;
-        let Size { nodes, text } = self.limit;
-        let why = if self.open.len() + height > DEPTH {
-            format!("document is nested deeper than {DEPTH} levels")
-        } else if self.size.nodes > nodes || self.size.text > text {
+        self.size.text_bytes += size.text_bytes;
+        let TreeSize { nodes, text_bytes: text } = self.limit;
+        let why = if self.open_collections.len() + height > MAX_DEPTH {
+            format!("document is nested deeper than {MAX_DEPTH} levels")
+        } else if self.size.nodes > nodes || self.size.text_bytes > text {
             format!("document has more than {nodes} values or {text} bytes of text")
         } else {
             return Ok(());
@@ -218,61 +236,77 @@ impl Builder {
         Err(Error::new(line, why))
     }
 
-    fn aliased(&self, name: &str, line: usize) -> Result<Built, Error> {
+    fn resolve_alias(&self, name: &str, line: usize) -> Result<CompletedNode, Error> {
         let unknown = || Error::new(line, format!("unknown anchor '{name:.100}' referenced"));
         let cyclic = || Error::new(line, format!("anchor '{name:.100}' value contains itself"));
-        self.anchored[*self.anchors.get(name).ok_or_else(unknown)?].clone().ok_or_else(cyclic)
+        let index = *self.anchors.get(name).ok_or_else(unknown)?;
+        // If the anchor's node is not complete yet, the alias is inside that node.
+        self.anchored_nodes[index].clone().ok_or_else(cyclic)
     }
 
     /// Gives a complete node to its parent.
-    fn add(&mut self, built: Built, anchor: Option<usize>, line: usize, is_merge_key: bool) {
-        if let Some(at) = anchor {
-            self.anchored[at] = Some(built.clone());
+    fn add_to_parent(
+        &mut self,
+        built: CompletedNode,
+        anchor: Option<usize>,
+        line: usize,
+        is_merge_key: bool,
+    ) {
+        if let Some(index) = anchor {
+            self.anchored_nodes[index] = Some(built.clone());
         }
-        let Some(parent) = self.open.last_mut() else {
+        let Some(parent) = self.open_collections.last_mut() else {
             return self.tree.documents.push(built.node);
         };
         parent.height = parent.height.max(built.height + 1);
-        parent.children.push(Child { node: built.node, line, is_merge_key });
+        parent.children.push(ChildNode { node: built.node, line, is_merge_key });
     }
 
-    fn close(&mut self) -> Result<(), Error> {
-        let Some(Open { line, is_list, anchor, before, height, children }) = self.open.pop() else {
+    fn close_collection(&mut self) -> Result<(), Error> {
+        let Some(OpenCollection { line, is_list, anchor, size_before: before, height, children }) =
+            self.open_collections.pop()
+        else {
             return Ok(());
         };
         let content = if is_list {
             Content::List(children.into_iter().map(|child| child.node).collect())
         } else {
-            Content::Object(self.entries(&children)?)
+            Content::Object(self.build_object_entries(&children)?)
         };
-        let size =
-            Size { nodes: self.size.nodes - before.nodes, text: self.size.text - before.text };
-        self.add(
-            Built { node: Rc::new(Node { line, content }), size, height },
-            anchor,
-            line,
-            false,
-        );
+        let size = TreeSize {
+            nodes: self.size.nodes - before.nodes,
+            text_bytes: self.size.text_bytes - before.text_bytes,
+        };
+        let node = Rc::new(Node { line, content });
+        self.add_to_parent(CompletedNode { node, size, height }, anchor, line, false);
         Ok(())
     }
 
     /// The entries of an object. A merge inserts its entries where it stands, so it overrides
     /// the keys before it, unlike in the specification.
-    fn entries(&mut self, children: &[Child]) -> Result<Vec<(String, Rc<Node>)>, Error> {
+    fn build_object_entries(
+        &mut self,
+        children: &[ChildNode],
+    ) -> Result<Vec<(String, Rc<Node>)>, Error> {
         let mut entries = Vec::new();
         let mut lines = Vec::new();
-        let mut pairs: Vec<&[Child; 2]> = children.as_chunks().0.iter().collect();
+        let mut pairs: Vec<&[ChildNode; 2]> = children.as_chunks().0.iter().collect();
         if self.dialect == Dialect::Kustomize {
             pairs.sort_by_key(|[key, _]| !key.is_merge_key);
         }
-        let mut own = HashSet::new();
+        let mut explicit_keys = HashSet::new();
         for [key, value] in pairs {
             if key.is_merge_key {
                 let why = "map merge requires map or sequence of maps as the value";
-                let merged = merged(&value.node).ok_or_else(|| Error::new(value.line, why))?;
+                let merged =
+                    entries_to_merge(&value.node).ok_or_else(|| Error::new(value.line, why))?;
                 // The copies count too, or merges within merges would multiply them.
                 let text = merged.iter().map(|(key, _)| key.len()).sum();
-                self.count(value.line, Size { nodes: merged.len(), text }, 0)?;
+                self.count_against_limits(
+                    value.line,
+                    TreeSize { nodes: merged.len(), text_bytes: text },
+                    0,
+                )?;
                 lines.extend(merged.iter().map(|(_, value)| value.line));
                 entries.extend(merged);
                 continue;
@@ -281,11 +315,11 @@ impl Builder {
                 Content::Scalar(_, text) if self.dialect != Dialect::Kubernetes => {
                     Some(text.clone())
                 }
-                Content::Scalar(scalar, text) => scalar.to_key(text),
+                Content::Scalar(scalar, text) => scalar.to_json_key(text),
                 _ => None,
             };
             let name = name.ok_or_else(|| Error::new(key.line, "a key must be a text"))?;
-            if self.dialect == Dialect::Kustomize && !own.insert(name.clone()) {
+            if self.dialect == Dialect::Kustomize && !explicit_keys.insert(name.clone()) {
                 let why =
                     format!("key {name:?} is repeated; remove one, or put --- between objects");
                 return Err(Error::new(key.line, why));
@@ -305,8 +339,8 @@ impl Builder {
     }
 
     /// Names the open collection for an error of the parser that has no other hint.
-    fn explain(&self, mut error: Error) -> Error {
-        if let Some(open) = self.open.last()
+    fn add_open_collection_hint(&self, mut error: Error) -> Error {
+        if let Some(open) = self.open_collections.last()
             && error.column.is_some()
         {
             let kind = if open.is_list { "list" } else { "object" };
@@ -319,12 +353,12 @@ impl Builder {
 }
 
 /// Whether `<<` in this form is the merge key.
-fn may_merge(plain: bool, tag: Option<&str>) -> bool {
-    tag.map_or(plain, |tag| tag == "!" || tag.strip_prefix(STANDARD_TAG) == Some("merge"))
+fn has_merge_key_style(plain: bool, tag: Option<&str>) -> bool {
+    tag.map_or(plain, |tag| tag == "!" || tag.strip_prefix(STANDARD_TAG_PREFIX) == Some("merge"))
 }
 
 /// The entries that the value of a merge key inserts. Of several objects the first one wins.
-fn merged(value: &Rc<Node>) -> Option<Vec<(String, Rc<Node>)>> {
+fn entries_to_merge(value: &Rc<Node>) -> Option<Vec<(String, Rc<Node>)>> {
     let objects = match &value.content {
         Content::List(objects) => objects.as_slice(),
         _ => std::slice::from_ref(value),

@@ -14,17 +14,19 @@ pub fn write(value: &Value) -> Result<String, Error> {
         // Long lines are not wrapped, so that they can be searched.
         folded_wrap_chars: usize::MAX,
     };
-    serde_saphyr::to_string_with_options(&Quoting(value), options).map_err(Error::custom)
+    serde_saphyr::to_string_with_options(&QuoteLeadingTabs(value), options).map_err(Error::custom)
 }
 
 /// Quotes text that begins with a tab. In a block, Kubernetes would take that for indentation.
-struct Quoting<'a>(&'a Value);
+struct QuoteLeadingTabs<'a>(&'a Value);
 
-impl Serialize for Quoting<'_> {
+impl Serialize for QuoteLeadingTabs<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self.0 {
-            Value::Array(items) => out.collect_seq(items.iter().map(Quoting)),
-            Value::Object(map) => out.collect_map(map.iter().map(|(key, it)| (key, Quoting(it)))),
+            Value::Array(items) => out.collect_seq(items.iter().map(QuoteLeadingTabs)),
+            Value::Object(map) => {
+                out.collect_map(map.iter().map(|(key, value)| (key, QuoteLeadingTabs(value))))
+            }
             Value::String(text) if text.trim_start_matches('\n').starts_with('\t') => {
                 DoubleQuoted(text).serialize(out)
             }

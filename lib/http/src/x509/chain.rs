@@ -14,7 +14,7 @@ use x509_parser::prelude::{
     X509Version,
 };
 
-use super::handshake::content;
+use super::handshake::first_der_content;
 use super::{AltName, parse};
 
 /// Intermediates that are considered. It bounds the signatures that a peer can have checked.
@@ -28,7 +28,7 @@ pub(crate) enum Purpose {
 }
 
 /// Decides about a chain that rustls has refused with `refusal`.
-pub(crate) fn reconsider(
+pub(crate) fn recheck_with_go_rules(
     refusal: Error,
     leaf: &[u8],
     intermediates: &[CertificateDer<'_>],
@@ -43,43 +43,45 @@ pub(crate) fn reconsider(
     let unused = intermediates.iter().take(MAX_INTERMEDIATES).map(|der| parse(der));
     let mut unused: Vec<_> = unused.collect::<Result<_, _>>()?;
     let mut current = parse(leaf)?;
-    let mut below = 0;
+    let mut intermediates_below = 0;
     loop {
-        check_one(&current, purpose, now)?;
+        check_single_certificate(&current, purpose, now)?;
         if let Some(root) = roots.roots.iter().find(|root| is_issued_by_root(&current, root)) {
             return if root.name_constraints.is_some() { Err(refusal) } else { Ok(()) };
         }
         let issuer = unused.iter().position(|issuer| {
             // Any user's version 1 certificate would otherwise count as an authority.
             issuer.version() == X509Version::V3
-                && may_issue(issuer, below)
+                && may_sign_certificates(issuer, intermediates_below)
                 && issuer.subject().as_raw() == current.issuer().as_raw()
                 && is_signed_by(&current, issuer.public_key())
         });
         current = unused.swap_remove(issuer.ok_or(UnknownIssuer)?);
-        below += 1;
+        intermediates_below += 1;
     }
 }
 
 /// Checks the time, purpose and extensions of one certificate.
-pub(crate) fn check_one(
+pub(crate) fn check_single_certificate(
     certificate: &X509Certificate<'_>,
     purpose: Purpose,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
     use ParsedExtension as Is;
-    check_time(certificate, now)?;
-    let is_negative = certificate.raw_serial().first().is_none_or(|byte| *byte >= 0x80);
-    if is_negative
+    check_validity_period(certificate, now)?;
+    let has_negative_serial = certificate.raw_serial().first().is_none_or(|byte| *byte >= 0x80);
+    if has_negative_serial
         || certificate.version() != X509Version::V3 && !certificate.extensions().is_empty()
     {
         return Err(CertificateError::BadEncoding);
     }
     certificate.extensions().iter().try_for_each(|extension| match extension.parsed_extension() {
         Is::ExtendedKeyUsage(usage) => {
-            let own =
-                if purpose == Purpose::Client { usage.client_auth } else { usage.server_auth };
-            (own || usage.any).then_some(()).ok_or(CertificateError::InvalidPurpose)
+            let allows_purpose = match purpose {
+                Purpose::Client => usage.client_auth,
+                Purpose::Server => usage.server_auth,
+            };
+            if allows_purpose || usage.any { Ok(()) } else { Err(CertificateError::InvalidPurpose) }
         }
         Is::BasicConstraints(_)
         | Is::KeyUsage(_)
@@ -95,7 +97,7 @@ pub(crate) fn check_one(
     })
 }
 
-pub(crate) fn check_time(
+pub(crate) fn check_validity_period(
     certificate: &X509Certificate<'_>,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
@@ -111,7 +113,10 @@ pub(crate) fn check_time(
 }
 
 /// Checks that a server's certificate has its name. The common name does not count.
-pub(crate) fn check_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+pub(crate) fn check_server_name(
+    leaf: &CertificateDer<'_>,
+    name: &ServerName<'_>,
+) -> Result<(), Error> {
     let refusal =
         match ParsedCertificate::try_from(leaf).map(|leaf| verify_server_name(&leaf, name)) {
             Ok(Ok(())) => return Ok(()),
@@ -120,28 +125,38 @@ pub(crate) fn check_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Re
         };
     let leaf = parse(leaf)?;
     let names = leaf.subject_alternative_name().ok().flatten();
-    let mut names = names.iter().flat_map(|all| &all.value.general_names);
-    let has_name = names.any(|own| match (AltName::read(own), name) {
-        (Ok(Some(AltName::Address(own))), ServerName::IpAddress(ip)) => {
-            own == std::net::IpAddr::from(*ip).to_canonical()
+    let mut names = names.iter().flat_map(|extension| &extension.value.general_names);
+    let has_name = names.any(|alt_name| match (AltName::from_general_name(alt_name), name) {
+        (Ok(Some(AltName::Address(address))), ServerName::IpAddress(ip)) => {
+            address == std::net::IpAddr::from(*ip).to_canonical()
         }
-        (Ok(Some(AltName::Dns(own))), ServerName::DnsName(host)) => {
+        (Ok(Some(AltName::Dns(pattern))), ServerName::DnsName(host)) => {
             let host = host.as_ref().trim_end_matches('.');
-            match (own.strip_prefix("*."), host.split_once('.')) {
-                (Some(own), Some((_, domain))) => own.eq_ignore_ascii_case(domain),
-                _ => own.eq_ignore_ascii_case(host),
+            // A wildcard matches only the first label of the host name.
+            match (pattern.strip_prefix("*."), host.split_once('.')) {
+                (Some(wildcard_domain), Some((_, domain))) => {
+                    wildcard_domain.eq_ignore_ascii_case(domain)
+                }
+                _ => pattern.eq_ignore_ascii_case(host),
             }
         }
         _ => false,
     });
-    has_name.then_some(()).ok_or(refusal)
+    if has_name { Ok(()) } else { Err(refusal) }
 }
 
-/// Whether a certificate may sign a chain with `below` intermediates.
-pub(crate) fn may_issue(issuer: &X509Certificate<'_>, below: u32) -> bool {
+/// Whether a certificate may sign a chain with `intermediates_below` intermediates.
+pub(crate) fn may_sign_certificates(
+    issuer: &X509Certificate<'_>,
+    intermediates_below: u32,
+) -> bool {
     let is_authority = match issuer.basic_constraints() {
-        Ok(Some(is)) => {
-            is.value.ca && is.value.path_len_constraint.is_none_or(|most| below <= most)
+        Ok(Some(constraints)) => {
+            constraints.value.ca
+                && constraints
+                    .value
+                    .path_len_constraint
+                    .is_none_or(|max_length| intermediates_below <= max_length)
         }
         Ok(None) => issuer.version() != X509Version::V3,
         Err(_) => false,
@@ -160,7 +175,7 @@ fn is_issued_by_root(certificate: &X509Certificate<'_>, root: &TrustAnchor<'_>) 
         let (_, subject_public_key) = BitString::from_der(rest).ok()?;
         Some(SubjectPublicKeyInfo { algorithm, subject_public_key, raw: &[] })
     };
-    content(certificate.issuer().as_raw()) == Some(root.subject.as_ref())
+    first_der_content(certificate.issuer().as_raw()) == Some(root.subject.as_ref())
         && key().is_some_and(|key| is_signed_by(certificate, &key))
 }
 

@@ -5,8 +5,8 @@ use rustls::crypto::verify_tls13_signature_with_raw_key;
 use rustls::{CertificateError, DigitallySignedStruct, Error};
 use x509_parser::asn1_rs::{Any, FromDer as _};
 
-use super::algorithms;
 use super::parse;
+use super::signature_algorithms;
 
 pub(crate) fn verify_tls13(
     message: &[u8],
@@ -18,7 +18,7 @@ pub(crate) fn verify_tls13(
         message,
         &leaf.public_key().raw.into(),
         signed,
-        algorithms(),
+        signature_algorithms(),
     )
 }
 
@@ -30,8 +30,9 @@ pub(crate) fn verify_tls12(
 ) -> Result<HandshakeSignatureValid, Error> {
     let leaf = parse(leaf)?;
     let key = leaf.public_key();
-    let key_algorithm = content(key.raw).and_then(content);
-    let schemes = algorithms().mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    let key_algorithm = first_der_content(key.raw).and_then(first_der_content);
+    let schemes =
+        signature_algorithms().mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
     schemes
         .flat_map(|(_, algorithms)| *algorithms)
         .find(|algorithm| key_algorithm == Some(algorithm.public_key_alg_id().as_ref()))
@@ -42,6 +43,6 @@ pub(crate) fn verify_tls12(
 }
 
 /// The content of the first value in `der`.
-pub(super) fn content(der: &[u8]) -> Option<&[u8]> {
+pub(super) fn first_der_content(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, value)| value.data)
 }

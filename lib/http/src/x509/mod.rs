@@ -27,7 +27,7 @@ use x509_parser::certificate::X509Certificate;
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(ring::default_provider()));
 
-pub(crate) fn algorithms() -> &'static rustls::crypto::WebPkiSupportedAlgorithms {
+pub(crate) fn signature_algorithms() -> &'static rustls::crypto::WebPkiSupportedAlgorithms {
     &PROVIDER.signature_verification_algorithms
 }
 

@@ -47,11 +47,14 @@ pub fn read_blocks(pem: &[u8]) -> Vec<PemBlock> {
             else {
                 continue;
             };
-            let headers = body.iter().take_while(|line| line.contains(':')).count();
-            if let Some(der) =
-                skiff_json::base64(&body[headers..].concat().replace([' ', '\t'], ""))
-            {
-                blocks.push(PemBlock { label: label.to_owned(), has_headers: headers > 0, der });
+            let header_count = body.iter().take_while(|line| line.contains(':')).count();
+            let encoded = body[header_count..].concat().replace([' ', '\t'], "");
+            if let Some(der) = skiff_json::base64(&encoded) {
+                blocks.push(PemBlock {
+                    label: label.to_owned(),
+                    has_headers: header_count > 0,
+                    der,
+                });
             }
         } else if label.is_some() && !line.is_empty() {
             body.push(line);
@@ -71,12 +74,12 @@ pub fn read_certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
 /// the result trusts nobody.
 pub fn read_roots(pem: &[u8]) -> Result<RootCertStore, PemError> {
     let mut roots = RootCertStore::empty();
-    let mut last = Ok(());
+    let mut last_result = Ok(());
     for certificate in read_certificates(pem) {
-        last = roots.add(certificate);
+        last_result = roots.add(certificate);
     }
     if roots.is_empty() && String::from_utf8_lossy(pem).contains("-----BEGIN CERTIFICATE-----") {
-        last?;
+        last_result?;
         return Err(PemError::Certificate(pem::Error::NoItemsFound));
     }
     Ok(roots)

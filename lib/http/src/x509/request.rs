@@ -65,7 +65,7 @@ impl SigningRequest {
         };
         let info = &request.certification_request_info;
         let subject = Subject::read(&info.subject).ok_or(X509Error::InvalidX509Name)?;
-        let names = names(&request)?;
+        let names = requested_alt_names(&request)?;
         match (request.verify_signature(), info.subject_pki.parsed()?) {
             (Ok(()), _) => Ok(Self { subject, names, public_key: info.subject_pki.raw.to_vec() }),
             (Err(X509Error::SignatureUnsupportedAlgorithm), PublicKey::EC(_)) => {
@@ -81,38 +81,39 @@ impl SigningRequest {
 
 impl AltName {
     /// `None` for other types.
-    pub(super) fn read(name: &GeneralName<'_>) -> Result<Option<Self>, X509Error> {
+    pub(super) fn from_general_name(name: &GeneralName<'_>) -> Result<Option<Self>, X509Error> {
         let ascii = |text: &str| text.is_ascii().then(|| text.to_owned());
-        let read = match *name {
+        let alt_name = match *name {
             GeneralName::DNSName(name) => ascii(name).map(Self::Dns),
             GeneralName::RFC822Name(name) => ascii(name).map(Self::Email),
             GeneralName::URI(name) => ascii(name).map(Self::Uri),
             GeneralName::IPAddress(bytes) => {
                 let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-                let any = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-                any.ok().map(|address| Self::Address(address.to_canonical()))
+                let v4_or_v6 = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                v4_or_v6.ok().map(|address| Self::Address(address.to_canonical()))
             }
             GeneralName::Invalid(..) => None,
             _ => return Ok(None),
         };
-        read.map(Some).ok_or(X509Error::InvalidExtensions)
+        alt_name.map(Some).ok_or(X509Error::InvalidExtensions)
     }
 }
 
-fn names(request: &X509CertificationRequest<'_>) -> Result<Vec<AltName>, X509Error> {
+fn requested_alt_names(request: &X509CertificationRequest<'_>) -> Result<Vec<AltName>, X509Error> {
     let mut names = Vec::new();
     let mut seen = HashSet::new();
     for attribute in request.certification_request_info.attributes() {
-        let ParsedCriAttribute::ExtensionRequest(asked) = attribute.parsed_attribute() else {
+        let ParsedCriAttribute::ExtensionRequest(requested) = attribute.parsed_attribute() else {
             continue;
         };
-        for extension in &asked.extensions {
+        for extension in &requested.extensions {
             if !seen.insert(extension.oid.as_bytes()) {
                 return Err(X509Error::DuplicateExtensions);
             }
-            if let ParsedExtension::SubjectAlternativeName(all) = extension.parsed_extension() {
-                for name in &all.general_names {
-                    names.extend(AltName::read(name)?);
+            if let ParsedExtension::SubjectAlternativeName(alt_names) = extension.parsed_extension()
+            {
+                for name in &alt_names.general_names {
+                    names.extend(AltName::from_general_name(name)?);
                 }
             } else if extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME {
                 return Err(X509Error::InvalidExtensions);

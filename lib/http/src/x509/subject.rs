@@ -8,7 +8,7 @@ const COMMON_NAME: u8 = 3;
 const SERIAL_NUMBER: u8 = 5;
 const ORGANIZATION: u8 = 10;
 /// Country, province, locality, street, postal code, organization, unit, name and number.
-const TYPES: [u8; 9] = [6, 8, 7, 9, 17, ORGANIZATION, 11, COMMON_NAME, SERIAL_NUMBER];
+const ATTRIBUTE_TYPES: [u8; 9] = [6, 8, 7, 9, 17, ORGANIZATION, 11, COMMON_NAME, SERIAL_NUMBER];
 
 /// The attributes that Kubernetes reads and issues, in its order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,27 +18,32 @@ impl Subject {
     /// `None` if an attribute is not text. Of several common names the last counts.
     pub fn read(name: &X509Name<'_>) -> Option<Self> {
         let mut attributes = Vec::new();
-        for kind in TYPES {
-            let all =
-                name.iter_attributes().filter(|one| one.attr_type().as_bytes() == [0x55, 4, kind]);
-            let mut values: Vec<_> =
-                all.map(|one| text(one.attr_value())).collect::<Option<_>>()?;
+        for kind in ATTRIBUTE_TYPES {
+            // The byte 0x55 is the DER encoding of the prefix 2.5 of the object identifier.
+            let of_this_kind = name
+                .iter_attributes()
+                .filter(|attribute| attribute.attr_type().as_bytes() == [0x55, 4, kind]);
+            let mut values: Vec<_> = of_this_kind
+                .map(|attribute| decode_asn1_string(attribute.attr_value()))
+                .collect::<Option<_>>()?;
             if matches!(kind, COMMON_NAME | SERIAL_NUMBER) {
                 values = Vec::from_iter(values.pop());
             }
-            attributes.extend((!values.is_empty()).then_some((kind, values)));
+            if !values.is_empty() {
+                attributes.push((kind, values));
+            }
         }
         Some(Self(attributes))
     }
 
     /// The user; empty if there is none.
     pub fn common_name(&self) -> &str {
-        self.values(COMMON_NAME).first().map_or("", String::as_str)
+        self.attribute_values(COMMON_NAME).first().map_or("", String::as_str)
     }
 
     /// The groups.
     pub fn organizations(&self) -> &[String] {
-        self.values(ORGANIZATION)
+        self.attribute_values(ORGANIZATION)
     }
 
     /// The identifier and the values of each attribute type.
@@ -46,12 +51,12 @@ impl Subject {
         self.0.iter().map(|(kind, values)| ([2, 5, 4, u64::from(*kind)], values.as_slice()))
     }
 
-    fn values(&self, wanted: u8) -> &[String] {
+    fn attribute_values(&self, wanted: u8) -> &[String] {
         self.0.iter().find(|(kind, _)| *kind == wanted).map_or(&[], |(_, values)| values)
     }
 }
 
-fn text(value: &Any<'_>) -> Option<String> {
+fn decode_asn1_string(value: &Any<'_>) -> Option<String> {
     let latin1 = || value.data.iter().copied().map(char::from).collect();
     match value.tag() {
         Tag::Utf8String => String::from_utf8(value.data.to_vec()).ok(),

@@ -11,9 +11,10 @@ use super::*;
 use crate::{AnyClient, KnownClient, Trust, read_identity, read_roots, server_name};
 
 /// The samples of these names, as PEM.
-fn pem(names: &str) -> Vec<u8> {
-    let all = || include_str!("samples.pem").split("# ").filter_map(|one| one.split_once('\n'));
-    let sample = |name| all().find(|(own, _)| *own == name).unwrap().1;
+fn sample_pem(names: &str) -> Vec<u8> {
+    let all =
+        || include_str!("samples.pem").split("# ").filter_map(|section| section.split_once('\n'));
+    let sample = |name| all().find(|(sample_name, _)| *sample_name == name).unwrap().1;
     names.split(' ').map(sample).collect::<String>().into()
 }
 
@@ -21,7 +22,7 @@ fn pem(names: &str) -> Vec<u8> {
 fn chains_get_the_verdicts_of_go() {
     let now = UnixTime::since_unix_epoch(Duration::from_secs(2_000_000_000));
     let name = server_name("a.test").unwrap();
-    let clients = KnownClient::new(Arc::new(read_roots(&pem("ca")).unwrap())).unwrap();
+    let clients = KnownClient::new(Arc::new(read_roots(&sample_pem("ca")).unwrap())).unwrap();
     for (names, root, as_client, as_server) in [
         ("v1", "ca", true, false),
         ("v1-expired", "ca", false, false),
@@ -43,10 +44,10 @@ fn chains_get_the_verdicts_of_go() {
         ("of-constrained", "constrained", false, false),
         ("of-expired v1-expired", "v1-expired", false, false),
     ] {
-        let chain = read_certificates(&pem(names));
+        let chain = read_certificates(&sample_pem(names));
         let client = clients.verify_client_cert(&chain[0], &chain[1..], now);
         assert_eq!(client.is_ok(), as_client, "{names}: {client:?}");
-        let trust = Trust::bundle(read_certificates(&pem(root)));
+        let trust = Trust::bundle(read_certificates(&sample_pem(root)));
         let server = trust.verify_server_cert(&chain[0], &chain[1..], &name, &[], now);
         assert_eq!(server.is_ok(), as_server, "{names} under {root}: {server:?}");
     }
@@ -54,19 +55,19 @@ fn chains_get_the_verdicts_of_go() {
 
 #[tokio::test]
 async fn version_1_peers_must_prove_their_keys() {
-    let own = read_identity(&pem("v1"), &pem("key")).unwrap();
+    let identity = read_identity(&sample_pem("v1"), &sample_pem("key")).unwrap();
     let other = rcgen::KeyPair::generate().unwrap().serialize_pem();
-    assert!(read_identity(&pem("v1"), other.as_bytes()).is_err());
+    assert!(read_identity(&sample_pem("v1"), other.as_bytes()).is_err());
     let other = PROVIDER.key_provider.load_private_key(read_key(other.as_bytes()).unwrap());
-    let keyless = CertifiedKey::new(own.cert.clone(), other.unwrap());
+    let keyless = CertifiedKey::new(identity.cert.clone(), other.unwrap());
     let resolver = |key: &CertifiedKey| Arc::new(SingleCertAndKey::from(key.clone()));
     for version in rustls::ALL_VERSIONS {
-        for (client, expected) in [(&own, true), (&keyless, false)] {
+        for (client, expected) in [(&identity, true), (&keyless, false)] {
             let server = rustls::ServerConfig::builder_with_provider(PROVIDER.clone())
                 .with_protocol_versions(&[version])
                 .unwrap()
                 .with_client_cert_verifier(Arc::new(AnyClient(Vec::new())))
-                .with_cert_resolver(resolver(&own));
+                .with_cert_resolver(resolver(&identity));
             let client = crate::client_config(Trust::AnyCertificate, Some(resolver(client)), &[]);
             let (here, there) = tokio::io::duplex(1 << 16);
             let accepting = tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(there);
@@ -78,7 +79,7 @@ async fn version_1_peers_must_prove_their_keys() {
 
 #[test]
 fn text_and_damaged_blocks_are_skipped() {
-    let good = String::from_utf8(pem("ca")).unwrap();
+    let good = String::from_utf8(sample_pem("ca")).unwrap();
     for (text, expected) in [
         (format!("subject=ca\n{good}the end"), 1),
         (good.replace('\n', " \r\n"), 1),
@@ -90,17 +91,18 @@ fn text_and_damaged_blocks_are_skipped() {
         assert_eq!(read_certificates(text.as_bytes()).len(), expected, "{text}");
         assert_eq!(read_roots(text.as_bytes()).is_ok(), expected > 0, "{text}");
     }
-    let key = String::from_utf8(pem("key")).unwrap().replace("PRIVATE", "RSA PRIVATE");
-    assert!(read_identity(&pem("v1"), key.as_bytes()).is_ok());
+    let key = String::from_utf8(sample_pem("key")).unwrap().replace("PRIVATE", "RSA PRIVATE");
+    assert!(read_identity(&sample_pem("v1"), key.as_bytes()).is_ok());
 }
 
 #[test]
 fn requests_keep_all_groups_and_may_have_any_extension() {
-    let request = SigningRequest::from_pem(&[b"\xff\n", &pem("request ca")[..]].concat()).unwrap();
+    let request =
+        SigningRequest::from_pem(&[b"\xff\n", &sample_pem("request ca")[..]].concat()).unwrap();
     assert_eq!(request.subject.common_name(), "jane");
     assert_eq!(request.subject.organizations(), ["ops", "dev"]);
     assert_eq!(request.names, [AltName::Email("jane@a.test".into())]);
-    let error = |names| SigningRequest::from_pem(&pem(names)).unwrap_err();
+    let error = |names| SigningRequest::from_pem(&sample_pem(names)).unwrap_err();
     assert!(matches!(error("ca request"), RequestError::NotARequest));
     assert!(matches!(error("request-altered"), RequestError::Invalid(_)));
     assert!(matches!(error("request-p521"), RequestError::Unsupported));

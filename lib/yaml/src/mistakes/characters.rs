@@ -3,32 +3,36 @@
 use crate::Error;
 
 /// All such characters, with their offsets.
-pub(super) fn all(text: &str) -> impl Iterator<Item = (usize, char)> {
-    text.char_indices().filter(|(_, letter)| lookalike(*letter).is_some())
+pub(super) fn all_lookalikes(text: &str) -> impl Iterator<Item = (usize, char)> {
+    text.char_indices().filter(|(_, letter)| classify_lookalike(*letter).is_some())
 }
 
-pub(super) fn first(text: &str) -> Option<(usize, char)> {
-    all(text).next()
+pub(super) fn first_lookalike(text: &str) -> Option<(usize, char)> {
+    all_lookalikes(text).next()
 }
 
 /// The text as it was meant.
-pub(super) fn repaired(text: &str) -> String {
-    text.chars().filter_map(|it| lookalike(it).map_or(Some(it), |(_, plain)| plain)).collect()
+pub(super) fn replace_lookalikes(text: &str) -> String {
+    let plain_form = |character: char| match classify_lookalike(character) {
+        Some((_, replacement)) => replacement,
+        None => Some(character),
+    };
+    text.chars().filter_map(plain_form).collect()
 }
 
 /// The error for such a character, which follows `before` in its line.
-pub(super) fn found(line: usize, before: &str, letter: char) -> Error {
-    let why = format!("found {}; {}", name(letter), remedy(letter));
+pub(super) fn lookalike_error(line: usize, before: &str, letter: char) -> Error {
+    let why = format!("found {}; {}", describe_lookalike(letter), fix_for_lookalike(letter));
     Error { column: Some(before.chars().count() + 1), ..Error::new(line, why) }
 }
 
 /// Such as `a no-break space (U+00A0)`.
-pub(super) fn name(letter: char) -> String {
-    format!("{} (U+{:04X})", lookalike(letter).unwrap_or_default().0, u32::from(letter))
+pub(super) fn describe_lookalike(letter: char) -> String {
+    format!("{} (U+{:04X})", classify_lookalike(letter).unwrap_or_default().0, u32::from(letter))
 }
 
-pub(super) fn remedy(letter: char) -> String {
-    match lookalike(letter).unwrap_or_default().1 {
+pub(super) fn fix_for_lookalike(letter: char) -> String {
+    match classify_lookalike(letter).unwrap_or_default().1 {
         None => "delete it".into(),
         Some(' ') => "replace it with a plain space".into(),
         Some('-') => "replace it with a plain hyphen (-)".into(),
@@ -38,7 +42,7 @@ pub(super) fn remedy(letter: char) -> String {
 }
 
 /// The name of such a character, and the plain one for which it stands.
-fn lookalike(letter: char) -> Option<(&'static str, Option<char>)> {
+fn classify_lookalike(letter: char) -> Option<(&'static str, Option<char>)> {
     Some(match letter {
         '\u{a0}' | '\u{202f}' => ("a no-break space", Some(' ')),
         '\u{2000}'..='\u{200a}' | '\u{205f}' | '\u{3000}' => ("a typographic space", Some(' ')),

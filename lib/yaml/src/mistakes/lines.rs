@@ -5,18 +5,19 @@
 
 use std::ops::RangeInclusive;
 
-use super::{TEMPLATE, characters};
+use super::{UNRENDERED_TEMPLATE, characters};
 use crate::Error;
 
-const FENCE: &str = "found a Markdown code fence; delete the fences and all text outside them";
-const NO_SPACE: &str = "found no space after the colon; write `key: value`";
-const SHELL: &str = "found a shell prompt, command or heredoc marker that was pasted along; \
+const MARKDOWN_FENCE: &str =
+    "found a Markdown code fence; delete the fences and all text outside them";
+const NO_SPACE_AFTER_COLON: &str = "found no space after the colon; write `key: value`";
+const PASTED_SHELL_TEXT: &str = "found a shell prompt, command or heredoc marker that was pasted along; \
     delete it, so that only the YAML is left";
 
 /// Beginnings of lines that are no YAML.
-const STARTS: [(&str, &str); 4] = [
-    ("```", FENCE),
-    ("~~~", FENCE),
+const NON_YAML_PREFIXES: [(&str, &str); 4] = [
+    ("```", MARKDOWN_FENCE),
+    ("~~~", MARKDOWN_FENCE),
     ("<<<<<<<", "found a merge conflict; resolve it, and delete its markers"),
     ("//", "found a // comment; delete it, since YAML's comments begin with # and JSON has none"),
 ];
@@ -30,56 +31,70 @@ pub(super) fn first_mistake(lines: &[String], numbers: RangeInclusive<usize>) ->
     let indent_of = |line: &str| line.len() - line.trim_start_matches(' ').len();
     let margin =
         lines.iter().map(String::as_str).find(|line| !line.trim().is_empty()).map_or(0, indent_of);
-    // Lines that are indented beyond this column continue a value.
-    let mut value_of = None;
-    for (line, number) in lines.get(numbers.start() - 1..)?.iter().map(String::as_str).zip(numbers)
-    {
+    // If this is set, lines that are indented beyond this column continue a multi-line value.
+    let mut scalar_column: Option<usize> = None;
+    let selected_lines = lines.get(numbers.start() - 1..)?.iter().map(String::as_str);
+    for (line, number) in selected_lines.zip(numbers) {
         let indent = indent_of(line);
         let content = line.trim_ascii();
-        if content.is_empty() || content.starts_with('#') || value_of.is_some_and(|it| indent > it)
-        {
+        let continues_value = scalar_column.is_some_and(|column| indent > column);
+        if content.is_empty() || content.starts_with('#') || continues_value {
             continue;
         }
-        let plain = characters::repaired(line);
-        let parts = Parts::of(&plain);
-        let mistake = pasted(plain.trim(), &parts, indent <= margin)
+        let plain = characters::replace_lookalikes(line);
+        let parts = LineParts::from_line(&plain);
+        let mistake = explain_pasted_line(plain.trim(), &parts, indent <= margin)
             .map(|why| Error::new(number, why))
-            .or_else(|| lookalike(lines, number, line, &parts))
-            .or_else(|| parts.lacks_space().then(|| Error::new(number, NO_SPACE)));
+            .or_else(|| find_lookalike_in_structure(lines, number, line, &parts))
+            .or_else(|| {
+                parts.lacks_space_after_colon().then(|| Error::new(number, NO_SPACE_AFTER_COLON))
+            });
         if mistake.is_some() {
             return mistake;
         }
-        value_of = parts.has_scalar().then_some(parts.column);
+        scalar_column = parts.begins_scalar().then_some(parts.column);
     }
     None
 }
 
 /// The parts of a line such as `  - name: web`.
-struct Parts<'a> {
+struct LineParts<'a> {
     /// Offset of the key, or else of the dash or the text.
     column: usize,
     /// Offset of the value.
-    head: usize,
-    is_item: bool,
+    value_offset: usize,
+    is_list_item: bool,
     key: Option<&'a str>,
     /// All that follows the colon, or else the dash or the indentation.
     rest: &'a str,
 }
 
-impl<'a> Parts<'a> {
-    fn of(line: &'a str) -> Self {
+impl<'a> LineParts<'a> {
+    fn from_line(line: &'a str) -> Self {
         let offset = |rest: &str| line.len() - rest.len();
         let entry = line.trim_ascii_start();
         let item = entry.strip_prefix("- ");
         let is_item = item.is_some();
         let rest = item.unwrap_or(entry);
         let pair = rest.trim_ascii_start();
-        match pair.split_once(':').filter(|(key, _)| is_word(key)) {
+        match pair.split_once(':').filter(|(key, _)| looks_like_field_name(key)) {
             Some((key, rest)) => {
                 let head = offset(rest.strip_prefix(' ').unwrap_or(rest));
-                Self { column: offset(pair), head, is_item, key: Some(key), rest }
+                Self {
+                    column: offset(pair),
+                    value_offset: head,
+                    is_list_item: is_item,
+                    key: Some(key),
+                    rest,
+                }
             }
-            None => Self { column: offset(entry), head: offset(rest), is_item, key: None, rest },
+            None => Self {
+                column: offset(entry),
+                value_offset: offset(rest),
+                is_list_item: is_item,
+                key: None,
+                rest,
+            },
         }
     }
 
@@ -92,14 +107,14 @@ impl<'a> Parts<'a> {
     }
 
     /// Whether the line begins a scalar, which deeper lines continue.
-    fn has_scalar(&self) -> bool {
+    fn begins_scalar(&self) -> bool {
         let is_anchor = self.value().starts_with('&') && !self.value().contains(' ');
         self.has_value() && !is_anchor && !self.value().starts_with(['{', '['])
     }
 
     /// Whether it is like `replicas:2`. JSON, items, addresses and longer keys may look so.
-    fn lacks_space(&self) -> bool {
-        !self.is_item
+    fn lacks_space_after_colon(&self) -> bool {
+        !self.is_list_item
             && self.key.is_some_and(|key| !key.starts_with(['"', '\'']))
             && self.rest.starts_with(|next: char| !next.is_whitespace() && next != '/')
             && !self.rest.contains(": ")
@@ -108,44 +123,61 @@ impl<'a> Parts<'a> {
 }
 
 /// Whether a key is like the name of a field. Other keys are data, and may hold anything.
-fn is_word(key: &str) -> bool {
+fn looks_like_field_name(key: &str) -> bool {
     let key = key.trim_ascii_end().trim_matches(['"', '\'']);
-    !key.is_empty() && key.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
+    !key.is_empty()
+        && key
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "-_./".contains(character))
 }
 
 /// Explains a line of Markdown, of a shell or of a template.
-fn pasted(content: &str, parts: &Parts<'_>, is_at_margin: bool) -> Option<&'static str> {
-    if let Some((_, why)) = STARTS.into_iter().find(|(start, _)| content.starts_with(start)) {
+fn explain_pasted_line(
+    content: &str,
+    parts: &LineParts<'_>,
+    is_at_margin: bool,
+) -> Option<&'static str> {
+    if let Some((_, why)) =
+        NON_YAML_PREFIXES.into_iter().find(|(start, _)| content.starts_with(start))
+    {
         return Some(why);
     }
     if parts.value().starts_with("{{") {
-        return Some(TEMPLATE);
+        return Some(UNRENDERED_TEMPLATE);
     }
     let word = content.split(' ').next().unwrap_or_default();
     let is_prompt = word.contains('@') && content.contains(['$', '#', '%']);
     let is_heredoc = content.contains("<<") && !content.contains(':');
-    let may_be_shell = is_at_margin && !parts.is_item && !content.starts_with(['{', '"']);
-    (may_be_shell && (SHELL_WORDS.contains(&word) || is_prompt || is_heredoc)).then_some(SHELL)
+    let may_be_shell = is_at_margin && !parts.is_list_item && !content.starts_with(['{', '"']);
+    (may_be_shell && (SHELL_WORDS.contains(&word) || is_prompt || is_heredoc))
+        .then_some(PASTED_SHELL_TEXT)
 }
 
 /// Explains an invisible or typographic character outside the value and the comment of a line.
-fn lookalike(lines: &[String], number: usize, line: &str, parts: &Parts<'_>) -> Option<Error> {
-    let (at, letter) = characters::first(line)?;
-    let before = &line[..at];
-    let is_rule = parts.head == 0 && parts.has_value() && parts.value().chars().all(|it| it == '-');
-    if is_rule && parts.value() != "---" {
-        let name = characters::name(letter);
+fn find_lookalike_in_structure(
+    lines: &[String],
+    number: usize,
+    line: &str,
+    parts: &LineParts<'_>,
+) -> Option<Error> {
+    let (offset, letter) = characters::first_lookalike(line)?;
+    let before = &line[..offset];
+    let is_only_dashes = parts.value_offset == 0
+        && parts.has_value()
+        && parts.value().chars().all(|character| character == '-');
+    if is_only_dashes && parts.value() != "---" {
+        let name = characters::describe_lookalike(letter);
         return Some(Error::new(number, format!("found {name}; separate documents with ---")));
     }
-    let is_in_value = at >= parts.head && parts.has_value() && !is_rule;
+    let is_in_value = offset >= parts.value_offset && parts.has_value() && !is_only_dashes;
     if is_in_value || before.contains('#') {
         return None;
     }
-    let later = lines.iter().skip(number).filter(|line| line.contains(letter)).count();
-    let hint = match later {
+    let later_lines = lines.iter().skip(number).filter(|line| line.contains(letter)).count();
+    let hint = match later_lines {
         0 => None,
         1 => Some("1 later line has one too".to_owned()),
-        _ => Some(format!("{later} later lines have one too")),
+        _ => Some(format!("{later_lines} later lines have one too")),
     };
-    Some(Error { hint, ..characters::found(number, before, letter) })
+    Some(Error { hint, ..characters::lookalike_error(number, before, letter) })
 }

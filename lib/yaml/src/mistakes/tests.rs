@@ -32,16 +32,19 @@ spec:
 ";
 
 /// The file with a change in its second document.
-fn changed(from: &str, to: &str) -> String {
+fn file_with_change(from: &str, to: &str) -> String {
     let (first, second) = FILE.split_once("---\n").unwrap();
     assert!(second.contains(from), "{from}");
     format!("{first}---\n{}", second.replacen(from, to, 1)).replace('~', "\u{a0}")
 }
 
 #[track_caller]
-fn assert_told(mistake: Option<Error>, expected: &str) {
-    let told = mistake.map(|it| it.to_string()).unwrap_or_default();
-    assert!(told.starts_with(expected) && told.is_empty() == expected.is_empty(), "{told:?}");
+fn assert_message_starts_with(mistake: Option<Error>, expected: &str) {
+    let message = mistake.map(|error| error.to_string()).unwrap_or_default();
+    assert!(
+        message.starts_with(expected) && message.is_empty() == expected.is_empty(),
+        "{message:?}"
+    );
 }
 
 #[test]
@@ -77,16 +80,19 @@ fn mistakes_in_the_structure_are_named_with_their_line() {
         ("web", "web", ""),
     ];
     for (from, to, expected) in cases {
-        let text = changed(from, to);
-        assert_told(in_text(&text), expected);
-        assert_told(in_text(&format!("\u{feff}{}", text.replace('\n', "\r\n"))), expected);
+        let text = file_with_change(from, to);
+        assert_message_starts_with(in_text(&text), expected);
+        assert_message_starts_with(
+            in_text(&format!("\u{feff}{}", text.replace('\n', "\r\n"))),
+            expected,
+        );
     }
 }
 
 #[test]
 fn a_guess_further_up_keeps_the_finding_of_the_parser() {
-    let told = in_text("image:\n  nginx:1\na: b\nc: d\n e: f").unwrap().to_string();
-    assert!(told.contains("(reading stopped at line 5: "), "{told}");
+    let message = in_text("image:\n  nginx:1\na: b\nc: d\n e: f").unwrap().to_string();
+    assert!(message.contains("(reading stopped at line 5: "), "{message}");
 }
 
 #[test]
@@ -109,7 +115,7 @@ fn other_files_are_recognized() {
             let written = Written::first(text)?;
             written.misread().or_else(|| written.incomplete())
         };
-        assert_told(in_text(text).or_else(in_object), expected);
+        assert_message_starts_with(in_text(text).or_else(in_object), expected);
     }
 }
 
@@ -141,24 +147,30 @@ fn values_of_the_wrong_type_get_a_remedy() {
         ("- cont", "  cont", "spec.containers[0].ports", "[]v1.Port", 23, "must be a list, but"),
     ];
     for (from, to, path, wanted, line, expected) in cases {
-        let written = Written::all(&changed(from, to), false).remove(1).remove(0);
-        assert_told(written.wrong_type(path, wanted), &format!("line {line}: {path} {expected}"));
+        let written = Written::all(&file_with_change(from, to), false).remove(1).remove(0);
+        assert_message_starts_with(
+            written.wrong_type(path, wanted),
+            &format!("line {line}: {path} {expected}"),
+        );
     }
 }
 
 #[test]
 fn only_the_failed_object_and_field_are_blamed() {
-    let text = changed("name: web", "name: “web”");
+    let text = file_with_change("name: web", "name: “web”");
     assert_eq!(read_all(&text).unwrap()[0]["data"]["price"], "5\u{a0}€ – “cheap”");
     let [notes, pod] = [0, 1].map(|document| Written::all(&text, false).remove(document).remove(0));
-    assert_told(notes.misread(), "");
-    assert_told(notes.in_mappings(&["labels"]), "");
-    assert_told(notes.in_field("data[page]"), "");
-    assert_told(notes.in_field("data[price]"), "line 5: data[price] has a no-break space");
-    assert_told(pod.misread(), "line 15: metadata.name has a typographic quote");
+    assert_message_starts_with(notes.misread(), "");
+    assert_message_starts_with(notes.in_mappings(&["labels"]), "");
+    assert_message_starts_with(notes.in_field("data[page]"), "");
+    assert_message_starts_with(
+        notes.in_field("data[price]"),
+        "line 5: data[price] has a no-break space",
+    );
+    assert_message_starts_with(pod.misread(), "line 15: metadata.name has a typographic quote");
 
     let list = "kind: List\nitems:\n- kind: A\n- kind: B\n  labels: {a: b–c}";
     let second = Written::all(list, false).remove(0).remove(1);
     assert_eq!(second.line("kind"), 4);
-    assert_told(second.in_mappings(&["labels"]), "line 5: a has a typographic dash");
+    assert_message_starts_with(second.in_mappings(&["labels"]), "line 5: a has a typographic dash");
 }

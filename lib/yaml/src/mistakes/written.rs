@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
-use super::{TEMPLATE, characters, lines, normalized};
-use crate::tree::{Dialect, Size, Tree};
+use super::{UNRENDERED_TEMPLATE, characters, lines, normalize_line_breaks};
+use crate::tree::{Dialect, Tree, TreeSize};
 use crate::{Content, Error, Node, Scalar};
 
 const TEXT: &str = "text";
@@ -16,7 +16,7 @@ const MAPPING: &str = "a mapping";
 const NUMBER_OR_TEXT: &str = "a number or text";
 
 /// Beginnings of the names of types in Go and in OpenAPI. The first that fits applies.
-const TYPES: [(&str, &str); 14] = [
+const TYPE_DESCRIPTIONS: [(&str, &str); 14] = [
     ("string", TEXT),
     ("[]uint8", TEXT),
     ("resource.Quantity", TEXT),
@@ -50,24 +50,26 @@ impl Written {
     /// The objects of each document that is not empty: the document itself, or the items of a
     /// `List`. `as_kustomize` reads as [`crate::read_all_as_kustomize`] does.
     pub fn all(text: &str, as_kustomize: bool) -> Vec<Vec<Self>> {
-        let text = normalized(text);
+        let text = normalize_line_breaks(text);
         let lines: Rc<[String]> = text.lines().map(String::from).collect();
         let dialect = if as_kustomize { Dialect::Kustomize } else { Dialect::Kubernetes };
-        let tree = Tree::parse_with(&text, Size::for_file(&text), dialect).unwrap_or_default();
+        let tree = Tree::parse_in_dialect(&text, TreeSize::limit_for_file(&text), dialect)
+            .unwrap_or_default();
         let documents = tree.documents.iter().filter(|node| !node.is_null());
         let written = |node: &Rc<Node>| Self {
             lines: Rc::clone(&lines),
             node: Rc::clone(node),
             last_line: usize::MAX,
         };
-        let mut all: Vec<Vec<Self>> =
-            documents.map(|node| flatten(node).into_iter().map(written).collect()).collect();
+        let mut objects_by_document: Vec<Vec<Self>> = documents
+            .map(|node| flatten_list_items(node).into_iter().map(written).collect())
+            .collect();
         let mut next_line = usize::MAX;
-        for object in all.iter_mut().flatten().rev() {
+        for object in objects_by_document.iter_mut().flatten().rev() {
             object.last_line = next_line - 1;
             next_line = object.node.line;
         }
-        all
+        objects_by_document
     }
 
     /// The first object of a text.
@@ -82,7 +84,7 @@ impl Written {
 
     /// The line of a field, or of the object if it lacks the field.
     pub fn line(&self, path: &str) -> usize {
-        self.locate(path).map_or(self.node.line, |(_, line)| line)
+        self.find_node_and_line(path).map_or(self.node.line, |(_, line)| line)
     }
 
     /// An error at the [`line`](Self::line) of a field.
@@ -93,17 +95,19 @@ impl Written {
     /// A mistake that can cause any failure: in the structure of the lines, in the type of the
     /// file, or in the fields that identify the object.
     pub fn misread(&self) -> Option<Error> {
-        let identity =
+        let identifying_paths =
             ["", "apiVersion", "kind", "metadata", "metadata.name", "metadata.namespace"];
         lines::first_mistake(&self.lines, self.node.line..=self.last_line)
-            .or_else(|| other_file(&self.value()).map(|(path, why)| self.at(path, why)))
-            .or_else(|| identity.into_iter().find_map(|path| self.in_field(path)))
+            .or_else(|| {
+                detect_non_manifest_file(&self.value()).map(|(path, why)| self.at(path, why))
+            })
+            .or_else(|| identifying_paths.into_iter().find_map(|path| self.in_field(path)))
     }
 
     /// Explains a document that lacks `apiVersion` or `kind`.
     pub fn incomplete(&self) -> Option<Error> {
         let Content::Object(entries) = &self.node.content else {
-            let found = type_of(&self.node);
+            let found = describe_node_type(&self.node);
             let why = format!("expected an object with apiVersion and kind, found {found}");
             return Some(self.at("", &why));
         };
@@ -125,38 +129,43 @@ impl Written {
 
     /// A lookalike character or a template in the value, or in the keys, of a refused field.
     pub fn in_field(&self, path: &str) -> Option<Error> {
-        let (node, line) = self.locate(path)?;
+        let (node, line) = self.find_node_and_line(path)?;
         match &node.content {
-            Content::Scalar(_, text) if !path.is_empty() => in_scalar(line, path, text),
-            Content::Object(entries) => entries
-                .iter()
-                .find_map(|(key, value)| in_scalar(self.key_line(node, key, value), "a key", key)),
+            Content::Scalar(_, text) if !path.is_empty() => {
+                find_mistake_in_scalar(line, path, text)
+            }
+            Content::Object(entries) => entries.iter().find_map(|(key, value)| {
+                find_mistake_in_scalar(self.key_line(node, key, value), "a key", key)
+            }),
             _ => None,
         }
     }
 
     /// The same for the values of all mappings with one of these names, at any depth.
     pub fn in_mappings(&self, names: &[&str]) -> Option<Error> {
-        in_mappings(&self.node, names, false)
+        find_mistake_in_mappings(&self.node, names, false)
     }
 
     /// Explains a field that lacks the `wanted` type, as Go or OpenAPI names it.
     pub fn wrong_type(&self, path: &str, wanted: &str) -> Option<Error> {
-        let (node, line) = self.locate(path)?;
-        let (_, wanted) = TYPES.into_iter().find(|(start, _)| wanted.starts_with(start))?;
-        let found = type_of(node);
-        let text = text_of(node);
-        let unquoted = type_of_scalar(Scalar::of(text));
-        let remedy = match (wanted, found, unquoted) {
-            _ if wanted == found => return None,
+        let (node, line) = self.find_node_and_line(path)?;
+        let (_, wanted) =
+            TYPE_DESCRIPTIONS.into_iter().find(|(start, _)| wanted.starts_with(start))?;
+        let actual = describe_node_type(node);
+        let text = scalar_text(node);
+        let unquoted = describe_scalar_type(Scalar::of(text));
+        let remedy = match (wanted, actual, unquoted) {
+            _ if wanted == actual => return None,
             (NUMBER | NUMBER_OR_TEXT, TEXT, NUMBER) | (BOOLEAN, TEXT, BOOLEAN) => {
                 let why = format!("{path} must be {unquoted}, but is quoted; remove the quotes");
                 return Some(Error::new(line, why));
             }
             (NUMBER_OR_TEXT, ..) => return None,
-            (NUMBER | BOOLEAN, ..) => match characters::first(text) {
-                Some((_, letter)) => format!("it has {}, so delete that", characters::name(letter)),
-                None if text.contains("{{") => return Some(Error::new(line, TEMPLATE)),
+            (NUMBER | BOOLEAN, ..) => match characters::first_lookalike(text) {
+                Some((_, letter)) => {
+                    format!("it has {}, so delete that", characters::describe_lookalike(letter))
+                }
+                None if text.contains("{{") => return Some(Error::new(line, UNRENDERED_TEMPLATE)),
                 None if wanted == NUMBER => "write only digits".into(),
                 None => "write true or false".into(),
             },
@@ -166,23 +175,27 @@ impl Written {
             (LIST, ..) => "begin each item with a hyphen and a space".into(),
             _ => "write its entries as indented lines of `key: value`".into(),
         };
-        Some(Error::new(line, format!("{path} must be {wanted}, but is read as {found}; {remedy}")))
+        Some(Error::new(
+            line,
+            format!("{path} must be {wanted}, but is read as {actual}; {remedy}"),
+        ))
     }
 
     /// Explains a field that the object's type lacks.
     pub fn unknown_field(&self, path: &str) -> Error {
         let line = self.line(path);
         let why = format!("{path} is an unknown field; check its spelling and its indentation");
-        in_scalar(line, "a key", path).unwrap_or_else(|| Error::new(line, why))
+        find_mistake_in_scalar(line, "a key", path).unwrap_or_else(|| Error::new(line, why))
     }
 
-    fn locate(&self, mut path: &str) -> Option<(&Node, usize)> {
+    fn find_node_and_line(&self, mut path: &str) -> Option<(&Node, usize)> {
         let mut node = &*self.node;
         let mut line = self.node.line;
         while !path.is_empty() {
-            let (key, child, rest) = step(node, path)?;
+            let (key, child, rest) = follow_path_segment(node, path)?;
             line = self.key_line(node, key, child);
-            (node, path) = (child, rest);
+            node = child;
+            path = rest;
         }
         Some((node, line))
     }
@@ -193,23 +206,30 @@ impl Written {
             return value.line;
         }
         let key = format!("{key}:");
-        let has_key = |at: &usize| self.lines.get(at - 1).is_some_and(|line| line.contains(&key));
+        let has_key = |line_number: &usize| {
+            self.lines.get(line_number - 1).is_some_and(|line| line.contains(&key))
+        };
         (parent.line..=value.line).rfind(has_key).unwrap_or(value.line)
     }
 }
 
 /// The object itself, or the items of a `List`.
-fn flatten(node: &Rc<Node>) -> Vec<&Rc<Node>> {
-    let field = |name: &str| step(node, name).map(|(_, value, _)| value);
-    let is_list = field("kind").is_some_and(|kind| text_of(kind).ends_with("List"));
+fn flatten_list_items(node: &Rc<Node>) -> Vec<&Rc<Node>> {
+    let field = |name: &str| follow_path_segment(node, name).map(|(_, value, _)| value);
+    let is_list = field("kind").is_some_and(|kind| scalar_text(kind).ends_with("List"));
     match field("items").map(|items| &items.content) {
-        Some(Content::List(items)) if is_list => items.iter().flat_map(flatten).collect(),
+        Some(Content::List(items)) if is_list => {
+            items.iter().flat_map(flatten_list_items).collect()
+        }
         _ => vec![node],
     }
 }
 
 /// The key and the child that a path begins with, and the rest of the path. A key may have dots.
-fn step<'n, 'p>(node: &'n Node, path: &'p str) -> Option<(&'n str, &'n Node, &'p str)> {
+fn follow_path_segment<'n, 'p>(
+    node: &'n Node,
+    path: &'p str,
+) -> Option<(&'n str, &'n Node, &'p str)> {
     let (path, end) = match path.strip_prefix('[') {
         Some(inner) => (inner, "]"),
         None => (path.strip_prefix('.').unwrap_or(path), ""),
@@ -221,18 +241,18 @@ fn step<'n, 'p>(node: &'n Node, path: &'p str) -> Option<(&'n str, &'n Node, &'p
             Some(("", &**items.get(index.parse::<usize>().ok()?)?, rest))
         }
         Content::Object(entries) => {
-            let fitting = entries.iter().filter_map(|(key, child)| {
+            let matching = entries.iter().filter_map(|(key, child)| {
                 let rest = path.strip_prefix(key.as_str())?.strip_prefix(end)?;
                 let is_whole = rest.is_empty() || rest.starts_with(['.', '[']);
                 is_whole.then_some((key.as_str(), &**child, rest))
             });
-            fitting.max_by_key(|(key, ..)| key.len())
+            matching.max_by_key(|(key, ..)| key.len())
         }
     }
 }
 
 /// Recognizes the files of other tools. Returns the field that shows it, and the advice.
-fn other_file(file: &Value) -> Option<(&'static str, &'static str)> {
+fn detect_non_manifest_file(file: &Value) -> Option<(&'static str, &'static str)> {
     let has = |field: &str| !file[field].is_null();
     let is_kustomize = match file["apiVersion"].as_str() {
         Some(version) => version.starts_with("kustomize.config.k8s.io/"),
@@ -240,7 +260,8 @@ fn other_file(file: &Value) -> Option<(&'static str, &'static str)> {
         None => KUSTOMIZE_LISTS.iter().any(|field| file[*field].is_array()),
     };
     let mut services = file["services"].as_object().into_iter().flatten();
-    let is_compose = services.any(|(_, it)| it["image"].is_string() || !it["build"].is_null());
+    let is_compose =
+        services.any(|(_, service)| service["image"].is_string() || !service["build"].is_null());
     Some(if is_kustomize {
         ("kind", "this is a kustomization, not a manifest; give its directory to -k instead of -f")
     } else if has("kind") {
@@ -260,48 +281,59 @@ fn other_file(file: &Value) -> Option<(&'static str, &'static str)> {
     })
 }
 
-fn in_mappings(node: &Node, names: &[&str], is_named: bool) -> Option<Error> {
+fn find_mistake_in_mappings(
+    node: &Node,
+    names: &[&str],
+    is_selected_mapping: bool,
+) -> Option<Error> {
     match &node.content {
         Content::Scalar(..) => None,
-        Content::List(items) => items.iter().find_map(|item| in_mappings(item, names, false)),
+        Content::List(items) => {
+            items.iter().find_map(|item| find_mistake_in_mappings(item, names, false))
+        }
         Content::Object(entries) => entries.iter().find_map(|(key, value)| match &value.content {
-            Content::Scalar(_, text) if is_named => {
-                in_scalar(value.line, "a key", key).or_else(|| in_scalar(value.line, key, text))
+            Content::Scalar(_, text) if is_selected_mapping => {
+                find_mistake_in_scalar(value.line, "a key", key)
+                    .or_else(|| find_mistake_in_scalar(value.line, key, text))
             }
-            _ => in_mappings(value, names, names.contains(&key.as_str())),
+            _ => find_mistake_in_mappings(value, names, names.contains(&key.as_str())),
         }),
     }
 }
 
 /// A text of several lines is prose or a file, in which any character may be meant.
-fn in_scalar(line: usize, name: &str, text: &str) -> Option<Error> {
+fn find_mistake_in_scalar(line: usize, name: &str, text: &str) -> Option<Error> {
     if text.contains('\n') {
         return None;
     }
     if text.contains("{{") {
-        return Some(Error::new(line, TEMPLATE));
+        return Some(Error::new(line, UNRENDERED_TEMPLATE));
     }
-    let (_, letter) = characters::first(text)?;
-    let why = format!("{name} has {}; {}", characters::name(letter), characters::remedy(letter));
+    let (_, letter) = characters::first_lookalike(text)?;
+    let why = format!(
+        "{name} has {}; {}",
+        characters::describe_lookalike(letter),
+        characters::fix_for_lookalike(letter)
+    );
     Some(Error::new(line, why))
 }
 
-fn text_of(node: &Node) -> &str {
+fn scalar_text(node: &Node) -> &str {
     match &node.content {
         Content::Scalar(_, text) => text,
         _ => "",
     }
 }
 
-fn type_of(node: &Node) -> &'static str {
+fn describe_node_type(node: &Node) -> &'static str {
     match &node.content {
-        Content::Scalar(scalar, _) => type_of_scalar(*scalar),
+        Content::Scalar(scalar, _) => describe_scalar_type(*scalar),
         Content::List(_) => LIST,
         Content::Object(_) => MAPPING,
     }
 }
 
-fn type_of_scalar(scalar: Scalar) -> &'static str {
+fn describe_scalar_type(scalar: Scalar) -> &'static str {
     match scalar {
         Scalar::Null => "null",
         Scalar::Bool(_) => BOOLEAN,
