@@ -1,11 +1,12 @@
-//! Commands in messages, written so that the user can paste them.
+//! Completes the commands that messages recommend, so that the user can paste them into a shell.
 //!
-//! A message has its command in backticks and in the shortest form, such as `skiff lab up`. The
-//! program declares once which commands act on the same thing as its own command line (`scope`).
-//! [`complete`] then gives these sudo, the program's path and the flags that the user needs.
-//! Other commands stay as they are, because they are often meant for another machine.
+//! A message contains its command in backticks and in the shortest form, such as `skiff lab up`. At
+//! startup, the process declares which commands act on the same cluster, lab or lesson as its own
+//! command line (see the module `scope`). [`complete`] then adds sudo, the binary's path and the
+//! necessary flags to these commands. Other commands are left unchanged, because they are often
+//! meant for another machine.
 //!
-//! Reads the process's arguments, variables and user. Runs nothing.
+//! This crate reads the process's arguments, environment variables and user. It runs no commands.
 
 mod scope;
 mod shell;

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use crate::shell::{as_root, as_user, needs_sudo, program};
 
-/// Programs of the system that messages recommend, and that need root.
+/// The system commands that messages recommend and that need root privileges.
 const SYSTEM_COMMANDS: Scope = Scope {
     commands: &[
         "systemctl",
@@ -22,7 +22,7 @@ const SYSTEM_COMMANDS: Scope = Scope {
 
 static DECLARED_SCOPES: OnceLock<Vec<Scope>> = OnceLock::new();
 
-/// Commands that act on the same cluster, lab or lesson as the running one.
+/// A group of commands that act on the same cluster, lab or lesson as the running command.
 #[derive(Debug)]
 pub struct Scope {
     commands: &'static [&'static str],
@@ -31,8 +31,9 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// `commands` are first words, such as `skiff lab`. Each of the `flags` is empty, or has the
-    /// form of [`PathFlag::with`](crate::PathFlag::with).
+    /// Creates a scope. Each entry of `commands` is the start of a command line, such as
+    /// `skiff lab`. Each entry of `flags` is either empty or has the form that
+    /// [`PathFlag::with`](crate::PathFlag::with) returns, such as `" --dir /tmp/lab"`.
     pub fn new(commands: &'static [&'static str], needs_root: bool, flags: Vec<String>) -> Self {
         Self { commands, needs_root, flags }
     }
@@ -42,7 +43,8 @@ impl Scope {
         !command.contains('\n') && remainders.any(|rest| rest.is_empty() || rest.starts_with(' '))
     }
 
-    /// Adds the flags that a command lacks, before a nested command or a redirection.
+    /// Adds the scope's flags to `arguments`, unless they are already there. The flags are inserted
+    /// before a nested command (` -- `) or a redirection (` > `).
     fn add_missing_flags(&self, arguments: &str) -> String {
         let end =
             [" -- ", " > "].into_iter().filter_map(|separator| arguments.find(separator)).min();
@@ -59,24 +61,26 @@ impl Scope {
     }
 }
 
-/// Sets the scopes of this process. Only the first call counts.
+/// Sets the scopes that [`complete`] uses in this process. Calls after the first call are ignored.
 pub fn declare(scopes: Vec<Scope>) {
     let _ = DECLARED_SCOPES.set(scopes);
 }
 
-/// Completes each command in backticks that belongs to a declared scope.
+/// Adds sudo, the binary's path and missing flags to each command in `message` that is in backticks
+/// and belongs to a declared scope.
 pub fn complete(message: &str) -> String {
     let Some(declared) = DECLARED_SCOPES.get() else { return message.to_owned() };
     complete_quoted_commands(message, declared, command_prefix)
 }
 
-/// Like [`complete`], for the remedy of a trace, which also has commands without backticks.
+/// Like [`complete`], but for a fix that `skiffctl trace` suggests. Such a text can also contain
+/// commands without backticks.
 pub fn complete_remedy(remedy: &str) -> String {
     let Some(declared) = DECLARED_SCOPES.get() else { return remedy.to_owned() };
     complete(&complete_unquoted_commands(remedy, declared, command_prefix))
 }
 
-/// The words that start a program from the user's shell.
+/// Returns the words that the user must type to run the binary `name`, with sudo if necessary.
 fn command_prefix(name: &str, needs_root: bool) -> String {
     match name {
         "skiff" | "skiffctl" if needs_root => as_root(&program(name)),
@@ -86,8 +90,11 @@ fn command_prefix(name: &str, needs_root: bool) -> String {
     }
 }
 
-/// Leads each `skiffctl` outside of backticks to the scope's cluster. Such a command has no marked
-/// end, so the flags go before the verb. It names its own namespace.
+/// Adds the scope's flags to each `skiffctl` command that is not in backticks, so that the command
+/// uses the scope's cluster.
+///
+/// The end of such a command is unknown, so the flags are inserted directly after `skiffctl`. The
+/// flag `-n` is left out, because the command already specifies its namespace.
 fn complete_unquoted_commands(
     remedy: &str,
     scopes: &[Scope],
@@ -112,7 +119,9 @@ fn complete_unquoted_commands(
     Vec::from_iter(parts).join("`")
 }
 
-/// `prefix_for` gives the words that start a program, as root or not.
+/// Completes each command in backticks that belongs to one of `scopes` or is a known system
+/// command. `prefix_for` returns the words that run a binary, given its name and whether it needs
+/// root.
 fn complete_quoted_commands(
     message: &str,
     scopes: &[Scope],

@@ -1,4 +1,4 @@
-//! Words of a command line for the user's shell: sudo, the program, flags and quotes.
+//! Builds the parts of a command line for the user's shell: sudo, the binary, flags and quoting.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 
 use skiff_files::is_same_place;
 
-/// The directories that sudo searches on every distribution.
+/// The directories in which sudo looks for binaries on every Linux distribution.
 const SUDO_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
-/// Those on Debian and its descendants.
+/// The directories in which sudo looks for binaries on Debian and on distributions based on Debian.
 const DEBIAN_SUDO_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// The ending of the variables whose values appear in no message.
+/// If the name of an environment variable has this suffix, messages never show the variable's
+/// value.
 const SECRET_VARIABLE_SUFFIX: &str = "_TOKEN";
 
-/// A flag whose value is a path.
+/// A command-line flag whose value is a path, with its environment variable and its default.
 #[derive(Debug, Clone, Copy)]
 pub struct PathFlag {
     name: &'static str,
@@ -22,16 +23,16 @@ pub struct PathFlag {
     default: &'static str,
 }
 
-/// The data directory of a master or a node.
+/// The flag that sets the data directory of a master or a node.
 pub const DATA_DIR: PathFlag =
     PathFlag { name: "--data-dir", variable: "SKIFF_DATA_DIR", default: "/var/lib/skiff" };
-/// The directory of `skiff lab`.
+/// The flag that sets the directory of `skiff lab`.
 pub const LAB_DIR: PathFlag =
     PathFlag { name: "--dir", variable: "SKIFF_LAB_DIR", default: "/var/lib/skiff-lab" };
-/// The directory of `skiff learn`.
+/// The flag that sets the directory of `skiff learn`.
 pub const LEARN_DIR: PathFlag =
     PathFlag { name: "--dir", variable: "SKIFF_LEARN_DIR", default: "/var/lib/skiff-learn" };
-/// Docker's socket.
+/// The flag that sets the path of Docker's socket.
 pub const DOCKER_SOCKET: PathFlag = PathFlag {
     name: "--docker-socket",
     variable: "SKIFF_DOCKER_SOCKET",
@@ -39,13 +40,16 @@ pub const DOCKER_SOCKET: PathFlag = PathFlag {
 };
 
 impl PathFlag {
-    /// The path without the flag and its variable.
+    /// Returns the path that is used if neither the flag nor its environment variable is set.
     pub fn default_path(self) -> &'static Path {
         Path::new(self.default)
     }
 
-    /// A space and the flag with this path, or nothing if a command finds the path by itself.
-    /// The variable cannot stand in for the flag, because sudo and a new terminal lack it.
+    /// Returns the text to append to a command so that it uses `path`, such as `" --dir /tmp/lab"`.
+    /// The text is empty if the command would use `path` by default.
+    ///
+    /// The environment variable cannot replace the flag, because the variable is not set under sudo
+    /// or in a new terminal.
     pub fn with(self, path: &Path) -> String {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let is_overridden =
@@ -57,7 +61,7 @@ impl PathFlag {
     }
 }
 
-/// A text as one word of a shell.
+/// Quotes a text if necessary, so that a shell reads it as a single word.
 pub fn quote(word: impl AsRef<OsStr>) -> String {
     let text = word.as_ref().to_string_lossy();
     let is_plain = text
@@ -74,7 +78,8 @@ pub fn is_root() -> bool {
     nix::unistd::Uid::effective().is_root()
 }
 
-/// The user who has started this program with sudo. A root shell from `sudo -i` does not count.
+/// Returns the name of the user who started this process with sudo, if any. Returns `None` if the
+/// process was started from a root shell, such as that of `sudo -i`.
 pub fn sudo_user() -> Option<String> {
     let is_root_shell = env::var("SUDO_COMMAND").is_ok_and(|command| !command.contains("skiff"));
     let user = env::var("SUDO_USER").ok()?;
@@ -83,37 +88,38 @@ pub fn sudo_user() -> Option<String> {
     was_started_with_sudo.then_some(user)
 }
 
-/// Whether the user's shell is not root's.
+/// Returns true if the user's shell does not run as root, so that privileged commands need sudo.
 pub fn needs_sudo() -> bool {
     !is_root() || sudo_user().is_some()
 }
 
-/// The file of `skiff` or `skiffctl` that belongs to the running program.
+/// Returns the path of the `skiff` or `skiffctl` binary that was installed together with the
+/// running binary. Returns only `name` if there is no such file.
 pub fn program(name: &str) -> PathBuf {
     let current_exe = env::current_exe().unwrap_or_default();
-    // A download may have a version in its name.
+    // A downloaded `skiff` binary may have a version number in its file name.
     let is_current_exe = name == "skiff" && !current_exe.ends_with("skiffctl");
     let file = if is_current_exe { current_exe } else { current_exe.with_file_name(name) };
     if file.is_absolute() && file.exists() { file } else { name.into() }
 }
 
-/// The word that starts a program in the user's shell.
+/// Returns the word that the user must type to run the binary `program`: its name or its full path.
 pub fn as_user(program: &Path) -> String {
     name_or_full_path(program, &env::var_os("PATH").unwrap_or_default())
 }
 
-/// The words that start a program as root from the user's shell.
+/// Returns the words that the user must type to run the binary `program` as root.
 pub fn as_root(program: &Path) -> String {
     if !needs_sudo() {
         return as_user(program);
     }
-    // Under sudo, the variable is there only if the user has passed it on.
+    // Under sudo, `KUBECONFIG` is set only if the user has passed it on explicitly.
     let passed_variables = env::vars_os().filter(|(name, _)| name == "KUBECONFIG" && is_root());
     sudo_command_line(passed_variables, &name_or_path_for_sudo(program), [])
 }
 
-/// This process's command line with sudo. Sudo drops variables, so the line sets those of Skiff
-/// and the `further` ones again.
+/// Returns the command line that runs the current command again with sudo. Sudo removes environment
+/// variables, so the line sets the `SKIFF_*` variables and the variables in `further` again.
 pub fn repeat_with_sudo(further: &[&str]) -> String {
     let is_passed_on = |name: &str| name.starts_with("SKIFF_") || further.contains(&name);
     let variables = env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_passed_on));
@@ -124,9 +130,10 @@ pub fn repeat_with_sudo(further: &[&str]) -> String {
     )
 }
 
-/// The user's arguments for a message. Unless the output goes to a terminal, it may end up in a log
-/// or a report, so the word TOKEN replaces the value of `--token`, and the secret of `skiff token
-/// create ID.SECRET`.
+/// Returns the user's command-line arguments in the form in which a message may show them.
+///
+/// Output that is not sent to a terminal may end up in a log or a report. In that case, the word
+/// TOKEN replaces the value of `--token`, and the secret in `skiff token create ID.SECRET`.
 pub fn shown_arguments(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     match io::stdout().is_terminal() && io::stderr().is_terminal() {
         true => arguments.into_iter().collect(),
@@ -148,7 +155,7 @@ fn redact_tokens(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString>
     shown
 }
 
-/// Whether a word has the form `abcdef.0123456789abcdef`.
+/// Returns true if a word looks like the secret of a join token, such as `abcdef.0123456789abcdef`.
 fn is_join_secret(word: &OsStr) -> bool {
     let is_part = |part: &str, length: usize| {
         part.len() == length
@@ -180,12 +187,14 @@ fn name_or_path_for_sudo(program: &Path) -> String {
     name_or_full_path(program, OsStr::new(if is_debian { DEBIAN_SUDO_PATH } else { SUDO_PATH }))
 }
 
-/// The program's name if a search in `search_path` finds this file, or else its whole path.
+/// Returns only the file name of `program` if a search in the directories of `search_path` finds
+/// that binary. Otherwise, returns the full path.
 fn name_or_full_path(program: &Path, search_path: &OsStr) -> String {
     let name = program.file_name().unwrap_or_default();
     let first_match =
         env::split_paths(search_path).map(|dir| dir.join(name)).find(|file| file.is_file());
-    // In a lesson's shell, `skiffctl` is a link to `skiff`.
+    // In the shell of a lesson, `skiffctl` is a link to `skiff`, so the running binary also counts
+    // as a match.
     let current_exe = env::current_exe().unwrap_or_default();
     match first_match
         .is_some_and(|file| is_same_place(&file, program) || is_same_place(&file, &current_exe))

@@ -1,48 +1,51 @@
-//! Saturating arithmetic on times.
+//! Adds and subtracts times without overflowing (saturating arithmetic).
 //!
-//! `+` on a time panics on overflow, and objects may hold any number as a grace period,
-//! deadline or period. These functions return the last possible time instead. The lint
-//! `clippy::arithmetic_side_effects` rejects the bare operators wherever numbers come from
-//! objects or requests.
+//! The operator `+` on a time panics on overflow, and API objects may contain any number as a grace
+//! period, deadline or period. The functions here return the latest or earliest possible time
+//! instead. Wherever numbers come from objects or requests, the lint
+//! `clippy::arithmetic_side_effects` rejects the plain operators.
 
 use std::ops::Add;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Stands for "never" on the monotonic clock, which has no maximum value.
+/// A wait of thirty years, which means "never". It is needed because the monotonic clock has no
+/// maximum value.
 const LONGEST_WAIT: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
-/// `at` plus `wait`, saturating.
+/// Adds `wait` to the timestamp `at`. On overflow, returns the latest or earliest possible time.
 pub fn later(at: Timestamp, wait: impl TryInto<SignedDuration>) -> Timestamp {
     let wait = wait.try_into().unwrap_or(SignedDuration::MAX);
     let limit = if wait.is_negative() { Timestamp::MIN } else { Timestamp::MAX };
     at.checked_add(wait).unwrap_or(limit)
 }
 
-/// `at` minus `time`, saturating.
+/// Subtracts `time` from the timestamp `at`. On overflow, returns the earliest or latest possible
+/// time.
 pub fn earlier(at: Timestamp, time: impl TryInto<SignedDuration>) -> Timestamp {
     let time = time.try_into().unwrap_or(SignedDuration::MAX);
     let limit = if time.is_negative() { Timestamp::MAX } else { Timestamp::MIN };
     at.checked_sub(time).unwrap_or(limit)
 }
 
-/// `from` plus `wait` on the monotonic clock, at most thirty years ahead.
+/// Adds `wait` to an instant of the monotonic clock. The wait is limited to thirty years, so that
+/// the sum cannot overflow.
 pub fn after<Instant: Add<Duration, Output = Instant>>(from: Instant, wait: Duration) -> Instant {
     from + wait.min(LONGEST_WAIT)
 }
 
-/// Converts to a signed duration, saturating.
+/// Converts `wait` to a signed duration. If it is too long, returns the longest signed duration.
 pub fn signed(wait: Duration) -> SignedDuration {
     SignedDuration::try_from(wait).unwrap_or(SignedDuration::MAX)
 }
 
-/// Time left until `due`; zero when it is past.
+/// Returns the time that is left until `due`, or zero if `due` is in the past.
 pub fn left(due: Timestamp, now: Timestamp) -> Duration {
     Duration::try_from(due.duration_since(now)).unwrap_or_default()
 }
 
-/// Time since `since`; zero when it is in the future.
+/// Returns the time that has passed since `since`, or zero if `since` is in the future.
 pub fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
     left(now, since)
 }

@@ -1,4 +1,5 @@
-//! Arithmetic on times that cannot panic, and timers for both clocks.
+//! Provides time arithmetic that cannot panic, and timers for the wall clock and the monotonic
+//! clock.
 
 mod arithmetic;
 mod wall;
@@ -8,7 +9,7 @@ pub use arithmetic::{after, earlier, elapsed, later, left, signed};
 pub use wall::{EARLIEST_PLAUSIBLE, WallTimer, move_clock, now};
 pub use watch::ClockWatch;
 
-/// Sleeps until a deadline of the monotonic clock, or forever if there is none.
+/// Sleeps until `deadline` on the monotonic clock. Sleeps forever if `deadline` is `None`.
 pub async fn sleep_until(deadline: Option<tokio::time::Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,

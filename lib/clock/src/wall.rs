@@ -1,9 +1,10 @@
-//! The timer for deadlines of the wall clock: tokens, certificates, schedules, expiry.
+//! A timer for deadlines on the wall clock, such as the expiry of a token or a certificate, or the
+//! next run of a schedule.
 //!
-//! Tokio's timers count on the monotonic clock, which stands still while the machine is
-//! suspended and ignores a clock that is set. Both change the difference between the two
-//! clocks. One thread per process watches that difference, and wakes every [`WallTimer`]
-//! when it jumps. The timer's owner then plans again.
+//! Tokio's timers use the monotonic clock. That clock stops while the machine is suspended, and it
+//! does not change when somebody sets the wall clock. Both events change the difference between the
+//! two clocks. One thread in each process watches this difference, and wakes every [`WallTimer`]
+//! when the difference jumps. The timer's owner then calculates its deadline again.
 
 use std::cell::Cell;
 use std::sync::Once;
@@ -15,49 +16,53 @@ use tokio::sync::Notify;
 
 use crate::{ClockWatch, later, left};
 
-/// 2026-01-01. A clock that shows an earlier time has not been set.
+/// The start of 2026-01-01. If a machine's clock shows an earlier time, the clock has not been set.
 pub const EARLIEST_PLAUSIBLE: Timestamp = Timestamp::constant(1_767_225_600, 0);
 
-/// Time between two comparisons of the clocks, for jumps that the kernel does not report.
+/// The interval at which the wall clock is compared with the monotonic clock, to detect jumps that
+/// the kernel does not report.
 const COMPARE_PERIOD: Duration = Duration::from_secs(20);
-/// Smaller corrections wake nobody until they add up to this.
+/// The smallest change of the wall clock that wakes the timers. Smaller corrections are ignored
+/// until they add up to this amount.
 const SMALLEST_JUMP: SignedDuration = SignedDuration::from_secs(1);
 
-/// Sum of all jumps of the machine's clock.
+/// The sum of all jumps of the machine's wall clock, in milliseconds.
 static TOTAL_JUMP_MILLIS: AtomicI64 = AtomicI64::new(0);
 static CLOCK_JUMPED: Notify = Notify::const_new();
 
 thread_local! {
-    /// Sum of all calls of [`move_clock`].
+    /// The total amount by which a test has moved this thread's clock with [`move_clock`].
     static MOVED: Cell<SignedDuration> = const { Cell::new(SignedDuration::ZERO) };
 }
 
-/// The time of the wall clock, which tests can [move](move_clock).
+/// Returns the current time of the wall clock. Tests can shift this time with [`move_clock`].
 pub fn now() -> Timestamp {
     later(Timestamp::now(), MOVED.get())
 }
 
-/// For tests: makes the wall clock jump, on this thread only. A `#[tokio::test]` runs all
-/// its tasks on one thread, so each test has a clock of its own.
+/// Makes the wall clock jump, on this thread only. This function is meant for tests. A
+/// `#[tokio::test]` runs all its tasks on one thread, so each test has a separate clock.
 pub fn move_clock(by: SignedDuration) {
     MOVED.set(MOVED.get().saturating_add(by));
     CLOCK_JUMPED.notify_waiters();
 }
 
-/// A timer that also ends when the wall clock has jumped since its start. Start it before
-/// reading the time for a plan, so that no jump is missed.
+/// A timer that fires at a deadline, or earlier if the wall clock has jumped since the timer was
+/// started. Start the timer before you read the current time to calculate the deadline, so that no
+/// jump is missed.
 #[derive(Debug, Clone, Copy)]
 pub struct WallTimer {
     total_jump_at_start: SignedDuration,
 }
 
 impl WallTimer {
-    /// Starts noticing jumps.
+    /// Creates a timer that notices every jump of the wall clock from now on.
     pub fn start() -> Self {
         static START_WATCH_THREAD: Once = Once::new();
         START_WATCH_THREAD.call_once(|| {
             let baseline = (Timestamp::now(), Instant::now());
-            // Without the thread, timers still end by the monotonic clock.
+            // If the thread cannot start, jumps go unnoticed, but timers still fire by the
+            // monotonic clock.
             let _ = std::thread::Builder::new()
                 .name("clock".into())
                 .spawn(move || watch_for_clock_jumps(baseline));
@@ -65,7 +70,8 @@ impl WallTimer {
         Self { total_jump_at_start: total_clock_jump() }
     }
 
-    /// The distance that the clock has jumped since the start; negative if it was set back.
+    /// Returns how far the wall clock has jumped since this timer was started. The result is
+    /// negative if the clock was set back.
     pub fn jump(self) -> SignedDuration {
         total_clock_jump().saturating_sub(self.total_jump_at_start)
     }
@@ -83,7 +89,8 @@ impl WallTimer {
 
     /// Waits until `due`, or until the clock has jumped.
     pub async fn wait_until(self, due: Timestamp) {
-        // A little longer, because the two clocks round differently.
+        // Wait one millisecond longer, because the wall clock and the monotonic clock round
+        // differently.
         let wait = left(due, now()).saturating_add(Duration::from_millis(1));
         let _ = tokio::time::timeout(wait, self.jumped()).await;
     }
@@ -94,7 +101,8 @@ fn total_clock_jump() -> SignedDuration {
         .saturating_add(MOVED.get())
 }
 
-/// Compares the clocks for as long as the process runs. `baseline` has both at one moment.
+/// Compares the wall clock with the monotonic clock for as long as the process runs, and wakes the
+/// timers after a jump. `baseline` contains the readings of both clocks at the same moment.
 fn watch_for_clock_jumps(mut baseline: (Timestamp, Instant)) -> std::io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let kernel_watch = ClockWatch::new().ok();

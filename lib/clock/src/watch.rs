@@ -1,5 +1,7 @@
-//! Kernel notification when the machine's clock is set: by a user, by the first
-//! synchronization after a start, or on waking from sleep.
+//! Receives a notification from the kernel when the machine's clock is set.
+//!
+//! The clock can be set by a user, by the first time synchronization after boot, or when the
+//! machine wakes from sleep.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,8 +13,8 @@ use rustix::time::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// A kernel timer that never expires, and that the kernel cancels when the clock is set
-/// (`TFD_TIMER_CANCEL_ON_SET`, timerfd_create(2)).
+/// Detects when the machine's clock is set. It uses a kernel timer that never expires, and that the
+/// kernel cancels when the clock is set. See `TFD_TIMER_CANCEL_ON_SET` in timerfd_create(2).
 #[derive(Debug)]
 pub struct ClockWatch(AsyncFd<OwnedFd>);
 
@@ -25,8 +27,8 @@ impl ClockWatch {
         let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: never };
         let flags = TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET;
         timerfd_settime(&timer, flags, &once)?;
-        // SAFETY: the descriptor is open, and its owner moves into the `AsyncFd`, which only
-        // lends it. So it stays the same until it is dropped.
+        // SAFETY: The file descriptor is open. Its owner moves into the `AsyncFd`, which only hands
+        // out references to it. So the descriptor stays the same until the `AsyncFd` is dropped.
         let timer = unsafe { AsyncFd::register(timer) };
         Ok(Self(timer?))
     }

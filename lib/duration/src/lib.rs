@@ -1,21 +1,23 @@
 //! Parses durations such as `1h30m` or `1.5s`.
 //!
-//! The grammar is that of Go's `time.ParseDuration`: an optional sign, and then `0`, or decimal
-//! numbers that each have a unit. Kubernetes' fields follow it exactly ([`go_nanos`]). Skiff's own
-//! flags and settings also have the unit `d` ([`parse`]).
+//! The grammar is the same as in Go's `time.ParseDuration`. A duration starts with an optional
+//! sign. After the sign comes either `0`, or a sequence of decimal numbers that each have a unit.
+//! Kubernetes' fields follow this grammar exactly ([`go_nanos`]). Skiff's own flags and settings
+//! also accept the unit `d` for days ([`parse`]).
 
 use std::time::Duration;
 
-/// Nanoseconds in a second.
+/// The number of nanoseconds in a second.
 pub const SECOND: i128 = 1_000_000_000;
 
-/// Parses a duration in Go's grammar into nanoseconds. The result saturates; Go itself refuses
-/// one that does not fit `i64`.
+/// Parses a duration in Go's syntax into nanoseconds, or returns `None` if the syntax is invalid. A
+/// very large result saturates, whereas Go rejects a duration that does not fit into an `i64`.
 pub fn go_nanos(text: &str) -> Option<i128> {
     parse_nanos(text, nanos_per_go_unit)
 }
 
-/// Parses a duration that is not negative. It may have days of 24 hours, as in `7d` or `1d12h`.
+/// Parses a duration, or returns `None` if it is invalid or negative. Besides Go's units, the text
+/// may use the unit `d` for 24 hours, as in `7d` or `1d12h`.
 pub fn parse(text: &str) -> Option<Duration> {
     let unit =
         |name: &str| if name == "d" { Some(86_400 * SECOND) } else { nanos_per_go_unit(name) };
@@ -23,7 +25,7 @@ pub fn parse(text: &str) -> Option<Duration> {
     Some(Duration::new(u64::try_from(nanos / SECOND).ok()?, (nanos % SECOND) as u32))
 }
 
-/// Like [`parse`], for the settings that also take words (`5 min`) and ISO 8601 (`PT5M`).
+/// Like [`parse`], but also accepts units as words (`5 min`) and the ISO 8601 format (`PT5M`).
 pub fn parse_lenient(text: &str) -> Option<Duration> {
     parse(text).or_else(|| text.parse::<jiff::SignedDuration>().ok()?.try_into().ok())
 }
@@ -31,7 +33,7 @@ pub fn parse_lenient(text: &str) -> Option<Duration> {
 fn nanos_per_go_unit(name: &str) -> Option<i128> {
     Some(match name {
         "ns" => 1,
-        // The micro sign, and the Greek letter mu.
+        // Microseconds may be written with `u`, with the micro sign or with the Greek letter mu.
         "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
         "ms" => 1_000_000,
         "s" => SECOND,
@@ -67,7 +69,7 @@ fn multiply_by_decimal(number: &str, unit: i128) -> Option<i128> {
     }
     let append_digit =
         |sum: i128, digit: u8| sum.saturating_mul(10).saturating_add((digit - b'0').into());
-    // Digits of the fraction count while they fit 63 bits.
+    // Use the digits of the fraction only while they fit into 63 bits, and ignore further digits.
     let mut numerator = 0;
     let mut denominator = 1.0;
     for digit in fraction.bytes() {
@@ -85,7 +87,7 @@ fn multiply_by_decimal(number: &str, unit: i128) -> Option<i128> {
 mod tests {
     use super::*;
 
-    /// The values are those of Go's `time.ParseDuration`.
+    /// The expected values are the results of Go's `time.ParseDuration`.
     #[test]
     fn the_grammar_is_that_of_go() {
         let cases = [

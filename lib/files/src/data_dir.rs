@@ -1,7 +1,8 @@
-//! Names of the files that Skiff makes in a data directory, and their removal.
+//! Lists the files that Skiff creates in a data directory, and removes them.
 //!
-//! A data directory may be a disk with other files, even in a directory `volumes` or
-//! `pki`. So a purge removes by name, and keeps everything else.
+//! A data directory may be a disk that also contains the user's files, even inside the directories
+//! `volumes` and `pki`. A purge therefore removes only files with known names, and keeps everything
+//! else.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -10,14 +11,15 @@ use std::path::{Path, PathBuf};
 
 use crate::remove::{mount_id, remove_tree};
 
-/// File that a process locks while it uses the directory.
+/// The name of the file that a process locks while it uses the data directory.
 pub const LOCK_FILE: &str = "skiff.lock";
 
-/// The directories that [`ENTRIES`] names.
+/// The subdirectories of the data directory that contain the paths in [`ENTRIES`].
 const DIRECTORIES: [&str; 6] = ["pods", "volumes", "network", "agent", "store", "pki"];
 
-/// Files and whole trees that Skiff makes; `?` is a hexadecimal digit. The Debian
-/// package's `postrm` runs without the program, and has a copy.
+/// The files and directory trees that Skiff creates in a data directory. A `?` matches one
+/// hexadecimal digit. The Debian package's `postrm` script runs without the Skiff binary, so the
+/// script contains a copy of this list.
 const ENTRIES: &str = "
 pods/????????-????-????-????-???????????? pods/????????????????????????????????
 pods/.????????-????-????-????-???????????? pods/.????????????????????????????????
@@ -38,7 +40,7 @@ api-url recovery.key recovery.paths former store/former audit-policy.yaml.restor
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
 ";
 
-/// The entries that a master needs to start with its store.
+/// The files and directories that a master needs in order to start with its existing store.
 const NEEDED_BY_STORE: [&str; 9] = [
     "pki",
     "store.json",
@@ -51,8 +53,8 @@ const NEEDED_BY_STORE: [&str; 9] = [
     "former",
 ];
 
-/// Whether Skiff makes this path, relative to the data directory. Includes the
-/// temporary files `NAME.new`, `NAME.PID.new` and `NAME.tmp`.
+/// Returns true if Skiff creates a file or directory at `path`, which is relative to the data
+/// directory. This includes the temporary files `NAME.new`, `NAME.PID.new` and `NAME.tmp`.
 pub fn is_ours(path: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     ENTRIES.split_whitespace().any(|entry| {
@@ -68,8 +70,8 @@ pub fn is_ours(path: &str) -> bool {
     })
 }
 
-/// Skiff's files and trees in `data_dir`, without the lock. Looks into no link or mount
-/// below it.
+/// Lists Skiff's files and directory trees in `data_dir`, except for the lock file. The search
+/// follows no symbolic links and enters no mounts below `data_dir`.
 pub fn entries(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mount_of = |dir: &Path| mount_id(File::open(dir)?.as_fd());
     let mut paths = Vec::new();
@@ -88,9 +90,12 @@ pub fn entries(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Removes Skiff's files, and then `data_dir` if it is an empty plain directory. The
-/// lock goes last, so that an interrupted purge leaves a recognizable data directory.
-/// A store behind a link or a mount stays, and with it its keys, records and the lock.
+/// Removes Skiff's files from `data_dir`. Then removes `data_dir` itself if it is empty and is
+/// neither a symbolic link nor a mount point.
+///
+/// The lock file is deleted last, so that a data directory can still be recognized after an
+/// interrupted purge. If the store is behind a symbolic link or a mount, the store is kept. Its
+/// keys, its records and the lock file are then kept too.
 pub fn purge(data_dir: &Path) -> io::Result<()> {
     let (needed_by_store, others): (Vec<_>, Vec<_>) =
         entries(data_dir)?.into_iter().partition(|entry| {
@@ -106,12 +111,14 @@ pub fn purge(data_dir: &Path) -> io::Result<()> {
     remove_if_empty(data_dir)
 }
 
-/// Whether `data_dir` has a store, also behind a link or a mount.
+/// Returns true if `data_dir` contains a store, even if the store is behind a symbolic link or a
+/// mount.
 pub fn holds_store(data_dir: &Path) -> bool {
     data_dir.join("store/FORMAT").exists()
 }
 
-/// Removes a directory, unless it has content or is a link or a mount point.
+/// Removes a directory if it is empty. Does nothing if it is missing, has content, or is a symbolic
+/// link or a mount point.
 pub fn remove_if_empty(dir: &Path) -> io::Result<()> {
     use ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ResourceBusy};
     let ignored_errors = [NotFound, DirectoryNotEmpty, NotADirectory, ResourceBusy];

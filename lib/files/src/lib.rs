@@ -1,13 +1,14 @@
-//! Atomic and durable file writes: after a power failure a file has either its old or
-//! its new content.
+//! Writes files atomically and durably. After a power failure, a file has either its old or its new
+//! content.
 //!
-//! [`replace`] writes a temporary file next to the target, syncs it, and renames it. A
-//! rename is durable only after its directory is synced, so [`rename`] does both.
+//! [`replace`] writes a temporary file next to the target, syncs that file to disk, and renames it.
+//! A rename is durable only after the directory is synced, so [`rename`] also syncs the directory.
 //!
-//! Permissions are set at creation, so that other users can never read a private file.
+//! A file gets its permissions when it is created, so that other users can never read a private
+//! file.
 //!
-//! [`remove_tree`] is the only way to delete a directory tree, and [`data_dir`] knows
-//! which files are Skiff's to delete.
+//! Skiff deletes directory trees only with [`remove_tree`]. The module [`data_dir`] knows which
+//! files belong to Skiff and may be deleted.
 
 pub mod data_dir;
 pub mod output;
@@ -24,16 +25,17 @@ use std::path::{Path, PathBuf};
 
 pub use remove::remove_tree;
 
-/// Permissions of a file.
+/// Specifies who may read a new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Mode 0600: only the owner can read it.
+    /// Only the owner can read the file (mode 0600).
     Private,
-    /// Mode 0644: all users can read it.
+    /// All users can read the file (mode 0644).
     Public,
 }
 
-/// Replaces the content of `path`, or creates the file. Its directory must exist.
+/// Atomically replaces the content of the file at `path`, or creates the file. The parent directory
+/// must exist.
 pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     replace_via_temp_file(path, content, access, |_| Ok(()))
 }
@@ -61,13 +63,15 @@ fn replace_via_temp_file(
         rename(&temp_path, path)
     });
     if written.is_err() {
-        // Return the first error; a remaining temporary file is harmless.
+        // Ignore an error of this cleanup and return the original error. A leftover temporary file
+        // is harmless.
         let _ = fs::remove_file(&temp_path);
     }
     written
 }
 
-/// Like [`replace`], but writes only other content, and so can be repeated on a full disk.
+/// Like [`replace`], but does not write if the file already has this content. A repeated call
+/// therefore succeeds even on a full disk.
 pub fn ensure(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     if fs::read(path).is_ok_and(|existing| existing == content) {
         return Ok(());
@@ -75,18 +79,21 @@ pub fn ensure(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     replace(path, content, access)
 }
 
-/// Replaces `to` by a synced file or directory, durably.
+/// Renames `from` to `to`, and syncs the parent directory so that the rename survives a power
+/// failure. The caller must already have synced the file or directory `from`.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_parent(to)
 }
 
-/// Syncs the directory of `path`, after it was created, renamed or removed.
+/// Syncs the parent directory of `path` to disk. Call this after `path` was created, renamed or
+/// removed.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(parent_dir_of(path))?.sync_all()
 }
 
-/// Whether two paths lead to one file, or would if it existed, however they are spelt.
+/// Returns true if two paths refer to the same file, even if they are written differently. If
+/// neither file exists, returns true if creating them would create the same file.
 pub fn is_same_place(first: &Path, second: &Path) -> bool {
     let file_id =
         |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
@@ -103,7 +110,8 @@ fn parent_dir_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A temporary name that no other process uses.
+/// Returns the path for a temporary file next to `path`. It contains the process ID, so no other
+/// process uses the same path.
 fn temp_path_beside(path: &Path) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(format!(".{}.new", std::process::id()));
@@ -115,7 +123,7 @@ fn create_fresh_file(path: &Path, access: Access) -> io::Result<File> {
         Access::Private => 0o600,
         Access::Public => 0o644,
     };
-    // A temporary file from before a crash may have other permissions.
+    // A crash may have left a temporary file with the wrong permissions, so remove that file first.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -1,7 +1,8 @@
-//! Writes a large file that the user has named: a backup or an export.
+//! Writes a large file, such as a backup or an export, to a path that the user has chosen.
 //!
-//! A regular file is replaced only by a whole one, which only its owner can read. Each run has a
-//! temporary file of its own and keeps it locked, so the next run can tell that of a killed one.
+//! A regular file is replaced only when the new file is complete. Only the owner can read the new
+//! file. Each run writes to a separate temporary file and keeps that file locked. A later run can
+//! therefore recognize the temporary file of a killed run, because that file is not locked.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek};
@@ -13,7 +14,7 @@ use tempfile::NamedTempFile;
 const TEMP_FILE_PREFIX: &str = ".skiff-";
 const TEMP_FILE_SUFFIX: &str = ".part";
 
-/// The destination that a path names.
+/// The destination of a backup or an export: either a stream or a regular file.
 pub enum Output {
     /// Standard output, a pipe or a device.
     Stream(File),
@@ -22,7 +23,8 @@ pub enum Output {
 }
 
 impl Output {
-    /// Follows symbolic links, as the shell's `>` does.
+    /// Opens the destination at `path`. Symbolic links are followed, as with the shell's `>`
+    /// redirection.
     pub fn open(path: &Path) -> io::Result<Self> {
         if is_stdout(path) {
             return Ok(Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()));
@@ -37,26 +39,29 @@ impl Output {
         }
     }
 
-    /// A new temporary file: beside a regular file, or else in `$TMPDIR`.
+    /// Creates the temporary file to which the caller writes the content. The file is created next
+    /// to the destination if that is a regular file, and otherwise in `$TMPDIR`.
     pub fn part(&self) -> io::Result<NamedTempFile> {
         let dir = match self {
             Self::File(path) => path.parent().unwrap_or(path).to_owned(),
             Self::Stream(_) => std::env::temp_dir(),
         };
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            // It may be another user's.
+            // Ignore errors, because the file may belong to another user.
             let _ = remove_if_abandoned(&entry);
         }
         let part = tempfile::Builder::new()
             .prefix(TEMP_FILE_PREFIX)
             .suffix(TEMP_FILE_SUFFIX)
             .tempfile_in(dir)?;
-        // On a file system without locks, no file counts as abandoned.
+        // Ignore a failure to lock. On a file system without locks, no file is ever treated as
+        // abandoned.
         let _ = part.as_file().try_lock();
         Ok(part)
     }
 
-    /// Makes `part` the content; that of a regular file atomically and durably.
+    /// Delivers the finished temporary file `part` to the destination. A stream receives a copy of
+    /// the content. A regular file is replaced atomically and durably.
     pub fn publish(self, mut part: NamedTempFile) -> io::Result<()> {
         match self {
             Self::Stream(mut stream) => {
@@ -71,13 +76,15 @@ impl Output {
     }
 }
 
-/// The name under which a finished part can be read. SMB refuses that under an exclusive lock.
+/// Returns the path at which the finished temporary file `part` can be read. It first changes the
+/// file's lock to a shared lock, because SMB rejects reads of an exclusively locked file.
 pub fn readable(part: &NamedTempFile) -> &Path {
     let _ = part.as_file().unlock().map(|()| part.as_file().try_lock_shared());
     part.path()
 }
 
-/// Whether `path` leads to standard output, which then takes no messages.
+/// Returns true if `path` refers to standard output. In that case, the caller must not print
+/// messages to standard output.
 pub fn is_stdout(path: &Path) -> bool {
     crate::is_same_place(path, Path::new("/proc/self/fd/1"))
 }
@@ -85,7 +92,7 @@ pub fn is_stdout(path: &Path) -> bool {
 fn remove_if_abandoned(entry: &fs::DirEntry) -> io::Result<()> {
     let is_temp_file =
         |name: &str| name.starts_with(TEMP_FILE_PREFIX) && name.ends_with(TEMP_FILE_SUFFIX);
-    // An empty one may be about to get its lock.
+    // Keep empty files, because another run may have just created the file and not yet locked it.
     if entry.file_name().to_str().is_some_and(is_temp_file)
         && entry.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
         && File::options().read(true).write(true).open(entry.path())?.try_lock().is_ok()

@@ -4,31 +4,34 @@ use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Returns to the start of a terminal's line, and erases it.
+/// The escape sequence that moves a terminal's cursor to the start of the line and erases the line.
 const ERASE_LINE: &str = "\r\x1b[K";
 
-/// One line that changes on a terminal; elsewhere a line every five seconds.
+/// Prints the progress of a transfer. On a terminal, it updates a single line. Otherwise, it prints
+/// a new line every five seconds.
 pub struct Progress {
-    /// The expected bytes; zero if unknown.
+    /// The expected size of the transfer in bytes, or zero if the size is unknown.
     total: u64,
     start: Instant,
-    /// Milliseconds from the start to the next output.
+    /// The time at which the next progress line is due, in milliseconds after `start`.
     next_output_millis: AtomicU64,
 }
 
 impl Progress {
-    /// Starts a transfer of `total` bytes; zero if unknown.
+    /// Starts to track a transfer of `total` bytes. Pass zero if the size is unknown.
     pub fn new(total: u64) -> Self {
         Self { total, start: Instant::now(), next_output_millis: AtomicU64::new(400) }
     }
 
-    /// Like [`Self::new`], but silent without a terminal, as under cron.
+    /// Like [`Self::new`], but prints nothing unless standard error is a terminal. A cron job
+    /// therefore stays silent.
     pub fn on_terminal(total: u64) -> Self {
         let due = if std::io::stderr().is_terminal() { 400 } else { u64::MAX };
         Self { total, start: Instant::now(), next_output_millis: AtomicU64::new(due) }
     }
 
-    /// Reports the bytes so far.
+    /// Prints that `bytes` have been transferred so far, unless the next progress line is not due
+    /// yet.
     pub fn show(&self, bytes: u64) {
         let millis = self.start.elapsed().as_millis() as u64;
         if millis < self.next_output_millis.load(Ordering::Relaxed) {
@@ -55,7 +58,8 @@ impl Drop for Progress {
     }
 }
 
-/// Bytes in the units of claims, such as `1.5Gi`.
+/// Formats a number of bytes with the binary units that Kubernetes uses for storage, such as
+/// `1.5Gi`.
 pub fn size(bytes: u64) -> String {
     let mut units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")].into_iter();
     match units.find(|&(shift, _): &(u32, &str)| bytes >> shift > 0) {

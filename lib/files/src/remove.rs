@@ -1,9 +1,11 @@
-//! Deletes directory trees. Lints ban every other way.
+//! Deletes directory trees without entering mounts. Lints forbid all other functions that delete
+//! trees.
 //!
-//! Pods mount volumes and host directories below Skiff's own, so a deletion that enters
-//! a mount erases other people's data. Paths cannot tell a mount, because of symbolic
-//! links, and neither can device numbers, which bind mounts share. So the kernel is
-//! asked for the mount id of every directory after it is opened and before it is read.
+//! Pods mount volumes and host directories below Skiff's directories, so a deletion that enters a
+//! mount would erase other people's data. A path cannot show reliably whether a directory is a
+//! mount, because of symbolic links. A device number cannot show it either, because a bind mount
+//! has the same device number as its source. So this module requests the mount ID of every
+//! directory from the kernel, after it opens the directory and before it reads the directory.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -17,11 +19,11 @@ use rustix::io::Errno;
 use crate::parent_dir_of;
 use crate::tree::{Entry, open_dir, walk_from_open_dir};
 
-/// Removes the file, link or directory at `path`, with content of any depth. A missing
-/// one is fine.
+/// Removes the file, symbolic link or directory at `path`, including content of any depth. It is
+/// not an error if `path` does not exist.
 ///
-/// Never follows a symbolic link at or below `path`, and never enters a mount there: at
-/// the first one it stops with [`ErrorKind::ResourceBusy`].
+/// This function never follows a symbolic link at or below `path`, and never enters a mount there.
+/// It stops at the first mount, and fails with [`ErrorKind::ResourceBusy`].
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     remove_tree_checking_mounts(path, mount_id)
 }
@@ -69,7 +71,7 @@ fn remove_tree_checking_mounts(
     unlink(parent.as_fd(), &name, AtFlags::REMOVEDIR)
 }
 
-/// The id of the mount that an open file is on.
+/// Returns the ID of the mount that contains an open file.
 pub(crate) fn mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
     match statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID) {
         Ok(status) if status.stx_mask & StatxFlags::MNT_ID.bits() != 0 => Ok(status.stx_mnt_id),
@@ -77,7 +79,8 @@ pub(crate) fn mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
     }
 }
 
-/// The same before Linux 5.8, whose `statx` lacks it.
+/// Reads the mount ID of an open file from `/proc`. This is needed before Linux 5.8, where `statx`
+/// does not report mount IDs.
 fn mount_id_from_proc(file: BorrowedFd<'_>) -> io::Result<u64> {
     let info = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()));
     let parse_mount_id = |line: &str| line.strip_prefix("mnt_id:")?.trim().parse().ok();
@@ -95,7 +98,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A bind mount, until it is dropped.
+    /// A bind mount that is unmounted when this value is dropped.
     pub(crate) struct BindMount(PathBuf);
 
     pub(crate) fn bind_mount(from: &Path, to: &Path) -> BindMount {
@@ -110,7 +113,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Creates a file with its directories.
+    /// Creates a file, and its parent directories if they are missing.
     pub(crate) fn touch(path: &Path) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "text").unwrap();
@@ -124,7 +127,8 @@ pub(crate) mod tests {
         script.unwrap().status.success()
     }
 
-    /// New kernels, old kernels, and shell scripts.
+    /// The three implementations that remove a tree: for new kernels, for old kernels, and for
+    /// shell scripts.
     const REMOVE_IMPLEMENTATIONS: [fn(&Path) -> bool; 3] = [
         |path| remove_tree(path).is_ok(),
         |path| remove_tree_checking_mounts(path, mount_id_from_proc).is_ok(),

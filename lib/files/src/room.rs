@@ -1,7 +1,8 @@
-//! Stops a large write before a node would evict its pods for lack of room.
+//! Stops a large write before the disk is so full that a node would evict its pods.
 //!
-//! Only the disks that a node or a store lives on have a threshold. Any other disk may be used
-//! whole, and a tmpfs as far as memory lasts.
+//! A threshold is the free space that a disk must keep. Only the disks that a node or a store uses
+//! have a threshold. A write may fill any other disk completely, and it may fill a tmpfs as long as
+//! enough memory is available.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -10,40 +11,47 @@ use std::path::{Path, PathBuf};
 
 use crate::progress::size;
 
-/// Bytes between two looks at the disk. A smaller write is never refused.
+/// The number of bytes that are written between two checks of the free disk space. A write that is
+/// smaller than this is never rejected.
 const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
-/// Largest distance from a threshold, and largest write to a disk that is below it already.
+/// The largest safety margin, in bytes, that a write leaves above a disk's threshold. It is also
+/// the largest write to a disk whose free space is already below the threshold.
 const MAX_MARGIN_BYTES: u64 = 256 << 20;
-/// Memory that a write to a tmpfs leaves: twice the default eviction threshold.
+/// The memory that a write to a tmpfs must leave available. It is twice the default eviction
+/// threshold for memory.
 const RESERVED_MEMORY_BYTES: u64 = 200 << 20;
 
-/// The free bytes that this machine's disks have to keep.
+/// The number of bytes that must remain free on each of this machine's disks. Each entry has a
+/// directory on the disk, and the threshold in bytes, or `None` for the default threshold.
 #[derive(Debug, Clone, Default)]
 pub struct Thresholds(Vec<(PathBuf, Option<u64>)>);
 
 impl Thresholds {
-    /// The default eviction threshold on the disks of a data directory, its store and Docker.
+    /// Uses the default eviction threshold for the disks that contain `data_dir`, the store and
+    /// Docker's data.
     pub fn around(data_dir: &Path) -> Self {
         let docker = Some(PathBuf::from("/var/lib/docker")).filter(|dir| dir.exists());
         let dirs = [data_dir.to_owned(), data_dir.join("store")].into_iter().chain(docker);
         Self(dirs.map(|dir| (dir, None)).collect())
     }
 
-    /// Sets a node's own threshold for the disk of `dir`. The highest one replaces the default.
+    /// Adds a node's configured threshold for the disk that contains `dir`. It replaces the default
+    /// threshold. If a disk has several configured thresholds, the highest applies.
     #[must_use]
     pub fn with(mut self, dir: &Path, bytes: u64) -> Self {
         self.0.push((dir.to_owned(), Some(bytes)));
         self
     }
 
-    /// The room for a write to `path`, which need not exist yet.
+    /// Returns the disk space that a write to `path` may use. The path does not have to exist yet.
     pub fn room(&self, path: &Path) -> io::Result<Room> {
         self.room_above_floor(path, |free, threshold| {
             free_space_floor(free, threshold).max(threshold)
         })
     }
 
-    /// The same for API objects, which a disk below its threshold still takes.
+    /// Like [`Self::room`], but for a write of API objects. Such a write gets some space even if
+    /// the disk's free space is already below the threshold.
     pub fn room_for_objects(&self, path: &Path) -> io::Result<Room> {
         self.room_above_floor(path, free_space_floor)
     }
@@ -70,23 +78,26 @@ impl Thresholds {
     }
 }
 
-/// The part of a disk that one write may use.
+/// The free disk space that one write may use.
 #[derive(Debug)]
 pub struct Room {
     disk: File,
+    /// The number of bytes that must remain free on the disk.
     floor: u64,
+    /// The number of bytes that were counted since the free space was last checked.
     unchecked_bytes: u64,
 }
 
 impl Room {
-    /// The bytes that fit now.
+    /// Returns the number of bytes that may still be written now.
     pub fn left(&self) -> io::Result<u64> {
         let disk = rustix::fs::fstatvfs(&self.disk)?;
         let left = (disk.f_bavail * disk.f_frsize).saturating_sub(self.floor);
         Ok(if disk.f_blocks == 0 { u64::MAX } else { left })
     }
 
-    /// Fails with [`ErrorKind::StorageFull`] unless `bytes` more fit now.
+    /// Checks that there is space for `bytes` more bytes, and fails with [`ErrorKind::StorageFull`]
+    /// otherwise.
     pub fn check(&self, bytes: u64) -> io::Result<()> {
         let disk = rustix::fs::fstatvfs(&self.disk)?;
         let free = disk.f_bavail * disk.f_frsize;
@@ -107,7 +118,8 @@ impl Room {
         Err(io::Error::new(ErrorKind::StorageFull, message))
     }
 
-    /// Counts `bytes` that are about to be written, and checks the disk once per MiB.
+    /// Records that `bytes` more bytes are about to be written. After each MiB, it checks the free
+    /// space and fails if too little is left.
     pub fn take(&mut self, bytes: u64) -> io::Result<()> {
         self.unchecked_bytes += bytes;
         if self.unchecked_bytes >= CHECK_INTERVAL_BYTES && self.floor > 0 {
@@ -117,13 +129,15 @@ impl Room {
         Ok(())
     }
 
-    /// Counts all that is written to `inner`, or read from it.
+    /// Wraps the writer or reader `inner`, so that all bytes that pass through it count against
+    /// this disk space.
     pub fn guard<T>(self, inner: T) -> Guarded<T> {
         Guarded { inner, room: self }
     }
 }
 
-/// A writer, or the source of a write, that fails when its [`Room`] is used up.
+/// A writer that fails when the disk space in its [`Room`] is used up. It can also wrap a reader
+/// whose data is written to the disk.
 #[derive(Debug)]
 pub struct Guarded<T> {
     inner: T,
@@ -154,8 +168,8 @@ impl<T: Seek> Seek for Guarded<T> {
     }
 }
 
-/// The free bytes at which a write stops. A tight disk still takes a small one, such as the
-/// backup before its repair.
+/// Returns the number of free bytes at which a write must stop. A nearly full disk still accepts a
+/// small write, such as a backup that is made before the disk is repaired.
 fn free_space_floor(free: u64, threshold: u64) -> u64 {
     match free.checked_sub(threshold) {
         Some(spare) => threshold + (threshold / 2).min(spare / 2).min(MAX_MARGIN_BYTES),
@@ -171,6 +185,7 @@ struct DiskSpace {
 }
 
 impl DiskSpace {
+    /// Measures the disk that contains `path`, or its nearest existing ancestor.
     fn containing(path: &Path) -> io::Result<Self> {
         use rustix::fs::{Mode, OFlags, fstatvfs, open};
         let open = |dir: &Path| open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
@@ -183,13 +198,17 @@ impl DiskSpace {
         Ok(Self { handle, device, total, free })
     }
 
-    /// Subvolumes, datasets and overlays have device numbers of their own, but share free space.
+    /// Returns true if both values describe the same disk. Subvolumes, datasets and overlays have
+    /// separate device numbers but share their free space, so nearly equal free space also counts
+    /// as the same disk.
     fn shares_space_with(&self, other: &Self) -> bool {
         self.device == other.device || self.free.abs_diff(other.free) <= self.free >> 14
     }
 
-    /// The memory that this disk may take, if it is a tmpfs.
+    /// Returns the bytes of memory that writes to this tmpfs may use. Returns `None` if the file
+    /// system is not a tmpfs, or if the available memory is unknown.
     fn usable_tmpfs_memory(&self) -> Option<u64> {
+        // The constant is the kernel's `TMPFS_MAGIC`.
         rustix::fs::fstatfs(&self.handle).ok().filter(|disk| disk.f_type == 0x0102_1994)?;
         let info = std::fs::read_to_string("/proc/meminfo").ok()?;
         let kib = info.split_once("MemAvailable:")?.1.split_whitespace().next()?;

@@ -1,9 +1,10 @@
-//! Walks directory trees that containers created.
+//! Walks directory trees that containers have created.
 //!
-//! A container can nest directories deeper than the stack, the number of descriptors or
-//! the length of a path allows. So the walk is a loop that holds only the current
-//! directory. It descends by name, never through a symbolic link, and ascends through
-//! `..`, which must be the directory it came from.
+//! A container can nest directories so deeply that a recursive walk would overflow the stack, run
+//! out of file descriptors or exceed the maximum path length. The walk is therefore a loop that
+//! keeps only the current directory open. It descends into a directory by name, and never through a
+//! symbolic link. It returns to the parent through `..`, and checks that this is the directory that
+//! it came from.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -14,36 +15,38 @@ use std::path::Path;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, openat, statat};
 use rustix::io::Errno;
 
-/// A file or directory in a tree.
+/// A file or directory that the walk has found.
 pub struct Entry<'a> {
-    /// The parent directory.
+    /// The open directory that contains the entry.
     pub parent: BorrowedFd<'a>,
-    /// Its name in `parent`.
+    /// The entry's name in the directory `parent`.
     pub name: &'a CStr,
-    /// Its metadata, which may be outdated.
+    /// The entry's metadata, which may be outdated.
     pub stat: Stat,
 }
 
 impl Entry<'_> {
-    /// Whether it is a directory.
+    /// Returns true if the entry is a directory.
     pub fn is_dir(&self) -> bool {
         FileType::from_raw_mode(self.stat.st_mode) == FileType::Directory
     }
 }
 
-/// A parent of the current directory.
+/// A directory above the current directory. The walk continues there when it returns.
 struct AncestorDir {
-    /// Device and inode.
+    /// The directory's device number and inode number.
     id: (u64, u64),
-    /// Name of the child that the walk has entered.
+    /// The name of the subdirectory that the walk has entered from this directory.
     entered_child: CString,
-    /// Subdirectories that are still to be visited.
+    /// The subdirectories that the walk has not visited yet.
     unvisited: Vec<CString>,
 }
 
-/// Calls `enter` for everything below `root`; it returns whether to descend into a
-/// directory. Calls `leave` with parent and name of a directory after its content.
-/// Skips files that vanish meanwhile.
+/// Visits every file and directory below `root`. Files that disappear during the walk are skipped.
+///
+/// `enter` is called for each entry. For a directory, it returns whether the walk should descend
+/// into that directory. `leave` is called after the content of a directory has been visited, with
+/// the directory's parent and name.
 pub fn walk(
     root: &Path,
     enter: impl FnMut(&Entry<'_>) -> io::Result<bool>,
@@ -52,7 +55,8 @@ pub fn walk(
     walk_from_open_dir(File::open(root)?.into(), |_, _| Ok(()), enter, leave)
 }
 
-/// Like [`walk`]. `check` can refuse each directory that the walk opens.
+/// Like [`walk`], but starts at an open directory. `check` is called for each subdirectory that the
+/// walk opens, and can stop the walk by returning an error.
 pub(crate) fn walk_from_open_dir(
     mut current_dir: OwnedFd,
     check: impl Fn(BorrowedFd<'_>, &CStr) -> io::Result<()>,
@@ -88,7 +92,8 @@ pub(crate) fn walk_from_open_dir(
     }
 }
 
-/// Calls `enter` for all entries of a directory. Returns the subdirectories to visit.
+/// Calls `enter` for each entry of a directory. Returns the subdirectories that the walk should
+/// visit.
 fn visit_dir_entries(
     dir: &OwnedFd,
     enter: &mut impl FnMut(&Entry<'_>) -> io::Result<bool>,
@@ -100,7 +105,8 @@ fn visit_dir_entries(
         if name == c"." || name == c".." {
             continue;
         }
-        // A mount point must not make the walk wait for the mount's server.
+        // The entry may be the mount point of a network file system. `STATX_DONT_SYNC` keeps the
+        // walk from waiting for that file system's server.
         let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC) {
             Err(Errno::INVAL) => statat(dir, name, AtFlags::SYMLINK_NOFOLLOW),
             stat => stat,

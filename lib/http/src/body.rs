@@ -1,6 +1,7 @@
-//! One type for all request bodies, so that hyper's client is compiled once.
+//! Wraps all request bodies in one type, so that hyper's client is compiled only once.
 //!
-//! `http_body_util` converts frames only with `map_frame`, which hides the body's length.
+//! `http_body_util` is not used for this, because it can convert frames only with `map_frame`,
+//! which hides the body's length.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -13,7 +14,8 @@ type FramePoll = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
 pub(crate) struct AnyBody(pub(crate) Pin<Box<dyn ErasedBody>>);
 
-/// A [`Body`] without its associated types.
+/// A version of the trait [`Body`] without associated types, so that any body can be boxed as the
+/// same type.
 pub(crate) trait ErasedBody: Send {
     fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll;
     fn has_ended(&self) -> bool;
@@ -22,7 +24,7 @@ pub(crate) trait ErasedBody: Send {
 
 impl<B: Body<Error: Into<BoxError>> + Send> ErasedBody for B {
     fn poll_bytes(self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
-        // Data that is `Bytes` already is not copied.
+        // If the data already has the type `Bytes`, `copy_to_bytes` does not copy it.
         let to_bytes = |mut data: B::Data| data.copy_to_bytes(data.remaining());
         B::poll_frame(self, context).map_ok(|frame| frame.map_data(to_bytes)).map_err(Into::into)
     }

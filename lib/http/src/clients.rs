@@ -1,4 +1,4 @@
-//! Verification of clients' certificates.
+//! Verifies the certificates that TLS clients present to a server.
 
 use std::sync::Arc;
 
@@ -11,8 +11,9 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, Sig
 use crate::x509::chain::{self, Purpose};
 use crate::x509::{PROVIDER, handshake, signature_algorithms};
 
-/// Asks a client for a certificate of these authorities, and accepts any or none. The
-/// handshake only proves that the client has the certificate's key.
+/// A verifier that requests a client certificate from one of the listed certificate authorities,
+/// but accepts any certificate, or none. The handshake only proves that the client has the
+/// certificate's private key.
 #[derive(Debug)]
 pub struct AnyClient(pub Vec<DistinguishedName>);
 
@@ -57,7 +58,8 @@ impl ClientCertVerifier for AnyClient {
     }
 }
 
-/// Accepts the client certificates of some authorities.
+/// A verifier that accepts only client certificates that were issued by trusted certificate
+/// authorities.
 #[derive(Debug)]
 pub struct KnownClient {
     rustls_verifier: Arc<dyn ClientCertVerifier>,
@@ -66,13 +68,14 @@ pub struct KnownClient {
 }
 
 impl KnownClient {
-    /// Requires a certificate of one of `roots`. Fails if there are none.
+    /// Creates a verifier that requires a client certificate issued by one of `roots`. Fails if
+    /// `roots` is empty.
     pub fn new(roots: Arc<RootCertStore>) -> Result<Self, VerifierBuilderError> {
         let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
         Ok(Self { rustls_verifier: builder.build()?, roots, is_mandatory: true })
     }
 
-    /// Also accepts clients without a certificate.
+    /// Makes the verifier also accept clients that present no certificate.
     pub fn or_anonymous(self) -> Self {
         Self { is_mandatory: false, ..self }
     }

@@ -1,4 +1,6 @@
-//! HTTP on an open stream, or on a pool of them. A task drives each connection until nothing uses it.
+//! Sends HTTP requests over an open stream, or over a pool of streams.
+//!
+//! A background task drives each connection until the connection is no longer used.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -21,16 +23,16 @@ use crate::executor::Executor;
 
 const EXECUTOR: Executor = Executor(Work::Connection);
 
-/// Time for which a pool keeps an unused connection open.
+/// The time for which a pool keeps an unused connection open.
 pub const IDLE: Duration = Duration::from_secs(90);
 
-/// A connection, with or without TLS.
+/// A byte stream that can carry HTTP, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 
-/// Sends one HTTP/1.1 request. The stream closes with the response's body or the tunnel of
-/// an upgrade, or when the caller stops waiting.
+/// Sends a single HTTP/1.1 request over `stream`. The stream is closed when the response body ends,
+/// when the tunnel of a protocol upgrade ends, or when the caller stops waiting.
 pub async fn send_once<B>(
     stream: impl Stream,
     request: Request<B>,
@@ -41,7 +43,8 @@ where
     send_boxed(Box::new(stream), request.map(|body| AnyBody(Box::pin(body)))).await
 }
 
-/// Compiles hyper's client once. The body of an `async fn` is compiled in each caller's crate.
+/// Does the work of [`send_once`] without generics, so that hyper's client is compiled only once.
+/// It is not an `async fn`, because the body of an `async fn` is compiled in each caller's crate.
 #[inline(never)]
 fn send_boxed(
     stream: Box<dyn Stream>,
@@ -49,7 +52,8 @@ fn send_boxed(
 ) -> Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>> {
     Box::pin(async move {
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // Queued first, so that the caller gets the error of a connection that fails at once.
+        // Queue the request before the connection task starts. If the connection fails immediately,
+        // the caller then receives the connection's error.
         let response = sender.send_request(request);
         EXECUTOR.execute(async move {
             if let Err(error) = connection.with_upgrades().await {
@@ -60,14 +64,19 @@ fn send_boxed(
     })
 }
 
-/// A client that opens streams with `connector`, and keeps them for further requests.
+/// Creates an HTTP client that opens connections with `connector`, and keeps them open for further
+/// requests.
 pub fn pool<C: Connect + Clone, B: Body<Data: Send> + Send>(connector: C) -> Pool<C, B> {
     let mut builder = Pool::builder(EXECUTOR);
     builder.pool_idle_timeout(IDLE).pool_timer(TokioTimer::new()).build(connector)
 }
 
-/// Starts HTTP/2, with the settings that `configure` makes. Requests report its errors.
-/// The returned task outlives its senders while the server allows no stream; abort it to give up.
+/// Starts an HTTP/2 connection on `stream`, with the settings that `configure` chooses. Returns the
+/// sender for requests, and the task that drives the connection. Errors of the connection are
+/// reported by the requests.
+///
+/// While the server allows no new streams, the task keeps running even after all senders are
+/// dropped. Abort the task to give up the connection.
 pub async fn connect_http2<B>(
     stream: impl Stream,
     configure: impl FnOnce(&mut http2::Builder<Executor>),

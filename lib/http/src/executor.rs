@@ -1,8 +1,8 @@
-//! Executor for the tasks that hyper spawns, such as one for each HTTP/2 stream.
+//! Runs the tasks that hyper spawns, such as the task for each HTTP/2 stream.
 
 use skiff_panics::{Work, guard};
 
-/// Runs hyper's tasks on Tokio. A panic in one of them ends only its stream or connection.
+/// Runs hyper's tasks on Tokio. If a task panics, only that task's stream or connection is closed.
 #[derive(Debug, Clone, Copy)]
 pub struct Executor(pub Work);
 

@@ -1,8 +1,8 @@
-//! gRPC client: `tonic` on one HTTP/2 connection that the caller has opened.
+//! A gRPC client that uses `tonic` on a single HTTP/2 connection, which the caller has opened.
 //!
-//! It never reconnects and never resends, so a request reaches its server at most once. A method
-//! is named `/package.Service/Method`. Messages pass through `tonic` as bytes, so that its client
-//! is compiled once and not for each type of message.
+//! The client never reconnects and never resends, so a request reaches the server at most once. A
+//! method name has the form `/package.Service/Method`. Messages pass through `tonic` as plain
+//! bytes, so that the `tonic` client is compiled only once, not once for each message type.
 
 use std::error::Error as _;
 use std::pin::Pin;
@@ -21,32 +21,35 @@ pub use tonic::{Code, Request, Status};
 
 use crate::Http2Sender;
 
-/// Marks a status as the server's. `tonic` reports its own findings in the same type.
+/// The header that this module adds to a gRPC status that the server has sent. It is needed because
+/// `tonic` reports its own errors with the same `Status` type.
 const FROM_SERVER_HEADER: &str = "skiff-from-server";
 
-/// The reason why a call failed. Only a status of the server tells whether it had an effect.
+/// The reason why a gRPC call failed. Only the variant `Status` can tell the caller whether the
+/// call had an effect on the server.
 #[derive(Debug)]
 pub enum Error {
-    /// The server ended the call with this status.
+    /// The server finished the call with this error status.
     Status(Status),
-    /// The connection or the stream broke. The status has the cause.
+    /// The connection or the HTTP/2 stream broke. The status contains the cause.
     Broken(Status),
-    /// The answer with this HTTP status is too large or violates the protocol.
+    /// The response is too large or violates the gRPC protocol. The first field is its HTTP status.
     Malformed(StatusCode, Status),
 }
 
-/// Makes calls on one connection. Clones share it.
+/// A client that makes gRPC calls on one connection. Clones of the client share the connection.
 #[derive(Clone)]
 pub struct Client {
-    /// The connection, from [`connect_http2`](crate::connect_http2).
+    /// The HTTP/2 connection, as returned by [`connect_http2`](crate::connect_http2).
     pub sender: Http2Sender<Body>,
-    /// Scheme and authority of the requests.
+    /// The scheme and the authority (host and port) for the URI of each request.
     pub origin: Uri,
-    /// Maximum size of one message of the server.
+    /// The maximum size in bytes of a single message from the server.
     pub max_answer_bytes: usize,
 }
 
-/// The server's messages of one call. Dropping them cancels the call.
+/// The stream of messages with which the server responds to one call. Dropping this value cancels
+/// the call.
 pub struct Answers {
     messages: Streaming<Bytes>,
     http_status: StatusCode,
@@ -56,12 +59,13 @@ type CallFuture = Pin<Box<dyn Future<Output = Result<Answers, Error>> + Send>>;
 type RequestMessageStream = Pin<Box<dyn Stream<Item = Vec<u8>> + Send>>;
 
 impl Client {
-    /// Calls a method with one encoded message.
+    /// Calls the gRPC method `method` with a single request message, which is already encoded.
     pub fn call(&self, method: &'static str, request: Request<Vec<u8>>) -> CallFuture {
         self.start_call(method, request.map(|message| Box::pin(tokio_stream::once(message)) as _))
     }
 
-    /// Like [`Client::call`], but keeps the request's stream open as long as the answers.
+    /// Like [`Client::call`], but keeps the request stream open for as long as the response stream
+    /// is open.
     pub fn call_and_keep_open(
         &self,
         method: &'static str,
@@ -86,7 +90,8 @@ impl Client {
                     let mut response = response.await?;
                     http_status.get_or_init(|| response.status());
                     mark_server_status(response.headers_mut());
-                    // `tonic` would refuse even the uncompressed messages of such a stream.
+                    // Remove the compression header. If it is present, `tonic` rejects the response
+                    // even if its messages are not compressed.
                     response.headers_mut().remove("grpc-encoding");
                     hyper::Result::Ok(response.map(mark_server_status_in_trailers))
                 }
@@ -104,7 +109,8 @@ impl Client {
 }
 
 impl Answers {
-    /// The next message; `None` after the server has ended the call with success.
+    /// Returns the server's next message, or `None` if the server has finished the call
+    /// successfully.
     pub async fn next<A: Message + Default>(&mut self) -> Result<Option<A>, Error> {
         let message = self.messages.message().await;
         let decode = |bytes| A::decode(bytes).map_err(|error| Status::internal(error.to_string()));
@@ -112,10 +118,12 @@ impl Answers {
         answer.map_err(|status| classify_call_error(status, self.http_status))
     }
 
-    /// The message of a method that has one answer.
+    /// Returns the response message of a method that responds only once, or `None` if the server
+    /// sent no message.
     pub async fn single<A: Message + Default>(mut self) -> Result<Option<A>, Error> {
         let answer = self.next().await?;
-        // The status follows the message.
+        // The server sends the call's status after the message, so read on to find out whether the
+        // call failed.
         self.next::<()>().await?;
         Ok(answer)
     }
@@ -129,7 +137,8 @@ fn mark_server_status_in_trailers(body: hyper::body::Incoming) -> Body {
 }
 
 fn mark_server_status(headers: &mut HeaderMap) {
-    // No caller reads the details, and `tonic` panics if they are not Base64.
+    // Remove the status details. No caller reads them, and `tonic` panics if they are not valid
+    // Base64.
     headers.remove("grpc-status-details-bin");
     if headers.contains_key("grpc-status") {
         headers.insert(FROM_SERVER_HEADER, HeaderValue::from_static(""));
@@ -137,7 +146,7 @@ fn mark_server_status(headers: &mut HeaderMap) {
 }
 
 fn classify_call_error(mut status: Status, http_status: StatusCode) -> Error {
-    // With another HTTP status than 200, the answer is that of a proxy.
+    // If the HTTP status is not 200, the response comes from a proxy and not from the gRPC server.
     if status.metadata_mut().remove(FROM_SERVER_HEADER).is_some() && http_status == StatusCode::OK {
         Error::Status(status)
     } else if status.source().is_some() {
@@ -147,7 +156,7 @@ fn classify_call_error(mut status: Status, http_status: StatusCode) -> Error {
     }
 }
 
-/// Passes encoded messages through.
+/// A `tonic` codec that passes already encoded messages through unchanged.
 struct RawCodec;
 
 impl Codec for RawCodec {
@@ -183,7 +192,8 @@ impl Decoder for RawCodec {
         Ok(Some(message.copy_to_bytes(message.remaining())))
     }
 
-    /// Decoded values may share the buffer and outlive the call, so it has no spare room.
+    /// Makes the decoding buffer allocate no spare capacity, because decoded values may share the
+    /// buffer and keep it alive after the call.
     fn buffer_settings(&self) -> BufferSettings {
         BufferSettings::new(0, 0)
     }
@@ -202,7 +212,7 @@ mod tests {
 
     type Trailers = &'static [(&'static str, &'static str)];
 
-    /// Calls a server that sends `body` byte by byte.
+    /// Calls a test server that sends `body` one byte at a time.
     async fn call_test_server(
         http_status: u16,
         body: &'static [u8],

@@ -1,12 +1,12 @@
-//! TLS and HTTP clients over any stream, and the checks of certificates.
+//! Provides TLS and HTTP clients that work over any stream, and verifies certificates.
 //!
-//! A caller opens a stream, encrypts it with [`connect_tls`] if it needs to, and speaks HTTP
-//! with [`send_once`] or [`connect_http2`], or lets a [`pool`] keep its streams. [`Trust`] lists
-//! all ways to recognize a server. [`grpc`] makes calls on an HTTP/2 connection. A server
-//! accepts its streams from [`Listeners`].
+//! A caller opens a stream and, if necessary, encrypts it with [`connect_tls`]. The caller then
+//! sends HTTP requests with [`send_once`] or [`connect_http2`], or lets a [`pool`] keep the streams
+//! open for reuse. [`Trust`] lists the ways in which a client can verify a server. [`grpc`] makes
+//! gRPC calls on an HTTP/2 connection. A server accepts connections from [`Listeners`].
 //!
-//! Left to callers: dialling, time-outs, and the wording of errors, which often
-//! follows that of a Go client.
+//! The callers are responsible for opening connections, for timeouts, and for the wording of
+//! errors, which often imitates a Go client.
 
 mod tls;
 mod trust;

@@ -1,14 +1,15 @@
-//! The sockets of a server that has one port at two addresses.
+//! Lets a server listen on the same port at up to two addresses.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// Connections that wait for `accept`.
+/// The maximum number of connections that may wait until the server accepts them.
 const BACKLOG: u32 = 1024;
 
-/// A listening socket, and perhaps a second one with the same port.
+/// A server's listening socket, and an optional second socket with the same port at another
+/// address.
 #[derive(Debug)]
 pub struct Listeners(TcpListener, Option<TcpListener>);
 
@@ -19,8 +20,11 @@ impl From<TcpListener> for Listeners {
 }
 
 impl Listeners {
-    /// Adds the machine's `private` address to a socket that is bound to one other address. A
-    /// failure is logged: servers that share a machine may differ in their addresses only.
+    /// Listens on the machine's `private` address in addition to the socket `first`, if `first` is
+    /// bound to one specific other address.
+    ///
+    /// A failure is only logged, because several servers on one machine may use the same port and
+    /// differ only in their addresses.
     pub fn with_private(first: TcpListener, private: IpAddr) -> Self {
         let excludes_private =
             |bound: &SocketAddr| !bound.ip().is_unspecified() && bound.ip() != private;
@@ -35,7 +39,7 @@ impl Listeners {
         Self(first, second)
     }
 
-    /// The next connection to either socket. Cancel-safe.
+    /// Accepts the next connection on either socket. This method is cancel-safe.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         let Some(second) = &self.1 else { return self.0.accept().await };
         tokio::select! {
@@ -44,7 +48,7 @@ impl Listeners {
         }
     }
 
-    /// The sockets.
+    /// Returns the one or two listening sockets.
     pub fn into_sockets(self) -> impl Iterator<Item = TcpListener> {
         std::iter::once(self.0).chain(self.1)
     }
@@ -55,7 +59,8 @@ fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     #[cfg(target_os = "linux")]
     if address.is_ipv6() {
-        // A route makes the address local; no interface has it.
+        // No interface has this address, and only a route makes it local. Binding to it therefore
+        // needs the option `IPV6_FREEBIND`.
         socket2::SockRef::from(&socket).set_freebind_v6(true)?;
     }
     socket.bind(address)?;

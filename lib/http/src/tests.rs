@@ -1,4 +1,4 @@
-//! Handshakes and requests over streams in memory.
+//! Tests TLS handshakes and HTTP requests over in-memory streams.
 
 use std::sync::Arc;
 use std::time::Duration;

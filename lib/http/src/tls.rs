@@ -1,4 +1,4 @@
-//! The settings and the handshake of a TLS client.
+//! Configures a TLS client and performs its handshake.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -13,8 +13,8 @@ use crate::connection::Stream;
 use crate::trust::Trust;
 use crate::x509::PROVIDER;
 
-/// Makes the settings of a client. It presents `identity` to servers that ask for a
-/// certificate, and offers `protocols` by ALPN.
+/// Builds the configuration of a TLS client that verifies servers as `trust` specifies. The client
+/// presents `identity` to servers that request a certificate, and offers `protocols` through ALPN.
 pub fn client_config(
     trust: Trust,
     identity: Option<Arc<dyn ResolvesClientCert>>,
@@ -33,19 +33,22 @@ pub fn client_config(
     config
 }
 
-/// Returns shared settings with [`Trust::Unchecked`]. Never send our own credentials with them.
+/// Returns a shared TLS client configuration that does not verify the server at all
+/// ([`Trust::Unchecked`]). Never send Skiff's own credentials over such a connection.
 pub fn unchecked() -> Arc<ClientConfig> {
     static CONFIG: LazyLock<Arc<ClientConfig>> =
         LazyLock::new(|| Arc::new(client_config(Trust::Unchecked, None, &[])));
     CONFIG.clone()
 }
 
-/// Parses a host name or an IP address, which may be in the brackets of a URL.
+/// Parses a host name or an IP address into a TLS server name. An address may be in square
+/// brackets, as in a URL.
 pub fn server_name(host: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
     host.trim_matches(['[', ']']).to_owned().try_into()
 }
 
-/// Encrypts a stream to the server `name`. [`HandshakeFailure::of`] classifies the error.
+/// Performs the TLS handshake with the server `name` over `stream`. Use [`HandshakeFailure::of`] to
+/// classify an error.
 pub async fn connect_tls<S: Stream>(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -54,21 +57,21 @@ pub async fn connect_tls<S: Stream>(
     TlsConnector::from(config).connect(name, stream).await
 }
 
-/// The cause of a failed handshake.
+/// The cause of a failed TLS handshake.
 #[derive(Debug, PartialEq)]
 pub enum HandshakeFailure<'a> {
-    /// The server answers in another protocol, such as plain HTTP.
+    /// The server responds in another protocol than TLS, such as plain HTTP.
     NotTls,
-    /// Its certificate has expired, or is not valid yet.
+    /// The server's certificate has expired, or is not valid yet.
     OutOfDate,
-    /// Its certificate is refused for another reason.
+    /// The server's certificate was rejected for a reason other than its validity period.
     Certificate(&'a CertificateError),
-    /// The stream broke, or the server refused us.
+    /// Any other failure. For example, the connection broke, or the server rejected the client.
     Other,
 }
 
 impl<'a> HandshakeFailure<'a> {
-    /// Classifies an error of [`connect_tls`].
+    /// Finds the cause of an error that [`connect_tls`] has returned.
     pub fn of(error: &'a io::Error) -> Self {
         use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
         match error.get_ref().and_then(|cause| cause.downcast_ref()) {

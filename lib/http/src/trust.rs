@@ -1,4 +1,4 @@
-//! Verification of servers' certificates.
+//! Verifies the certificates that servers present to a TLS client.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,35 +12,39 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 use crate::x509::chain::{self, Purpose};
 use crate::x509::{self, handshake, signature_algorithms};
 
-/// A test of a certificate in DER format.
+/// A function that receives a certificate in DER format, and returns true if it accepts the
+/// certificate.
 type CertificatePredicate = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
-/// The servers that a client accepts.
+/// The rule by which a TLS client decides whether it trusts a server's certificate.
 pub enum Trust {
-    /// The certificate is signed by one of these authorities, current, and has the server's name.
+    /// The certificate must be signed by one of these certificate authorities, be valid now, and
+    /// contain the server's name.
     Roots(Arc<RootCertStore>),
-    /// Like `Roots`, but the predicate judges the certificate's names.
+    /// Like `Roots`, but the predicate decides whether the names in the certificate are acceptable.
     RootsAndNames(Arc<RootCertStore>, CertificatePredicate),
-    /// Like `Roots`, but a certificate that is itself in the list needs no signature. Many
-    /// webhooks have one self-signed certificate, marked as an authority, and Go accepts it.
+    /// Like `Roots`, but a certificate that is itself in the list needs no signature. Many webhooks
+    /// use a single self-signed certificate that is marked as a certificate authority, and Go
+    /// accepts such a certificate.
     Bundle(Arc<RootCertStore>, Vec<CertificateDer<'static>>),
-    /// Like `Roots`, with the authority in the server's chain that the predicate recognizes.
-    /// It must have signed the server's certificate directly.
+    /// Like `Roots`, but the trusted certificate authority is the certificate in the server's chain
+    /// that the predicate accepts. That authority must have signed the server's certificate
+    /// directly.
     Pinned(CertificatePredicate),
-    /// Any certificate, if the server has its key.
+    /// Any certificate is accepted, if the server proves that it has the certificate's private key.
     AnyCertificate,
-    /// Any server, even with a key that ring cannot check. For servers
-    /// in pods, whose names and authorities are unknown.
+    /// Any server is accepted, even if the `ring` library cannot check its type of key. This is
+    /// meant for servers in pods, whose names and certificate authorities are unknown.
     Unchecked,
 }
 
-/// Reads the machine's authorities from disk.
+/// Reads the certificate authorities that the operating system trusts from disk.
 pub fn system_certificates() -> Vec<CertificateDer<'static>> {
     rustls_native_certs::load_native_certs().certs
 }
 
 impl Trust {
-    /// Makes a [`Trust::Bundle`].
+    /// Creates a [`Trust::Bundle`] that trusts the given certificates.
     pub fn bundle(certificates: Vec<CertificateDer<'static>>) -> Self {
         Self::Bundle(Arc::new(root_store_of_signers(certificates.iter())), certificates)
     }
@@ -126,14 +130,16 @@ impl fmt::Debug for Trust {
     }
 }
 
-/// Checks the signatures, times and purposes from `leaf` up to one of `roots`.
+/// Checks the signatures, validity periods and purposes of all certificates from `leaf` up to one
+/// of `roots`.
 fn check_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
     now: UnixTime,
 ) -> Result<(), Error> {
-    // No other fault of the certificate should distract from this one.
+    // If no certificate authority is trusted, report an unknown issuer. An error about another
+    // fault of the certificate would hide this cause.
     if roots.is_empty() {
         return Err(CertificateError::UnknownIssuer.into());
     }
@@ -153,7 +159,8 @@ fn check_chain(
         })
 }
 
-/// The certificates that may sign others.
+/// Builds a root store from the certificates in `listed` that are allowed to sign other
+/// certificates.
 fn root_store_of_signers<'a>(
     listed: impl Iterator<Item = &'a CertificateDer<'static>>,
 ) -> RootCertStore {
@@ -165,7 +172,9 @@ fn root_store_of_signers<'a>(
     roots
 }
 
-/// The current authorities, unless all are current. rustls ignores the times of roots.
+/// Returns a root store with only the certificate authorities in `listed` that are valid at `now`.
+/// Returns `None` if all listed certificates are valid. This is needed because rustls ignores the
+/// validity period of root certificates.
 fn roots_without_expired(
     listed: &[CertificateDer<'static>],
     now: UnixTime,

@@ -1,8 +1,9 @@
-//! IP families, and values that a cluster has once per family.
+//! Defines the IP families (IPv4 and IPv6), and a type for settings that have one value for each
+//! family.
 //!
-//! A dual-stack cluster has two pod networks, two service ranges, and two addresses for
-//! each node and pod. Flags and files write them as `A,B`, the primary family first.
-//! A single value reads and prints as the value itself.
+//! A dual-stack cluster has two pod networks, two Service ranges, and two addresses for each node
+//! and pod. Flags and files write such a pair as `A,B`, with the primary family first. A single
+//! value is parsed and printed without a comma.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,25 +12,26 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Whether a node with this address is on no network.
+/// Returns true if a node with this address is not connected to any network. Such a node has a
+/// loopback address or the address [`Family::offline`].
 pub fn is_offline(address: IpAddr) -> bool {
     address.is_loopback() || address == Family::of(address).offline()
 }
 
-/// An IP family.
+/// An IP family: either IPv4 or IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
-    /// IPv4.
+    /// Internet Protocol version 4.
     V4,
-    /// IPv6.
+    /// Internet Protocol version 6.
     V6,
 }
 
 impl Family {
-    /// Both families.
+    /// Both IP families, with IPv4 first.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    /// The family of an address or a network.
+    /// Returns the IP family of an address or a network.
     pub fn of(value: impl Into<IpNet>) -> Self {
         match value.into() {
             IpNet::V4(_) => Self::V4,
@@ -37,47 +39,52 @@ impl Family {
         }
     }
 
-    /// The other family.
+    /// Returns IPv6 for IPv4, and IPv4 for IPv6.
     pub fn other(self) -> Self {
         self.pick(Self::V6, Self::V4)
     }
 
-    /// The name in the Kubernetes API.
+    /// Returns the family's name in the Kubernetes API: `IPv4` or `IPv6`.
     pub fn as_str(self) -> &'static str {
         self.pick("IPv4", "IPv6")
     }
 
-    /// The name of its tables and of its packet header in nftables.
+    /// Returns the name that nftables uses for this family's tables and packet header: `ip` or
+    /// `ip6`.
     pub fn nft(self) -> &'static str {
         self.pick("ip", "ip6")
     }
 
-    /// The type of its addresses in nftables.
+    /// Returns the name of the nftables data type for this family's addresses.
     pub fn nft_address(self) -> &'static str {
         self.pick("ipv4_addr", "ipv6_addr")
     }
 
-    /// `0.0.0.0` or `::`.
+    /// Returns this family's unspecified address: `0.0.0.0` or `::`.
     pub fn unspecified(self) -> IpAddr {
         self.pick(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into())
     }
 
-    /// The private address at which a machine serves DNS, the API and the agent to itself and
-    /// its pods, on any network and with none.
+    /// Returns the private address at which a machine serves DNS, the API server and the agent to
+    /// itself and to its pods. The address works on any network, and also without a network.
     ///
-    /// Hosts' firewalls admit pods to 127.0.0.0/8, of which WSL diverts 127.0.0.1 to Windows.
-    /// `::1` works on `lo` only, so IPv6 has an address whose prefix spells "skiff".
+    /// The IPv4 address is in 127.0.0.0/8, because host firewalls allow pods to reach that range.
+    /// It is not 127.0.0.1, because WSL redirects that address to Windows. The IPv6 loopback
+    /// address `::1` works only on the interface `lo`, so IPv6 uses an address whose prefix spells
+    /// "skiff" in ASCII.
     pub fn private(self) -> IpAddr {
         self.pick([127, 0, 0, 115].into(), [0xfd73, 0x6b69, 0x6666, 0, 0, 0, 0, 1].into())
     }
 
-    /// The InternalIP of a machine without a network. No network is given addresses of
-    /// 192.0.0.0/24 (RFC 6890), and unlike loopback and link-local ones they may be endpoints.
+    /// Returns the InternalIP of a machine that is not connected to a network.
+    ///
+    /// The IPv4 address is in 192.0.0.0/24, which is never assigned to a network (RFC 6890). Unlike
+    /// a loopback or link-local address, it is allowed as the address of an endpoint.
     pub fn offline(self) -> IpAddr {
         self.pick([192, 0, 0, 115].into(), [0xfd73, 0x6b69, 0x6666, 0, 0, 0, 0, 2].into())
     }
 
-    /// The value for this family.
+    /// Returns `v4` if this family is IPv4, and `v6` if it is IPv6.
     pub fn pick<T>(self, v4: T, v6: T) -> T {
         match self {
             Self::V4 => v4,
@@ -92,27 +99,29 @@ impl fmt::Display for Family {
     }
 }
 
-/// One value, or one of each family.
+/// A value for the primary IP family and, in a dual-stack cluster, a second value for the other
+/// family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PerFamily<T> {
     primary: T,
     secondary: Option<T>,
 }
 
-/// One network, or one of each family.
+/// A single network, or one network for each IP family.
 pub type Cidrs = PerFamily<IpNet>;
 
-/// One address, or one of each family.
+/// A single IP address, or one address for each IP family.
 pub type Ips = PerFamily<IpAddr>;
 
 impl<T: Copy + Into<IpNet>> PerFamily<T> {
-    /// The first value of each family; `None` without values.
+    /// Takes the first value of each IP family from `values`. Returns `None` if `values` is empty.
     pub fn first_of(values: impl IntoIterator<Item = T>) -> Option<Self> {
         let mut values = values.into_iter();
         Some(Self::from(values.next()?).with(values))
     }
 
-    /// Adds the first of `values` whose family is missing.
+    /// Adds the first of `values` that belongs to the other IP family, unless there already is a
+    /// secondary value.
     #[must_use]
     pub fn with(self, values: impl IntoIterator<Item = T>) -> Self {
         let of_other_family =
@@ -120,32 +129,32 @@ impl<T: Copy + Into<IpNet>> PerFamily<T> {
         Self { secondary: self.secondary.or_else(of_other_family), ..self }
     }
 
-    /// The first value.
+    /// Returns the value of the primary IP family.
     pub fn primary(self) -> T {
         self.primary
     }
 
-    /// The second value.
+    /// Returns the value of the secondary IP family, if there is such a value.
     pub fn secondary(self) -> Option<T> {
         self.secondary
     }
 
-    /// The family of the first value.
+    /// Returns the primary IP family.
     pub fn family(self) -> Family {
         Family::of(self.primary)
     }
 
-    /// The value of a family.
+    /// Returns the value that belongs to the IP family `family`, if there is such a value.
     pub fn get(self, family: Family) -> Option<T> {
         self.iter().find(|value| Family::of(*value) == family)
     }
 
-    /// The values in order.
+    /// Iterates over the values, starting with the value of the primary IP family.
     pub fn iter(self) -> impl Iterator<Item = T> + Clone {
         std::iter::once(self.primary).chain(self.secondary)
     }
 
-    /// The families in order.
+    /// Iterates over the IP families that have a value, starting with the primary family.
     pub fn families(self) -> impl Iterator<Item = Family> + Clone {
         self.iter().map(Family::of)
     }

@@ -1,4 +1,4 @@
-//! Binary data: base64, and the forms that Go reads into `[]byte`.
+//! Decodes binary data from base64, and from the other JSON forms that Go accepts for a `[]byte`.
 
 use base64::Engine as _;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
@@ -9,7 +9,8 @@ const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
-/// Decodes padded base64. Line breaks and the spare bits of the last character are ignored.
+/// Decodes padded base64, or returns `None` if the text is invalid. Line breaks and the unused bits
+/// of the last character are ignored.
 pub fn base64(text: &str) -> Option<Vec<u8>> {
     LENIENT_BASE64
         .decode(text)
@@ -17,7 +18,8 @@ pub fn base64(text: &str) -> Option<Vec<u8>> {
         .ok()
 }
 
-/// Reads base64, a list of numbers as `serde` writes bytes, or `null` for no bytes.
+/// Converts a JSON value to bytes. The value may be a base64 string, a list of numbers (as `serde`
+/// writes bytes), or `null` for no bytes. Returns `None` for any other value.
 pub fn bytes(value: &Value) -> Option<Vec<u8>> {
     let byte = |item: &Value| if item.is_null() { Some(0) } else { item.as_u64()?.try_into().ok() };
     match value {

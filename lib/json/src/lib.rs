@@ -1,15 +1,16 @@
-//! Reads JSON and base64 as Kubernetes reads them.
+//! Parses JSON and base64 in the same way as Kubernetes.
 //!
-//! Go's decoders accept more than the standards, and clients and webhooks are only ever tested
-//! against those. The result also depends on what Go decodes into, so there are three readers:
+//! Go's decoders accept more than the standards allow, and clients and webhooks are tested only
+//! against Go's decoders. The result also depends on the type that Go decodes into, so there are
+//! three functions:
 //!
-//! | | Go's target | `3.0` | a repeated key |
+//! | Function | Type in Go | Result for `3.0` | Result for a repeated key |
 //! |---|---|---|---|
 //! | [`read`] | `any` | the integer 3 | the last value |
-//! | [`read_raw`] | raw messages | no integer | the last value |
-//! | [`read_typed`] | a struct | no integer | objects are merged |
+//! | [`read_raw`] | raw messages | not an integer | the last value |
+//! | [`read_typed`] | a struct | not an integer | objects are merged |
 //!
-//! Left out: more than 128 levels of nesting, where Go takes 10,000.
+//! This crate supports at most 128 levels of nesting, whereas Go accepts 10,000.
 
 mod binary;
 mod typed;
@@ -21,12 +22,13 @@ use serde_json::{Deserializer, Result, Value};
 pub use binary::{base64, bytes};
 pub use unicode::{lossy, well_formed};
 
-/// Reads a value that has no type in Go, such as a custom object or a manifest in `kubectl`.
+/// Parses JSON that Go would decode without a specific type, such as a custom resource or a
+/// manifest in `kubectl`.
 pub fn read(json: &[u8]) -> Result<Value> {
     parse_repairing_unicode(json).map(with_whole_floats_as_integers)
 }
 
-/// Reads a sequence of values, each as [`read`] does.
+/// Parses a sequence of JSON values, each in the same way as [`read`].
 pub fn read_all(json: &[u8]) -> Result<Vec<Value>> {
     let json = well_formed(json);
     Deserializer::from_slice(&json)
@@ -35,17 +37,19 @@ pub fn read_all(json: &[u8]) -> Result<Vec<Value>> {
         .collect()
 }
 
-/// Reads a JSON patch or a merge patch for a built-in kind.
+/// Parses a JSON patch or a merge patch for a built-in kind. Numbers such as `3.0` are not
+/// converted to integers.
 pub fn read_raw(json: &[u8]) -> Result<Value> {
     parse_repairing_unicode(json)
 }
 
-/// Reads an object of a built-in kind.
+/// Parses an object of a built-in kind. If a key is repeated, the objects under that key are
+/// merged.
 pub fn read_typed(json: &[u8]) -> Result<Value> {
     parse_repairing_unicode(json).map(|typed::MergedValue(value)| value)
 }
 
-/// Approximate size of a value in JSON, in bytes.
+/// Estimates how many bytes `value` takes when it is written as JSON.
 pub fn size(value: &Value) -> usize {
     match value {
         Value::Array(items) => 2 + items.iter().map(|item| 1 + size(item)).sum::<usize>(),
@@ -57,9 +61,10 @@ pub fn size(value: &Value) -> usize {
     }
 }
 
-/// Turns all numbers without a fraction into integers, since Go writes 1.0 as 1.
+/// Converts all floating-point numbers without a fraction into integers, because Go writes 1.0 as
+/// 1.
 pub fn make_integers(value: &mut Value) {
-    // Up to here, both types hold every integer.
+    // Up to this value (2^53), both `f64` and `i64` can represent every integer exactly.
     const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
     match value {
         Value::Array(items) => items.iter_mut().for_each(make_integers),

@@ -1,12 +1,14 @@
-//! Repeated keys in objects of built-in kinds. Go decodes the second object into the struct or
-//! map that holds the first.
+//! Handles repeated JSON keys in objects of built-in kinds.
+//!
+//! If a key occurs twice with an object as its value, Go decodes the second object into the struct
+//! or map that already contains the first object. The two objects are therefore merged.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// A value in which the objects of a repeated key are merged.
+/// A JSON value that was parsed so that the objects under a repeated key are merged.
 pub(crate) struct MergedValue(pub(crate) Value);
 
 impl<'de> Deserialize<'de> for MergedValue {
@@ -62,7 +64,7 @@ impl<'de> Visitor<'de> for MergingVisitor {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        // `serde_json` reads the integer `-0` as a float.
+        // `serde_json` reads the integer `-0` as a float, so convert it back to an integer.
         Ok(if value == 0.0 && value.is_sign_negative() { 0.into() } else { value.into() })
     }
 

@@ -1,12 +1,13 @@
-//! Replaces broken Unicode by U+FFFD, where `serde_json` would refuse the whole text.
+//! Replaces invalid Unicode in a JSON text by the replacement character U+FFFD. Without this step,
+//! `serde_json` would reject the whole text.
 
 use std::borrow::Cow;
 
-/// Length of `\uXXXX`.
+/// The length of a Unicode escape sequence such as `\uXXXX`.
 const ESCAPE_LENGTH: usize = 6;
 
-/// Converts bytes to text. Unlike in [`String::from_utf8_lossy`], each invalid byte gets a
-/// replacement of its own.
+/// Converts bytes to text, and replaces each invalid byte by U+FFFD. In contrast,
+/// [`String::from_utf8_lossy`] may replace several bytes by a single character.
 pub fn lossy(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = str::from_utf8(bytes) {
         return text.into();
@@ -17,7 +18,8 @@ pub fn lossy(bytes: &[u8]) -> Cow<'_, str> {
         .collect()
 }
 
-/// The JSON text without invalid UTF-8 and without escapes of lone surrogates.
+/// Returns the JSON text with U+FFFD in place of invalid UTF-8 and of escapes for unpaired UTF-16
+/// surrogates.
 pub fn well_formed(json: &[u8]) -> Cow<'_, [u8]> {
     let mut json = match lossy(json) {
         Cow::Borrowed(_) => Cow::Borrowed(json),
@@ -36,7 +38,8 @@ pub fn well_formed(json: &[u8]) -> Cow<'_, [u8]> {
                 json.to_mut()[offset..offset + ESCAPE_LENGTH].copy_from_slice(br"\ufffd");
                 ESCAPE_LENGTH
             }
-            // The escaped character may be a backslash.
+            // Skip the backslash and the escaped character, because that character may be another
+            // backslash.
             _ => 2,
         };
     }

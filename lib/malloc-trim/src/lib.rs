@@ -1,9 +1,10 @@
-//! Returns freed memory to the system: glibc's arena limit, and trimming after a burst.
+//! Returns freed memory to the operating system. It limits the number of glibc's memory pools
+//! (arenas), and trims them after a burst of allocations.
 //!
-//! By itself glibc returns only memory that is free at the end of an arena. A
-//! burst leaves free blocks between live ones, so [`record_work`] counts bytes
-//! and calls [`trim`] once the burst is over. With another C library there is
-//! no limit and no trimming.
+//! By default, glibc returns only the free memory at the end of an arena. A burst of allocations
+//! leaves free blocks between blocks that are still in use. So [`record_work`] counts allocated
+//! bytes, and calls [`trim`] when the burst is over. With a C library other than glibc, this crate
+//! sets no limit and trims nothing.
 
 mod compat;
 
@@ -12,30 +13,33 @@ use std::time::Duration;
 
 pub use compat::{Allocator, with_thread_cache};
 
-/// Bytes of work that begin a burst, and those of all bursts between two trims.
+/// A burst of allocations begins when this many bytes have been recorded.
 const BURST_START_BYTES: u64 = 1 << 20;
+/// Memory is trimmed when the bursts since the last trim add up to this many bytes.
 const TRIM_AFTER_BYTES: u64 = 16 << 20;
 
-/// A burst is over when less than [`LITTLE`] was used within this time.
+/// A burst of allocations is over when fewer than [`QUIET_BYTES`] bytes were recorded within this
+/// period.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 const QUIET_BYTES: u64 = 1 << 20;
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod glibc {
-    /// The most arenas: for the first thread, for each of the runtime's two, and
-    /// one for all that come and go.
+    /// The maximum number of glibc arenas: one for the main thread, one for each of the runtime's
+    /// two threads, and one for all short-lived threads.
     const MAX_ARENAS: libc::c_int = 4;
 
-    /// Free bytes at the end of an arena that are kept, and the size from which a
-    /// block is returned as soon as it is freed. Left alone, both grow with the
-    /// largest block that was ever freed, up to 64 and 32 MiB.
+    /// The number of free bytes that glibc keeps at the end of an arena. By default, this limit
+    /// grows with the largest block that was ever freed, up to 64 MiB.
     const TRIM_THRESHOLD_BYTES: libc::c_int = 2 << 20;
+    /// A block of at least this size is returned to the system as soon as it is freed. By default,
+    /// this limit grows with the largest block that was ever freed, up to 32 MiB.
     const MMAP_THRESHOLD_BYTES: libc::c_int = 1 << 20;
 
     pub(super) fn limit_arenas() {
-        // SAFETY: takes no pointer, and a thread that has an arena keeps it. Every
-        // glibc since 2.10 knows the parameter; one that did not would say so and
-        // change nothing. The same holds for the others.
+        // SAFETY: `mallopt` takes no pointer, and a thread that already has an arena keeps it.
+        // Every glibc since 2.10 supports `M_ARENA_MAX`. A glibc that did not support one of these
+        // parameters would report that and change nothing.
         unsafe {
             libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
             libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
@@ -44,30 +48,32 @@ mod glibc {
     }
 
     pub(super) fn trim() {
-        // SAFETY: takes no pointer and touches only the allocator's own free
-        // pages, under its own locks.
+        // SAFETY: `malloc_trim` takes no pointer. It touches only the allocator's free pages, while
+        // it holds the allocator's locks.
         unsafe { libc::malloc_trim(0) };
     }
 }
 
-/// Limits the number of arenas. Call it before any thread starts. By default
-/// each new thread gets an arena of its own, up to eight per core, and memory
-/// that a short-lived thread freed there cannot be used by others.
+/// Limits the number of glibc's memory pools (arenas). Call this function before any thread starts.
+///
+/// By default, each new thread gets a separate arena, up to eight per core. Other threads then
+/// cannot reuse the memory that a short-lived thread has freed in its arena.
 pub fn limit_arenas() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     glibc::limit_arenas();
 }
 
-/// Returns freed memory to the system, in about a millisecond per 20 MB. Call it
-/// after rare work that needed much memory.
+/// Returns freed memory to the operating system, which takes about one millisecond per 20 MB. Call
+/// this function after rare work that needed a lot of memory.
 pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     glibc::trim();
 }
 
-/// Counts bytes that a request or response allocates for a short time. Some quiet
-/// seconds after a burst of them, memory is trimmed.
-/// Costs one addition; a thread exists only during a burst.
+/// Records that a request or response allocates `bytes` bytes for a short time. After a burst of
+/// such allocations and a few quiet seconds, freed memory is returned to the system.
+///
+/// A call usually costs only one atomic addition. A background thread exists only during a burst.
 pub fn record_work(bytes: usize) {
     static RECORDED_BYTES: AtomicU64 = AtomicU64::new(0);
     static UNTRIMMED_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -96,7 +102,7 @@ pub fn record_work(bytes: usize) {
         }
     };
     if std::thread::Builder::new().name("skiff-malloc".into()).spawn(trim_after_burst).is_err() {
-        // The next one tries again.
+        // The thread could not be started, so let the next call try again.
         IS_THREAD_WAITING.store(false, Ordering::Relaxed);
     }
 }

@@ -1,9 +1,10 @@
 //! Writes metrics in Prometheus' text format.
 //!
-//! Counters that a component keeps belong in a registry of the `prometheus` crate, which
-//! [`registered`] writes. Values that a scrape computes, such as those of every pod, go into
-//! a [`Family`]. It holds only their text, while the library would keep two strings for each
-//! label of each sample until the page is complete.
+//! Counters that a component maintains belong in a registry of the `prometheus` crate, and
+//! [`registered`] writes them. Values that are computed during a scrape, such as the values for
+//! every pod, belong in a [`Family`]. A `Family` stores only the finished text, which saves memory.
+//! The `prometheus` crate would keep two strings for each label of each sample until the page is
+//! complete.
 
 mod process;
 
@@ -13,62 +14,65 @@ pub use process::{build_info, process};
 pub use prometheus::TEXT_FORMAT as CONTENT_TYPE;
 use prometheus::{Registry, TextEncoder};
 
-/// Names and values of labels, in the order in which they are written.
+/// The names and values of a sample's labels, in the order in which they are written.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// A metric with its samples.
+/// A Prometheus metric family: one metric with all its samples, stored as text.
 pub struct Family {
     name: String,
     header: String,
     samples: String,
 }
 
-/// Writes the metrics of a registry.
+/// Returns all metrics of `registry` in Prometheus' text format. If that fails, logs the error and
+/// returns an empty text.
 pub fn registered(registry: &Registry) -> String {
     let text = TextEncoder::new().encode_to_string(&registry.gather());
     text.inspect_err(|error| tracing::error!(%error, "metrics cannot be written"))
         .unwrap_or_default()
 }
 
-/// Writes one family after the other. The texts of this crate may be joined to one page.
+/// Returns the metric families in Prometheus' text format, one after the other. The texts that this
+/// crate produces may be concatenated into one page.
 pub fn page(families: impl IntoIterator<Item = Family>) -> String {
     families.into_iter().flat_map(|family| [family.header, family.samples]).collect()
 }
 
 impl Family {
-    /// Starts a metric that only grows.
+    /// Creates a counter without samples. A counter is a metric whose value only grows.
     pub fn counter(name: &str, help: &str) -> Self {
         Self::new("counter", name, help)
     }
 
-    /// Starts a metric that goes up and down.
+    /// Creates a gauge without samples. A gauge is a metric whose value can go up and down.
     pub fn gauge(name: &str, help: &str) -> Self {
         Self::new("gauge", name, help)
     }
 
-    /// Starts a metric for [`Self::add_buckets`].
+    /// Creates a histogram without samples. Use [`Self::add_buckets`] to add them.
     pub fn histogram(name: &str, help: &str) -> Self {
         Self::new("histogram", name, help)
     }
 
-    /// Adds a sample.
+    /// Adds a sample with the given labels and value.
     pub fn add(&mut self, labels: Labels<'_>, value: impl Display) {
         self.append_sample("", labels, &value);
     }
 
-    /// Adds a sample, and returns the family.
+    /// Adds a sample and returns the family, so that calls can be chained.
     pub fn with(mut self, labels: Labels<'_>, value: impl Display) -> Self {
         self.add(labels, value);
         self
     }
 
-    /// Adds a sample with the time of its measurement.
+    /// Adds a sample together with the time at which it was measured.
     pub fn add_at(&mut self, labels: Labels<'_>, value: impl Display, unix_millis: i64) {
         self.append_sample("", labels, &format_args!("{value} {unix_millis}"));
     }
 
-    /// Adds a series of a histogram. `counts` has the observations within each bucket alone:
-    /// one number for each upper bound, and one for those above all bounds.
+    /// Adds one series of a histogram. `counts` contains the number of observations in each bucket,
+    /// and is not cumulative. It has one entry for each upper bound in `bounds`, and a last entry
+    /// for the observations above all bounds.
     pub fn add_buckets(&mut self, labels: Labels<'_>, bounds: &[f64], counts: &[u64], sum: f64) {
         let mut total = 0;
         for (bound, count) in bounds.iter().map(f64::to_string).chain(["+Inf".into()]).zip(counts) {
@@ -79,7 +83,7 @@ impl Family {
         self.append_sample("_count", labels, &total);
     }
 
-    /// Tests whether it has any sample.
+    /// Returns true if at least one sample has been added.
     pub fn has_samples(&self) -> bool {
         !self.samples.is_empty()
     }

@@ -1,10 +1,11 @@
-//! Metrics that masters and agents have about their own process.
+//! Collects the metrics that masters and agents report about their own process.
 
 use std::time::Duration;
 
 use crate::Family;
 
-/// The Kubernetes version, such as `v1.35.0`, for rules that compare components.
+/// Returns the metric that reports the Kubernetes version, such as `v1.35.0`. Prometheus rules use
+/// it to compare the versions of components.
 pub fn build_info(version: &str) -> Family {
     let mut parts = version.trim_start_matches('v').split('.');
     let major = parts.next().unwrap_or_default();
@@ -13,7 +14,7 @@ pub fn build_info(version: &str) -> Family {
         .with(&[("git_version", version), ("major", major), ("minor", minor)], 1)
 }
 
-/// Reads the `process_…` metrics, as far as `/proc` has them.
+/// Reads the `process_…` metrics from `/proc`. Metrics that `/proc` does not provide are left out.
 pub fn process() -> Vec<Family> {
     let mut families = Vec::new();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
@@ -33,8 +34,9 @@ pub fn process() -> Vec<Family> {
     if let Some(threads) = status_field("Threads:") {
         families.push(Family::gauge("process_threads", "Threads.").with(&[], threads));
     }
-    // User and system time are the 14th and 15th field. The name in the second may
-    // contain spaces, so counting starts after it. Ticks are 1/100 s.
+    // In `/proc/self/stat`, the user time and the system time are the 14th and 15th fields. The
+    // second field is the process name, which may contain spaces, so counting starts after that
+    // field. The times are in ticks of 1/100 second.
     let stat = read("/proc/self/stat");
     let fields_after_name = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
     let cpu_times = fields_after_name.split_whitespace().skip(11).take(2);

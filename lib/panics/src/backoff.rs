@@ -1,4 +1,5 @@
-//! Retries after a panic, which usually repeats until its object changes.
+//! Retries work after a panic, with a growing delay. The delay is needed because a panic usually
+//! repeats until the object that causes it changes.
 
 use std::time::Duration;
 
@@ -10,15 +11,16 @@ use crate::report::Work;
 const FIRST_DELAY: Duration = Duration::from_millis(500);
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
-/// Exponential back-off, which starts anew after a time without panics.
+/// An exponential back-off for retries after a panic. The delay is reset after five minutes without
+/// a panic.
 #[derive(Debug, Default)]
 pub struct Backoff {
-    /// The time of the last panic, and the pause after it.
+    /// The time of the last panic, and the delay that followed it.
     last_panic: Option<(Instant, Duration)>,
 }
 
 impl Backoff {
-    /// Notes a panic, and returns the pause before the next attempt.
+    /// Records a panic, and returns how long to wait before the next attempt.
     pub fn failed(&mut self) -> Duration {
         let recent = self.last_panic.filter(|_| self.is_recent());
         let pause = recent.map_or(FIRST_DELAY, |(_, pause)| (pause * 2).min(LONGEST_DELAY));
@@ -26,13 +28,15 @@ impl Backoff {
         pause
     }
 
-    /// Whether the last panic still lengthens the next pause.
+    /// Returns true if the last panic is so recent that another panic would get a longer delay than
+    /// the first.
     pub fn is_recent(&self) -> bool {
         self.last_panic.is_some_and(|(panicked_at, _)| panicked_at.elapsed() < LONGEST_DELAY * 5)
     }
 }
 
-/// Runs a controller that builds its state from the API, and starts it anew after a panic.
+/// Runs a controller, and restarts it with a back-off after each panic. The controller must be able
+/// to rebuild its state from the API.
 pub async fn keep_running<F: Future>(name: &str, mut start: impl FnMut() -> F) -> F::Output {
     let mut backoff = Backoff::default();
     loop {

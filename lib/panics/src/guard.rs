@@ -1,4 +1,5 @@
-//! Guards that catch panics, and the panic hook that aborts outside them.
+//! Provides the panic boundaries, which catch panics, and the panic hook, which aborts the process
+//! after a panic outside a boundary.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,13 +12,15 @@ use crate::planted;
 use crate::report::{Panicked, Work, count_and_log_panic};
 
 thread_local! {
-    /// Whether a guard on this thread's stack will catch a panic.
+    /// Whether this thread is running inside a panic boundary that will catch a panic.
     static IS_GUARDED: Cell<bool> = const { Cell::new(false) };
-    /// Place and message of the panic that is unwinding. Only the hook learns the place.
+    /// The source location and message of the panic that is currently unwinding. They are saved
+    /// here because only the panic hook receives the location.
     static UNWINDING: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// Makes every panic outside a guard abort the process. `main` calls it first.
+/// Installs a panic hook that aborts the process after any panic outside a panic boundary, such as
+/// [`catch`] or [`guard`]. `main` calls this function first.
 pub fn install() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -30,7 +33,8 @@ pub fn install() {
     planted::plant_from_environment();
 }
 
-/// Runs `run` and catches its panic. `object` names the subject for the log.
+/// Calls `run`, and returns an error if it panics. For the log, `object` returns the name of the
+/// object that is being processed.
 pub fn catch<T>(
     work: Work,
     object: impl Fn() -> String,
@@ -42,7 +46,8 @@ pub fn catch<T>(
     output.ok_or(Panicked)
 }
 
-/// The part of [`catch`] that is compiled once, not for each caller.
+/// Does the work of [`catch`] without generics, so that this code is compiled only once and not for
+/// each caller.
 fn catch_and_log(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut()) {
     let _scope = PanicBoundaryScope::enter(true);
     let caught = catch_unwind(AssertUnwindSafe(|| {
@@ -58,12 +63,14 @@ fn catch_and_log(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut())
     }
 }
 
-/// [`catch`] for a future. Tasks that it spawns need guards of their own.
+/// Like [`catch`], but catches a panic in a future. This does not cover the tasks that the future
+/// spawns, so each such task needs a separate call.
 pub fn guard<O: Fn() -> String, F: Future>(work: Work, object: O, future: F) -> Guarded<O, F> {
     Guarded { work, object, future }
 }
 
-/// Guards a future that is spawned as a task. Its owner sees a panic as the task's `JoinError`.
+/// Wraps a future that will be spawned as a task, so that a panic is logged and does not abort the
+/// process. The task's owner sees the panic as a `JoinError`.
 pub fn subtask<F: Future>(
     work: Work,
     object: impl Fn() -> String,
@@ -73,7 +80,7 @@ pub fn subtask<F: Future>(
     async { guarded.await.unwrap_or_else(|panicked| panicked.resume()) }
 }
 
-/// Tokio's `spawn_blocking` as a [`subtask`].
+/// Like Tokio's `spawn_blocking`, but handles a panic in the same way as [`subtask`].
 pub fn spawn_blocking<T: Send + 'static>(
     work: Work,
     object: impl ToString + Send + 'static,
@@ -86,14 +93,16 @@ pub fn spawn_blocking<T: Send + 'static>(
     })
 }
 
-/// Runs a change that must not stay half done: its panic aborts, even within a guard.
+/// Runs a change that must never be left half done. If `run` panics, the process aborts, even
+/// inside [`catch`] or [`guard`].
 pub fn fatal<T>(run: impl FnOnce() -> T) -> T {
     let _scope = PanicBoundaryScope::enter(false);
     run()
 }
 
 pin_project_lite::pin_project! {
-    /// The future of [`guard`]. An `async fn` would hold the inner future twice.
+    /// The future that [`guard`] returns. It is written by hand because an `async fn` would store
+    /// the inner future twice.
     #[must_use]
     pub struct Guarded<O, F> {
         work: Work,
@@ -112,7 +121,7 @@ impl<O: Fn() -> String, F: Future> Future for Guarded<O, F> {
     }
 }
 
-/// Sets `IS_GUARDED` until it is dropped.
+/// Sets `IS_GUARDED`, and restores the previous value when it is dropped.
 struct PanicBoundaryScope {
     was_guarded: bool,
 }

@@ -1,15 +1,16 @@
-//! Confines a panic to the piece of work that caused it.
+//! Limits the effect of a panic to the piece of work that caused it.
 //!
-//! [`catch`] and [`guard`] turn a panic into an error, log it with its object and count it.
-//! The caller answers 500 or retries after a [`Backoff`], and discards the state that the
-//! work was changing. State that outlives the work must be changed in single steps, or
-//! within [`fatal`].
+//! [`catch`] and [`guard`] are panic boundaries. They turn a panic into an error, log the panic
+//! together with the affected object, and count it. The caller then responds with HTTP status 500
+//! or retries after a [`Backoff`]. The caller must also discard the state that the work was
+//! changing. State that outlives the work must be changed in single steps, or inside [`fatal`].
 //!
-//! After [`install`], any other panic aborts the process: a task that nobody restarts would
-//! leave a program that looks healthy and does nothing. The store's threads rely on that.
+//! After [`install`] has been called, every panic outside a boundary aborts the process. Otherwise,
+//! a task could die without being restarted, and the process would look healthy but do nothing. The
+//! store's threads rely on this abort.
 //!
-//! Left out: stack overflows and failed allocations, which always abort. Limits on input
-//! prevent those.
+//! Stack overflows and failed allocations cannot be caught, and always abort the process. Limits on
+//! the input prevent them.
 
 mod backoff;
 mod guard;

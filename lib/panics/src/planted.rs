@@ -1,6 +1,8 @@
-//! Planted panics, with which tests show that the released program survives a bug.
+//! Lets tests inject panics, to show that the released binary survives a bug. An injected panic is
+//! called a planted panic.
 //!
-//! `SKIFF_TEST_PANICS=pod=shop/web,request=/secrets/x` plants one for each entry.
+//! The environment variable `SKIFF_TEST_PANICS=pod=shop/web,request=/secrets/x` plants one panic
+//! for each comma-separated entry.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -8,12 +10,14 @@ use parking_lot::Mutex;
 
 use crate::report::Work;
 
-/// Spares the lock while nothing is planted.
+/// Whether a test has ever injected a panic. While it is false, there is no need to lock `PLANTED`.
 static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
-/// The label of the work, and a part of its object.
+/// The injected panics that have not happened yet. Each entry has the label of a kind of work, and
+/// a text that the object's name must contain.
 static PLANTED: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
 
-/// Makes the next step of such work panic, if its object contains `text`.
+/// Injects a panic for a test. The next step of this kind of work panics if the name of its object
+/// contains `text`.
 pub fn plant(work: Work, text: &str) {
     add_planted_panic(work.metric_label(), text);
 }

@@ -1,30 +1,30 @@
-//! The error, log line and metric of a caught panic.
+//! Defines the error, the log line and the metric that report a caught panic.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use skiff_metrics::Family;
 
-/// Name of the counter of caught panics.
+/// The name of the metric that counts caught panics.
 pub const METRIC: &str = "skiff_panics_total";
-/// Message of the log line of a caught panic.
+/// The message that is logged when a panic is caught.
 pub const LOG_MESSAGE: &str = "recovered from a panic; please report this bug";
 
-/// The kinds of work to which a panic is confined.
+/// The kind of work that was running when a panic was caught. Only that piece of work fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
     /// A request to the API server, an agent or cluster DNS.
     Request,
-    /// A controller's pass or watch.
+    /// A reconcile pass or a watch of a controller.
     Controller,
     /// A decision of the scheduler.
     Scheduling,
-    /// A pod's admission, worker or probe.
+    /// A pod's admission to a node, its pod worker, or one of its probes.
     Pod,
     /// A connection or request that is proxied.
     Connection,
 }
 
-/// Label values, in the order of [`Work`].
+/// The values of the metric label `work`, in the same order as the variants of [`Work`].
 const WORK_LABELS: [&str; 5] = ["request", "controller", "scheduling", "pod", "connection"];
 static PANIC_COUNTS: [AtomicU64; WORK_LABELS.len()] =
     [const { AtomicU64::new(0) }; WORK_LABELS.len()];
@@ -35,20 +35,22 @@ impl Work {
     }
 }
 
-/// A panic that is logged and counted. Its message may quote a Secret, so only the log has it.
+/// The error for a panic that has already been logged and counted. The panic's message may quote a
+/// Secret, so it appears only in the log and not in this error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a bug in Skiff caused a panic; its log has the details")]
 #[non_exhaustive]
 pub struct Panicked;
 
 impl Panicked {
-    /// Goes on unwinding to the next guard, which does not count the panic again.
+    /// Continues to unwind the stack up to the next panic boundary, which does not count the panic
+    /// again.
     pub fn resume(self) -> ! {
         std::panic::resume_unwind(Box::new(self))
     }
 }
 
-/// The caught panics of this process, for `/metrics`.
+/// Returns the metric that counts the panics caught in this process, for the `/metrics` endpoint.
 pub fn metric() -> Family {
     let mut family = Family::counter(METRIC, "Panics that ended a piece of work. Each is a bug.");
     for (label, count) in WORK_LABELS.iter().zip(&PANIC_COUNTS) {

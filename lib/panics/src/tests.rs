@@ -1,4 +1,5 @@
-//! Each test uses another kind of work, because the counters belong to the process.
+//! Tests how panics are caught. Each test uses a different kind of work, because all tests in the
+//! process share the panic counters.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;

@@ -1,18 +1,19 @@
-//! Released names for the standard library's `sort_by` and `collect`. Skiff does not use them.
+//! Keeps the names that released versions of this crate export for the standard library's `sort_by`
+//! and `collect`. Skiff itself does not use them.
 
 use std::cmp::Ordering;
 
-/// Stable sorts of a slice.
+/// Methods that sort a slice and keep equal items in their original order.
 pub trait Order<T> {
-    /// As [`slice::sort_by`].
+    /// Sorts the slice in the same way as [`slice::sort_by`].
     fn order_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
 
-    /// As [`slice::sort_by_key`].
+    /// Sorts the slice in the same way as [`slice::sort_by_key`].
     fn order_by_key<K: Ord>(&mut self, mut key: impl FnMut(&T) -> K) {
         self.order_by(|a, b| key(a).cmp(&key(b)));
     }
 
-    /// As [`slice::sort_by_cached_key`].
+    /// Sorts the slice in the same way as [`slice::sort_by_cached_key`].
     fn order_by_cached_key<K: Ord>(&mut self, key: impl FnMut(&T) -> K);
 }
 
@@ -26,9 +27,10 @@ impl<T> Order<T> for [T] {
     }
 }
 
-/// Collects an iterator into anything that can be extended.
+/// Collects an iterator into any collection that implements `Extend`.
 pub trait CollectByInsert: Iterator + Sized {
-    /// As [`Iterator::collect`], by inserting each item. The last value of a key wins in both.
+    /// Like [`Iterator::collect`], but inserts the items one by one. With both methods, a map keeps
+    /// the last value of a repeated key.
     fn collect_by_insert<C: Default + Extend<Self::Item>>(self) -> C {
         let mut collection = C::default();
         collection.extend(self);

@@ -1,7 +1,9 @@
-//! Ends a TLS record with each frame, and the connection with the close frame.
+//! Writes WebSocket frames so that two frames never share a TLS record, and shuts the connection
+//! down after the close frame.
 //!
-//! Python's client before version 37, and so Ansible, reads one frame each time that its socket
-//! is readable. A second frame in the same record would wait unseen in its TLS library.
+//! Python's client before version 37, which Ansible uses, reads only one frame each time that its
+//! socket becomes readable. A second frame in the same TLS record would wait unnoticed in the
+//! client's TLS library.
 
 use std::io;
 use std::pin::Pin;
@@ -11,36 +13,38 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const CLOSE_FRAME_FIRST_BYTE: u8 = 0x88;
 
-/// A connection to a WebSocket client. No write to it spans two frames, and the flush after a
-/// close frame shuts it down for writing.
+/// A connection to a WebSocket client on which a single write never contains parts of two frames.
+/// After a close frame, the next flush shuts the connection down for writing.
 pub struct Framed<S> {
     connection: S,
     position: FramePosition,
 }
 
 impl<S> Framed<S> {
-    /// Wraps a connection right after its handshake.
+    /// Wraps a connection directly after its WebSocket handshake, before any frame is written.
     pub fn new(connection: S) -> Self {
         Self { connection, position: FramePosition::default() }
     }
 }
 
-/// A position in a server's frames, which have no masks (RFC 6455, section 5.2).
+/// The current position in the stream of WebSocket frames that the server writes. A server's frames
+/// are not masked (RFC 6455, section 5.2).
 #[derive(Clone, Copy, Default)]
 struct FramePosition {
     header: [u8; 10],
-    /// Bytes of the current frame that have passed.
+    /// The number of bytes of the current frame that have already been written.
     offset: usize,
     is_closed: bool,
 }
 
 impl FramePosition {
-    /// Moves over `bytes`, but not beyond the end of a frame. Returns the distance.
+    /// Advances the position over `bytes`, but not beyond the end of the current frame. Returns the
+    /// number of bytes by which the position advanced.
     fn advance(&mut self, bytes: &[u8]) -> usize {
         let missing_header = self.header.iter_mut().skip(self.offset);
         missing_header.zip(bytes).for_each(|(place, byte)| *place = *byte);
-        // Bytes that have not come yet are zero, so the length is never too great, and it is
-        // exact once the header has passed.
+        // Header bytes that have not arrived yet are zero. So the calculated frame length is never
+        // too large, and it is exact as soon as the header is complete.
         let [first, second, extended_length @ ..] = self.header;
         let length = match second & 0x7f {
             126 => 4 + u64::from(u16::from_be_bytes([extended_length[0], extended_length[1]])),
@@ -78,7 +82,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Framed<S> {
     ) -> Poll<io::Result<usize>> {
         let mut next_position = self.position;
         if next_position.is_closed {
-            // The library may add a pong.
+            // Discard everything after the close frame. The WebSocket library may still write a
+            // pong frame.
             return Poll::Ready(Ok(bytes.len()));
         }
         let frame = &bytes[..next_position.advance(bytes)];

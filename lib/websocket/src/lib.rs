@@ -1,9 +1,10 @@
-//! The server side of WebSockets: exec, attach, port-forward, logs and watches.
+//! Implements the server side of WebSockets for exec, attach, port-forward, logs and watches.
 //!
-//! [`Upgrade`] answers the handshake, and [`Socket::run`] exchanges messages and closes.
-//! [`Framed`] puts frames on the wire as Go's library does, on which clients rely.
+//! [`Upgrade`] responds to the opening handshake. [`Socket::run`] exchanges messages, and then
+//! closes the connection. [`Framed`] writes frames in the same way as Go's library, because clients
+//! rely on that behaviour.
 //!
-//! Left to callers: subprotocols, and the meaning of messages.
+//! The callers are responsible for subprotocols and for the meaning of the messages.
 
 mod socket;
 mod upgrade;

@@ -1,4 +1,5 @@
-//! Exchanges messages with a client, and closes so that neither side loses any.
+//! Exchanges messages with a WebSocket client, and closes the connection so that neither side loses
+//! a message.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -14,13 +15,13 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 
 use crate::{Framed, Message};
 
-/// Time for a slow reader, such as a pager, to take the megabytes that sockets buffer after the
-/// other side has ended.
+/// How long a connection is kept open after one side has finished. A slow reader, such as a pager,
+/// needs this time to read the megabytes that may still be in socket buffers.
 pub const LINGER: Duration = Duration::from_secs(3600);
 
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
-/// An open WebSocket.
+/// An open WebSocket connection to a client.
 pub struct Socket(WebSocketStream<Framed<Box<dyn skiff_http::Stream>>>);
 
 impl Socket {
@@ -30,9 +31,11 @@ impl Socket {
         Self(WebSocketStream::from_raw_socket(Framed::new(connection), Role::Server, config).await)
     }
 
-    /// Sends `outgoing`, and passes the client's messages to `incoming`, until either side ends.
-    /// Each is dropped when its direction has ended. An error of `incoming` is the reason for
-    /// refusing a message.
+    /// Sends the messages from `outgoing` to the client, and passes the client's messages to
+    /// `incoming`, until either side finishes.
+    ///
+    /// `outgoing` and `incoming` are each dropped as soon as their direction has finished. If
+    /// `incoming` rejects a message, its error is sent to the client as the reason for closing.
     pub async fn run(
         self,
         outgoing: BoxStream<'_, Message>,
@@ -66,7 +69,8 @@ impl Socket {
                 Some(Err(reason)) => (CloseCode::Protocol, (*reason).into()),
                 _ => (CloseCode::Normal, "".into()),
             };
-            // Messages that are under way still arrive, even from a client that has gone.
+            // Keep reading while the close frame is sent, so that messages in transit are still
+            // delivered, even if the client has disconnected.
             let close = sink.send(Message::Close(Some(CloseFrame { code, reason })));
             if timeout(LINGER, join(close, read)).await.is_err() {
                 return;
@@ -74,7 +78,8 @@ impl Socket {
         }
         let Ok(mut socket) = sink.reunite(stream) else { return };
         let finish = async {
-            // Answers the client's close frame. Both steps fail if it has disconnected.
+            // The flush sends the response to the client's close frame. The flush and the shutdown
+            // both fail if the client has disconnected.
             let _ = socket.flush().await;
             let _ = socket.get_mut().shutdown().await;
             linger(socket.into_inner()).await;
@@ -88,8 +93,9 @@ impl Socket {
     }
 }
 
-/// Discards input until the peer disconnects. Input to a closed socket would reset the
-/// connection, and so lose the output that the peer has not read yet.
+/// Reads and discards input until the peer disconnects, for at most [`LINGER`]. If input arrived at
+/// a closed socket, the connection would be reset, and the peer would lose the output that it has
+/// not read yet.
 pub async fn linger(mut peer: impl AsyncRead + Unpin) {
     let discard = async { while let Ok(1..) = peer.read(&mut [0; 1024]).await {} };
     let _ = timeout(LINGER, discard).await;
@@ -113,7 +119,8 @@ mod tests {
         (WebSocketStream::from_raw_socket(client, Role::Client, None).await, incoming_rx)
     }
 
-    /// The bytes up to the connection's end, which must come without an answer or a wait.
+    /// Reads all remaining bytes. Asserts that the server closes the connection immediately,
+    /// without waiting for a response from the client.
     async fn read_until_closed(client: &mut WebSocketStream<DuplexStream>) -> Vec<u8> {
         let mut bytes = Vec::new();
         let started_at = Instant::now();

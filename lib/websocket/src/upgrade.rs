@@ -1,4 +1,4 @@
-//! The opening handshake (RFC 6455, section 4.2).
+//! Handles the opening handshake of a WebSocket (RFC 6455, section 4.2).
 
 use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
@@ -9,14 +9,15 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use crate::Socket;
 
-/// A client's request for a WebSocket.
+/// A client's request to upgrade an HTTP connection to a WebSocket.
 pub struct Upgrade {
     accept_key: HeaderValue,
     connection: OnUpgrade,
 }
 
 impl Upgrade {
-    /// Takes the upgrade out of a request. `None` if the request is not a valid handshake.
+    /// Extracts the WebSocket upgrade from an HTTP request. Returns `None` if the request is not a
+    /// valid WebSocket handshake.
     pub fn requested(parts: &mut Parts) -> Option<Self> {
         let headers = &parts.headers;
         let is_valid = parts.method == Method::GET
@@ -31,8 +32,11 @@ impl Upgrade {
         Some(Self { accept_key, connection: parts.extensions.remove()? })
     }
 
-    /// Returns the response, after which a task runs `serve`. An empty `protocol` selects none.
-    /// A client's message of more than `max_bytes` ends the connection.
+    /// Accepts the upgrade, and returns the HTTP response to send. After the response is sent, a
+    /// new task calls `serve` with the WebSocket.
+    ///
+    /// `protocol` is the selected subprotocol, or empty for none. If the client sends a message of
+    /// more than `max_bytes`, the connection is closed.
     pub fn accept<B: Default>(
         self,
         protocol: &str,
@@ -40,7 +44,7 @@ impl Upgrade {
         serve: impl FnOnce(Socket) -> BoxFuture<'static, ()> + Send + 'static,
     ) -> Response<B> {
         let serving = async move {
-            // Fails if the client has disconnected.
+            // The upgrade fails if the client has already disconnected.
             if let Ok(connection) = self.connection.await {
                 serve(Socket::new(Box::new(TokioIo::new(connection)), max_bytes).await).await;
             }
@@ -62,12 +66,12 @@ impl Upgrade {
     }
 }
 
-/// Whether a request or response upgrades to WebSocket.
+/// Returns true if the `Upgrade` header of a request or response specifies WebSocket.
 pub fn is_websocket(headers: &HeaderMap) -> bool {
     tokens(headers, "upgrade").any(|token| token.eq_ignore_ascii_case("websocket"))
 }
 
-/// The comma-separated items in all headers of one name.
+/// Returns the comma-separated items of all headers that are called `name`.
 pub fn tokens<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).map(str::trim)

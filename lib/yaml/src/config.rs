@@ -1,20 +1,23 @@
 //! Writes Skiff's configuration files, such as kubeconfigs, with `serde_yaml`.
 //!
-//! `serde_yaml` quotes by the rules of YAML 1.2. kubectl and PyYAML follow YAML 1.1, in which a
-//! bare `no`, `1_000` or `12:30` is no string. The library has no option to quote, but it must
-//! use double quotes for a string with a NUL. So every string in doubt gets a NUL at its end,
-//! whose escape is then cut from the output.
+//! `serde_yaml` decides which strings to quote by the rules of YAML 1.2. But kubectl and PyYAML
+//! follow YAML 1.1, in which an unquoted `no`, `1_000` or `12:30` is not a string. `serde_yaml` has
+//! no option to force quotes, but it always uses double quotes for a string that contains a NUL
+//! character. So this module appends a NUL to every string that could be misread, and then removes
+//! the NUL's escape sequence from the output.
 
 use serde::de::Error as _;
 use serde_json::Value;
 
 use crate::{Error, Scalar};
 
-/// Writes a value as one document. Its strings and keys are strings in YAML 1.1 and 1.2.
+/// Writes a value as a single YAML document. Strings and keys are quoted so that both YAML 1.1 and
+/// YAML 1.2 read them as strings.
 pub fn write_config(value: &Value) -> Result<String, Error> {
     let text = serde_yaml::to_string(&with_quotes_forced(value)).map_err(Error::custom)?;
-    // This matches only the ends of marked strings: a quote inside one follows a backslash,
-    // and other strings have none.
+    // Remove the NUL characters that were appended to force quotes. The pattern matches only at the
+    // end of such a string, because a quote inside the string is escaped with a backslash, and all
+    // other strings contain no quote or backslash.
     Ok(text.replace(r#"\0""#, "\""))
 }
 
@@ -32,7 +35,8 @@ fn with_quotes_forced(value: &Value) -> Value {
     }
 }
 
-/// Whether the text is a name, a path, a URL or base64 that no reader takes for another type.
+/// Returns true if the text is a name, a path, a URL or base64 that no YAML parser reads as another
+/// type than a string.
 fn is_safe_without_quotes(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@+=[]".contains(c))

@@ -1,9 +1,9 @@
-//! Decodes text in the encodings of common editors and shells.
+//! Decodes text files in the encodings that common editors and shells produce.
 
 use crate::Error;
 
-/// Decodes UTF-8, and UTF-16 with a byte order mark, which PowerShell's `>` writes. The mark
-/// is removed.
+/// Decodes a text in UTF-8, or in UTF-16 with a byte order mark, which PowerShell's `>` writes. The
+/// byte order mark is removed.
 pub fn decode(bytes: &[u8]) -> Result<String, Error> {
     let to_code_unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,

@@ -1,14 +1,16 @@
-//! Errors, with their place in the text.
+//! Defines the YAML error type, which includes the error's position in the text.
 
 use std::fmt;
 
-/// An error in a YAML text, or a value that cannot be written. Its message has one line.
+/// An error in a YAML text, or an error from writing a value as YAML. The error's message is a
+/// single line.
 #[derive(Debug)]
 pub struct Error {
     pub(crate) line: Option<usize>,
     pub(crate) column: Option<usize>,
     pub(crate) why: String,
-    /// A likely cause, such as a quote that was opened earlier.
+    /// A hint about the likely cause of the error, such as a quote that was opened on an earlier
+    /// line.
     pub(crate) hint: Option<String>,
 }
 
@@ -21,7 +23,7 @@ impl Error {
         Self::new(1 + bytes.iter().take(offset).filter(|byte| **byte == b'\n').count(), why)
     }
 
-    /// Only the line and the cause.
+    /// Removes the column and the hint, so that the error has only its line number and its cause.
     pub(crate) fn without_column_and_hint(self) -> Self {
         Self { column: None, hint: None, ..self }
     }

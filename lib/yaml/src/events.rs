@@ -1,8 +1,9 @@
-//! Reads YAML one event at a time.
+//! Parses YAML into a sequence of events, such as the start of a list or a scalar.
 //!
-//! The parser is libyaml, from which that of Kubernetes descends. Parsers of strict YAML 1.2
-//! refuse texts that Kubernetes reads, such as `args: [-f, -]`. `serde_yaml` has the same
-//! parser, but runs it over the whole text before its caller can apply a limit.
+//! The parser is libyaml, from which Kubernetes' parser is derived. Strict YAML 1.2 parsers are not
+//! suitable, because they reject texts that Kubernetes accepts, such as `args: [-f, -]`.
+//! `serde_yaml` also uses libyaml, but it parses the whole text before its caller can enforce a
+//! limit.
 
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
@@ -13,10 +14,10 @@ use unsafe_libyaml as sys;
 
 use crate::Error;
 
-/// A step through a text.
+/// One element that the YAML parser has found in a text, such as a scalar or the start of a list.
 pub(crate) struct Event {
     pub(crate) kind: EventKind,
-    /// The name that the node gets for aliases.
+    /// The name of the node's anchor (`&name`), by which aliases can refer to the node.
     pub(crate) anchor: Option<String>,
     pub(crate) tag: Option<String>,
     pub(crate) line: usize,
@@ -25,11 +26,11 @@ pub(crate) struct Event {
 pub(crate) enum EventKind {
     Document,
     List,
-    /// An object begins; its keys and values follow in turn.
+    /// An object begins. Its keys and values follow as alternating events.
     Object,
-    /// The innermost list or object ends.
+    /// The innermost open list or object ends.
     End,
-    /// `plain`: it has no quotes and is no block.
+    /// A single value. `plain` is true if the value is neither quoted nor a block scalar.
     Scalar {
         text: String,
         plain: bool,
@@ -38,7 +39,8 @@ pub(crate) enum EventKind {
     Alias(String),
 }
 
-/// Gives each event to `handle_event`, until the text ends, is invalid, or `handle_event` refuses.
+/// Parses `text` and calls `handle_event` for each event. Stops at the end of the text, at a syntax
+/// error, or when `handle_event` returns an error.
 pub(crate) fn for_each_event(
     text: &str,
     mut handle_event: impl FnMut(Event) -> Result<(), Error>,
@@ -47,9 +49,9 @@ pub(crate) fn for_each_event(
     let mut event = MaybeUninit::<sys::yaml_event_t>::uninit();
     let parser = parser.as_mut_ptr();
     let event = event.as_mut_ptr();
-    // SAFETY: The parser is initialized first and deleted last. It points to itself and to
-    // `text`, which both stay in place until then. An event is read only after a successful
-    // call has filled it, and is deleted once.
+    // SAFETY: The parser is initialized first and deleted last. It contains pointers to itself and
+    // to `text`, and neither of them moves until the parser is deleted. An event is read only after
+    // a successful call has filled it, and each event is deleted exactly once.
     unsafe {
         if sys::yaml_parser_initialize(parser).fail {
             return Err(Error::new(1, "the parser cannot start"));
@@ -71,13 +73,15 @@ pub(crate) fn for_each_event(
     }
 }
 
+/// Copies a libyaml event into an [`Event`]. Returns `None` for event types that are not needed.
+///
 /// # Safety
 ///
-/// The event must be as the parser filled it.
+/// The event must be unchanged since the parser filled it.
 unsafe fn copy_libyaml_event(event: &sys::yaml_event_t) -> Option<Event> {
     let data = &event.data;
-    // SAFETY: The type says which field of the union is set. Names are C strings or null,
-    // and a scalar's value has its stated length.
+    // SAFETY: The event's type specifies which field of the union is set. Anchors and tags are C
+    // strings or null, and a scalar's value has the stated length.
     unsafe {
         let (kind, anchor, tag) = match event.type_ {
             sys::YAML_DOCUMENT_START_EVENT => (EventKind::Document, null_mut(), null_mut()),
@@ -108,7 +112,7 @@ unsafe fn copy_libyaml_event(event: &sys::yaml_event_t) -> Option<Event> {
     }
 }
 
-/// Converts the error of a failed parser, with its line in `text`.
+/// Converts the error state of a libyaml parser into an [`Error`] with the line number in `text`.
 fn error_from_parser(parser: &sys::yaml_parser_t, text: &str) -> Error {
     // SAFETY: The parser sets `problem` to a static C string, or to null.
     let why = unsafe { copy_c_string(parser.problem.cast()) };
@@ -132,10 +136,12 @@ fn error_from_parser(parser: &sys::yaml_parser_t, text: &str) -> Error {
     error
 }
 
+/// Copies a C string into a `String`. Returns `None` if `start` is null.
+///
 /// # Safety
 ///
 /// `start` must be null, or point to a C string.
 unsafe fn copy_c_string(start: *const u8) -> Option<String> {
-    // SAFETY: By the caller's promise.
+    // SAFETY: The caller guarantees that `start` points to a C string if it is not null.
     (!start.is_null()).then(|| unsafe { CStr::from_ptr(start.cast()) }.to_string_lossy().into())
 }

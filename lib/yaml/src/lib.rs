@@ -1,12 +1,16 @@
-//! Reads YAML as Kubernetes reads it, and writes YAML that reads back the same.
+//! Reads YAML in the same way as Kubernetes, and writes YAML that is read back as the same value.
 //!
-//! Kubernetes converts YAML to JSON with go-yaml, which follows YAML 1.1 with some changes:
-//! `0440` is an octal number, `yes` a boolean, `<<` merges objects, and a key becomes text.
-//! Here `events` parses a text, `tree` builds its nodes within limits, `scalar` gives them
-//! their types, and `node` converts them. [`mistakes`] explains a file after a failure.
+//! Kubernetes converts YAML to JSON with the library go-yaml, which follows YAML 1.1 with some
+//! changes. For example, `0440` is an octal number, `yes` is a boolean, `<<` merges objects, and
+//! every key becomes a string.
 //!
-//! Where one document is expected, Kubernetes ignores further ones; this reader refuses them
-//! unless they are empty. It takes a few valid texts that Kubernetes refuses, such as `[a?b]`.
+//! In this crate, the module `events` parses a text, and `tree` builds the nodes and enforces size
+//! limits. `scalar` determines the type of each scalar, and `node` converts the nodes to JSON.
+//! After a failure, [`mistakes`] explains what is wrong with a file.
+//!
+//! There are two differences from Kubernetes. Where one document is expected, Kubernetes ignores
+//! further documents, but this crate rejects them unless they are empty. This crate also accepts a
+//! few valid texts that Kubernetes rejects, such as `[a?b]`.
 
 mod events;
 mod mask;
@@ -34,19 +38,20 @@ pub use scalar::Scalar;
 use tree::{Dialect, Tree, TreeSize};
 pub use write::write;
 
-/// Greatest size of a document from a client, with aliases expanded. It may have as much text
-/// as a body in JSON.
+/// The maximum size of a YAML document from an API client, after its aliases are expanded. The
+/// document may contain as much text as a JSON request body.
 const UNTRUSTED_SIZE_LIMIT: TreeSize = TreeSize { nodes: 200_000, text_bytes: 3 << 20 };
 
-/// Greatest number of bytes in all `%TAG` lines from a client. The parser reads them again
-/// for each directive and each tag.
+/// The maximum total size in bytes of all `%TAG` lines in a document from an API client. The limit
+/// is needed because the parser reads these lines again for each directive and each tag.
 const MAX_TAG_DIRECTIVE_BYTES: usize = 1024;
 
-/// Greatest number of bytes of white space in a row from a client. Within a scalar, the
-/// parser clears a buffer of that size after each word.
+/// The maximum number of consecutive bytes of white space in a document from an API client. The
+/// limit is needed because, inside a scalar, the parser clears a buffer of that size after each
+/// word.
 const MAX_WHITESPACE_RUN_BYTES: usize = 10_000;
 
-/// Reads one document in YAML or JSON. The last value of a repeated key counts.
+/// Parses a single document in YAML or JSON. If a key is repeated, its last value is used.
 pub fn read(text: &str) -> Result<Value, Error> {
     if (looks_like_json_object(text) || text.trim_start().starts_with('['))
         && let Ok(value) = skiff_json::read(text.as_bytes())
@@ -56,21 +61,26 @@ pub fn read(text: &str) -> Result<Value, Error> {
     Tree::parse(text, TreeSize::limit_for_file(text))?.single_document()?.to_value()
 }
 
-/// Reads one document in which `yes`, `0440` and `1_000` are text, as released versions of Skiff do.
+/// Parses a single document by the rules of YAML 1.2, as released versions of Skiff do. With these
+/// rules, `yes`, `0440` and `1_000` are strings.
 pub fn read_as_1_2(text: &str) -> Result<Value, Error> {
     Tree::parse_in_dialect(text, TreeSize::limit_for_file(text), Dialect::Yaml12)?
         .single_document()?
         .to_value()
 }
 
-/// Reads all documents in YAML or JSON, as `kubectl -f` does. Empty ones are left out.
+/// Parses all documents of a YAML or JSON text, as `kubectl -f` does. Empty documents are left out.
 pub fn read_all(text: &str) -> Result<Vec<Value>, Error> {
     read_documents(text, Dialect::Kubernetes)
 }
 
-/// Reads the resources or patches of a kustomization. Unlike in [`read_all`], a key stays as it
-/// is written, and a merge overrides none. `yes` and the object's labels and annotations are
-/// text, and the last line gets no line break.
+/// Parses the resources or patches of a kustomization by Kustomize's rules. These rules differ from
+/// [`read_all`] as follows:
+///
+/// - A key is kept exactly as it is written.
+/// - A merge (`<<`) never overrides a key that the object has itself.
+/// - Words such as `yes`, and the values of the object's labels and annotations, are strings.
+/// - No line break is added to the last line.
 pub fn read_all_as_kustomize(text: &str) -> Result<Vec<Value>, Error> {
     read_documents(text, Dialect::Kustomize)
 }
@@ -81,15 +91,17 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     {
         return Ok(values);
     }
-    // kubectl splits a file by lines. So the last one gets a line break, and each of several
-    // files that were joined may have a byte order mark.
+    // Imitate kubectl, which splits a file into lines. As a result, the last line always ends with
+    // a line break. Also, if several files were concatenated, each of them may start with a byte
+    // order mark.
     let mut text = text.replace("---\n\u{feff}", "---\n").replace("---\r\n\u{feff}", "---\n");
     if dialect == Dialect::Kubernetes && !text.ends_with('\n') {
         text.push('\n');
     }
     let tree = match Tree::parse_in_dialect(&text, TreeSize::limit_for_file(&text), dialect) {
         Ok(tree) => tree,
-        // A JSON patch may have escapes that YAML refuses.
+        // A JSON patch may contain escape sequences that YAML rejects, so try to parse the text as
+        // JSON.
         Err(error) => {
             return skiff_json::read(text.as_bytes()).map(|list| vec![list]).or(Err(error));
         }
@@ -97,8 +109,9 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
 }
 
-/// Reads a file of settings, in which no key may be repeated. Its scalars keep their spelling
-/// for a reader that expects text: [`Node`] is a `serde::Deserializer`.
+/// Parses a settings file, in which no key may be repeated. The returned [`Node`] is a
+/// `serde::Deserializer`. A field that expects a string receives a scalar exactly as it was
+/// written.
 pub fn read_settings(text: &str) -> Result<Node, Error> {
     let mut tree = Tree::parse(text, TreeSize::limit_for_file(text))?;
     match std::mem::take(&mut tree.duplicates).into_iter().next() {
@@ -107,18 +120,19 @@ pub fn read_settings(text: &str) -> Result<Node, Error> {
     }
 }
 
-/// A document from a client.
+/// A parsed YAML document from an API client.
 #[derive(Debug)]
 pub struct Document {
-    /// The value, in which the last value of a repeated key counts.
+    /// The document's content. If a key is repeated, its last value is used.
     pub value: Value,
-    /// Messages about repeated keys, with Kubernetes' wording: `line 3: key "a" already set
-    /// in map`.
+    /// The messages about repeated keys, in Kubernetes' wording. An example is
+    /// `line 3: key "a" already set in map`.
     pub duplicates: Vec<String>,
 }
 
-/// Reads one document from a client, in time and memory that grow only with its length.
-/// Errors have Kubernetes' form: a line and a cause.
+/// Parses a single YAML document from an API client. Limits ensure that the time and memory needed
+/// grow only with the document's length. Errors contain only a line number and a cause, as in
+/// Kubernetes.
 pub fn read_untrusted(bytes: &[u8]) -> Result<Document, Error> {
     let text = decode(bytes).map_err(Error::without_column_and_hint)?;
     reject_slow_to_parse_text(&text)?;
@@ -127,12 +141,14 @@ pub fn read_untrusted(bytes: &[u8]) -> Result<Document, Error> {
     Ok(Document { value: tree.single_document()?.to_value()?, duplicates })
 }
 
-/// JSON has a parser of its own, because YAML refuses some of its tabs and escapes.
+/// Returns true if the text starts like a JSON object. Such a text is first given to the JSON
+/// parser, because YAML rejects some tabs and escape sequences that JSON allows.
 fn looks_like_json_object(text: &str) -> bool {
     text.trim_start().starts_with('{')
 }
 
-/// Refuses what would keep the parser busy between two events.
+/// Rejects a text that would keep the YAML parser busy for a long time between two parser events,
+/// where the size limits cannot stop it.
 fn reject_slow_to_parse_text(text: &str) -> Result<(), Error> {
     let lines = text.trim_start_matches('\u{feff}');
     let lines = lines.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);

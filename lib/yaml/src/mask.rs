@@ -1,15 +1,18 @@
-//! Hides from libyaml what only the parser of Kubernetes reads: `[a:]`, `{a:}` and `"\'"`.
+//! Works around syntax that Kubernetes' parser accepts but libyaml rejects: `[a:]`, `{a:}` and
+//! `"\'"`.
 //!
-//! Only the parser knows which of them are in brackets or quotes. So all get a mark, which is
-//! taken out of the scalars again. The marks are noncharacters of Unicode.
+//! Only the parser knows which occurrences are inside brackets or quotes. So this module masks
+//! every occurrence with a marker character before parsing, and removes the markers from the parsed
+//! scalars. The markers are Unicode noncharacters, which are reserved for internal use.
 
-/// Follows a colon before `,`, `]` or `}`.
+/// The marker that is inserted after a colon if the next character is `,`, `]` or `}`.
 const AFTER_COLON_MARKER: char = '\u{fdd0}';
 
-/// Replaces the backslash before a `'`.
+/// The marker that replaces the backslash in the escape sequence `\'`.
 const BACKSLASH_MARKER: char = '\u{fdd1}';
 
-/// The text with marks; `None` if it needs none, or may have such characters of its own.
+/// Returns the text with markers that hide the syntax that libyaml rejects. Returns `None` if no
+/// marker is needed, or if the text may already contain the marker characters.
 pub(crate) fn insert_markers(text: &str) -> Option<String> {
     let lower = text.to_ascii_lowercase();
     if text.contains([AFTER_COLON_MARKER, BACKSLASH_MARKER])
@@ -31,7 +34,7 @@ pub(crate) fn insert_markers(text: &str) -> Option<String> {
     (masked.len() > text.len()).then_some(masked)
 }
 
-/// A scalar without the marks.
+/// Removes the marker characters from a parsed scalar, and restores the text that was meant.
 pub(crate) fn remove_markers(scalar: &str, double_quoted: bool) -> String {
     scalar
         .replace(AFTER_COLON_MARKER, "")

@@ -1,4 +1,4 @@
-//! The nodes of a document, and their conversion to JSON or to a type.
+//! Defines the nodes of a parsed YAML document, and converts them to JSON or to a Rust type.
 
 use std::rc::Rc;
 
@@ -9,22 +9,24 @@ use serde_json::{Number, Value};
 use crate::scalar::float_to_json_number;
 use crate::{Error, Scalar};
 
-/// A scalar, a list or an object. An alias shares the node of its anchor.
+/// A node of a YAML document: a scalar, a list or an object. An alias shares the node of its
+/// anchor.
 #[derive(Debug, Clone)]
 pub struct Node {
     pub(crate) line: usize,
-    /// The node's content.
+    /// The scalar, list or object that the node contains.
     pub content: Content,
 }
 
-/// The content of a node.
+/// The content of a YAML node: a scalar, a list or an object.
 #[derive(Debug, Clone)]
 pub enum Content {
-    /// A scalar's meaning, and its text.
+    /// A scalar, with its typed value and its original text.
     Scalar(Scalar, String),
     /// The items of a list.
     List(Vec<Rc<Node>>),
-    /// Keys and values in their order, including merged ones. A key may be repeated.
+    /// An object's keys and values in order, including the entries inserted by a merge key (`<<`).
+    /// A key may be repeated.
     Object(Vec<(String, Rc<Node>)>),
 }
 
@@ -53,7 +55,8 @@ impl Node {
         }
     }
 
-    /// Gives an error this node's line, unless it has that of an inner node.
+    /// Adds this node's line number to an error, unless the error already has the line number of a
+    /// nested node.
     fn add_line_to_error<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         result.map_err(|mut error| {
             error.line.get_or_insert(self.line);
@@ -62,8 +65,8 @@ impl Node {
     }
 }
 
-/// A field that takes text gets any scalar as it is written, as in go-yaml. Null is an empty
-/// text, list or object.
+/// Deserializes a node as go-yaml does. A string field receives any scalar exactly as it is
+/// written. Null becomes an empty string, list or object, depending on the field's type.
 impl<'de> Deserializer<'de> for &Node {
     type Error = Error;
 
@@ -103,7 +106,8 @@ impl<'de> Deserializer<'de> for &Node {
     ) -> Result<V::Value, Error> {
         let empty = Node { line: self.line, content: Content::Object(Vec::new()) };
         match self.content {
-            // serde would take its items for the fields.
+            // Reject a list, because serde would otherwise use the list's items as the struct's
+            // fields.
             Content::List(_) => Err(Error::new(self.line, "expected an object, not a list")),
             _ if self.is_null() => (&empty).deserialize_any(visitor),
             _ => self.deserialize_any(visitor),

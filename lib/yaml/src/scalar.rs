@@ -1,32 +1,34 @@
-//! Gives a scalar its type, by the rules of go-yaml.
+//! Determines the type of a YAML scalar by the rules of go-yaml.
 //!
-//! They are those of YAML 1.1, but dates and numbers in base 60 (`12:30`) stay text, and
-//! `0o17` and `1e3` are numbers.
+//! These are the rules of YAML 1.1, with two differences. Dates and numbers in base 60 (`12:30`)
+//! remain strings, and `0o17` and `1e3` are numbers.
 
 use serde_json::Number;
 
 use crate::Error;
 
-/// Prefix of the tags that are written with `!!`.
+/// The prefix that `!!` stands for in a YAML tag such as `!!int`.
 pub(crate) const STANDARD_TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
-/// The meaning of a scalar.
+/// The type and value of a YAML scalar.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Scalar {
-    /// `null`, `~`, or nothing.
+    /// The null value, which is written as `null`, `~` or nothing.
     Null,
-    /// `true`, `yes`, `on`, `y`, or one of their opposites.
+    /// A boolean, which is written as `true`, `yes`, `on` or `y`, or as `false`, `no`, `off` or
+    /// `n`.
     Bool(bool),
     /// An integer within the range of `i64` or `u64`.
     Int(i128),
-    /// Any other number, also `.inf` and `.nan`.
+    /// A number that is not such an integer. This includes `.inf` and `.nan`.
     Float(f64),
-    /// The text itself.
+    /// A string. Its value is the scalar's text.
     Text,
 }
 
 impl Scalar {
-    /// The meaning of `text` without quotes or a tag.
+    /// Determines the type and value of a scalar that is written as `text`, without quotes or a
+    /// tag.
     pub fn of(text: &str) -> Self {
         match text {
             "" | "~" | "null" | "Null" | "NULL" => Self::Null,
@@ -41,7 +43,9 @@ impl Scalar {
         }
     }
 
-    /// The meaning of `text` with a tag. Unknown tags make a text; `!!binary` decodes it.
+    /// Determines the type and value of a scalar that has a tag, such as `!!int`. A scalar with an
+    /// unknown tag is a string. For the tag `!!binary`, `text` is replaced by its base64-decoded
+    /// content.
     pub(crate) fn from_tagged_text(
         text: &mut String,
         tag: &str,
@@ -65,7 +69,8 @@ impl Scalar {
         }
     }
 
-    /// The key that a scalar becomes in JSON; `None` for null.
+    /// Converts the scalar to the string that is used as a key in JSON. Returns `None` for null,
+    /// which cannot be a key.
     pub(crate) fn to_json_key(self, text: &str) -> Option<String> {
         Some(match self {
             Self::Null => return None,
@@ -77,7 +82,8 @@ impl Scalar {
     }
 }
 
-/// Whether a scalar without quotes is text in YAML 1.2. Digits after a leading zero count as text.
+/// Returns true if an unquoted scalar is a string in YAML 1.2. A number with a leading zero, such
+/// as `0440`, counts as a string.
 pub(crate) fn is_string_in_yaml_1_2(text: &str) -> bool {
     match Scalar::of(text) {
         Scalar::Null => false,
@@ -91,7 +97,8 @@ pub(crate) fn is_string_in_yaml_1_2(text: &str) -> bool {
     }
 }
 
-/// A float in JSON. Go writes a whole one without a fraction, so `replicas: 1.0` is valid.
+/// Converts a float to a JSON number, or returns `None` if it is infinite or NaN. Go writes a whole
+/// number without a fraction, so `1.0` becomes the integer 1, and `replicas: 1.0` is valid.
 pub(crate) fn float_to_json_number(float: f64) -> Option<Number> {
     let whole = (float.abs() < 1e21).then(|| float.to_string().parse().ok()).flatten();
     whole.and_then(Number::from_i128).or_else(|| Number::from_f64(float))
@@ -113,7 +120,7 @@ fn parse_number(text: &str) -> Option<Scalar> {
 }
 
 fn parse_integer(text: &str) -> Option<i128> {
-    // In binary alone, the sign may follow the prefix.
+    // Only in a binary number may the sign come after the prefix, as in `0b-101`.
     if let Some(signed) = text.strip_prefix("0b").filter(|rest| rest.starts_with(['+', '-'])) {
         return i64::from_str_radix(signed, 2).ok().map(i128::from);
     }
@@ -132,12 +139,13 @@ fn parse_integer(text: &str) -> Option<i128> {
     (!has_sign || i64::try_from(int).is_ok()).then_some(int)
 }
 
-/// Decodes base64. Each byte that is not UTF-8 becomes U+FFFD, as in Go's JSON.
+/// Decodes base64 into a string. Each byte that is not valid UTF-8 becomes U+FFFD, as in Go's JSON
+/// encoder.
 fn decode_binary_scalar(text: &str) -> Option<String> {
     Some(skiff_json::lossy(&skiff_json::base64(text)?).into_owned())
 }
 
-/// A float as Go formats it with `%g`.
+/// Formats a float that is used as a key, in the same way as Go's format `%g`.
 fn format_float_key(float: f32) -> String {
     let scientific = format!("{float:e}");
     let digits_and_power = scientific

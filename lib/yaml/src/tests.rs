@@ -1,4 +1,5 @@
-//! Tests of reading and writing, also against the answers of `kubectl`.
+//! Tests reading and writing YAML. Some tests compare the results with recorded output of
+//! `kubectl`.
 
 use serde_json::json;
 use skiff_test_needs::bounded;
@@ -39,7 +40,7 @@ fn scalars_have_their_types() {
         ("!<tag:example.com,2000:x> 1", json!("1")),
         ("!!int '1'", json!(1)),
         ("{1.0: ~}", json!({"1": null})),
-        // Strict YAML 1.2 refuses these, or reads them differently.
+        // A strict YAML 1.2 parser rejects the following texts, or reads them differently.
         ("[-f, -]", json!(["-f", "-"])),
         ("\"a\nb\"", json!("a b")),
         ("'a'#b", json!("a")),
@@ -74,7 +75,7 @@ fn invalid_documents_are_refused() {
     }
 }
 
-/// A "billion laughs" document: each level has ten aliases of the level below.
+/// Builds a "billion laughs" document, in which each level has ten aliases of the level below.
 fn billion_laughs() -> String {
     let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x,x]\n".to_owned();
     for level in 1..12 {
@@ -148,8 +149,9 @@ fn size_and_time_are_limited() {
     }
 }
 
-/// Pairs of a text and its value, or a text alone if it is refused. The answers are those of
-/// kubectl 1.34 to `kubectl label --local -o json -f FILE x=y`, for an object with `v: TEXT`.
+/// Returns the recorded results of kubectl. Each case is a YAML text and its value, or only the
+/// text if kubectl rejects it. The results come from `kubectl label --local -o json -f FILE x=y` in
+/// version 1.34, for an object with `v: TEXT`.
 fn recorded_kubectl_cases() -> Vec<Vec<Value>> {
     serde_json::from_str(include_str!("kubectl.json")).unwrap()
 }

@@ -1,11 +1,12 @@
-//! Builds nodes from events: resolves aliases and merge keys, and applies the limits.
+//! Builds a tree of nodes from the parser's events. It resolves aliases and merge keys, and
+//! enforces the limits on size and depth.
 //!
-//! A short text can expand to a huge value: an alias repeats its anchor's node, and aliases of
-//! aliases multiply. So each alias counts with the whole size of its node.
+//! A short text can expand to a huge value, because an alias repeats the node of its anchor, and
+//! aliases of aliases multiply. So each alias counts with the full size of its node.
 //!
-//! For each token the parser checks every open collection, so its time grows with the square
-//! of the depth. Only the parser knows which brackets are text, so the limits are applied to
-//! its events as they come.
+//! For each token, the parser checks every open list and object, so the parser's time grows with
+//! the square of the depth. The depth cannot be measured in advance, because only the parser knows
+//! which brackets are part of a string. So the limits are checked for each event as it arrives.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -14,13 +15,13 @@ use crate::events::{self, Event, EventKind};
 use crate::scalar::{STANDARD_TAG_PREFIX, is_string_in_yaml_1_2};
 use crate::{Content, Error, Node, Scalar, mask};
 
-/// Greatest depth, with aliases expanded.
+/// The maximum nesting depth of a document, after its aliases are expanded.
 const MAX_DEPTH: usize = 128;
 
-/// Greatest number of reported duplicate keys.
+/// The maximum number of duplicate keys that are reported for one text.
 pub(crate) const MAX_DUPLICATES: usize = 100;
 
-/// A number of nodes, and of bytes in their scalars and tags.
+/// The size of a YAML tree: the number of nodes, and the number of bytes in their scalars and tags.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TreeSize {
     pub(crate) nodes: usize,
@@ -28,28 +29,33 @@ pub(crate) struct TreeSize {
 }
 
 impl TreeSize {
-    /// The limit for a user's own file, which only aliases of aliases reach.
+    /// Returns the size limit for a user's own file. The limit is so high that a file can reach it
+    /// only with aliases of aliases.
     pub(crate) fn limit_for_file(text: &str) -> Self {
         Self { nodes: 2 * text.len() + 1_000_000, text_bytes: 2 * text.len() + (256 << 20) }
     }
 }
 
-/// The documents of a text.
+/// The parsed documents of a YAML text.
 #[derive(Default)]
 pub(crate) struct Tree {
     pub(crate) documents: Vec<Rc<Node>>,
-    /// Keys that an object has more than once, also by a merge.
+    /// An error for each key that occurs more than once in an object. This includes keys that a
+    /// merge (`<<`) has inserted.
     pub(crate) duplicates: Vec<Error>,
 }
 
-/// The rules by which keys and scalars are read.
+/// The set of rules that decides how YAML keys and scalars are interpreted.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum Dialect {
     #[default]
     Kubernetes,
-    /// A key stays as it is written, and a merge overrides none. `yes` and annotations are text.
+    /// Kustomize's rules. A key is kept as it is written, and a merge (`<<`) never overrides an
+    /// object's own keys. Words such as `yes`, and the values of labels and annotations, are
+    /// strings.
     Kustomize,
-    /// A key stays as it is written. Words and numbers that only YAML 1.1 knows are text.
+    /// The rules of YAML 1.2. A key is kept as it is written. Booleans and numbers that exist only
+    /// in YAML 1.1 are strings.
     Yaml12,
 }
 
@@ -83,7 +89,8 @@ impl Tree {
         }
     }
 
-    /// The first document, if all others are empty.
+    /// Returns the first document, or a null node if there is no document. Fails if any further
+    /// document is not empty.
     pub(crate) fn single_document(&self) -> Result<Rc<Node>, Error> {
         if let Some(second) = self.documents.iter().skip(1).find(|node| !node.is_null()) {
             return Err(Error::new(second.line, "expected only one document"));
@@ -94,7 +101,7 @@ impl Tree {
     }
 }
 
-/// A complete node, with its measures when its aliases are expanded.
+/// A completely parsed node, with the size and height that it has when its aliases are expanded.
 #[derive(Clone)]
 struct CompletedNode {
     node: Rc<Node>,
@@ -102,21 +109,22 @@ struct CompletedNode {
     height: usize,
 }
 
-/// A list or an object whose end is still to come.
+/// A list or an object whose end the parser has not reached yet.
 struct OpenCollection {
     line: usize,
     is_list: bool,
     anchor: Option<usize>,
-    /// The size of all before it.
+    /// The total size of all nodes that come before this list or object.
     size_before: TreeSize,
     height: usize,
-    /// Items, or keys and values in turn.
+    /// The items of a list, or the alternating keys and values of an object.
     children: Vec<ChildNode>,
 }
 
 struct ChildNode {
     node: Rc<Node>,
-    /// For an alias its own line, and not that of its anchor.
+    /// The line on which the child is written. For an alias, this is the line of the alias and not
+    /// of its anchor.
     line: usize,
     is_merge_key: bool,
 }
@@ -125,9 +133,9 @@ struct ChildNode {
 struct TreeBuilder {
     tree: Tree,
     open_collections: Vec<OpenCollection>,
-    /// For each anchor's name, the latest index in `anchored`.
+    /// Maps the name of each anchor to the index of its latest node in `anchored_nodes`.
     anchors: HashMap<String, usize>,
-    /// Nodes with an anchor; `None` while they are open.
+    /// The nodes that have an anchor. An entry is `None` until its node has been parsed completely.
     anchored_nodes: Vec<Option<CompletedNode>>,
     size: TreeSize,
     limit: TreeSize,
@@ -182,7 +190,8 @@ impl TreeBuilder {
                     None if plain => Scalar::of(&text),
                     None => Scalar::Text,
                 };
-                // Decoded `!!binary` can be longer than its source.
+                // Count the text only after decoding, because a decoded `!!binary` value can be
+                // longer than its source.
                 size.text_bytes += text.len();
                 self.count_against_limits(line, size, 0)?;
                 let node = Rc::new(Node { line, content: Content::Scalar(scalar, text) });
@@ -197,7 +206,8 @@ impl TreeBuilder {
         Ok(())
     }
 
-    /// Whether Kustomize keeps the next scalar as it is written.
+    /// Returns true if Kustomize treats the next scalar, which is written as `text`, as a string
+    /// regardless of its usual type.
     fn is_string_for_kustomize(&self, text: &str) -> bool {
         let is_in_field = |open: &OpenCollection, key: &str| {
             let last = open.children.last().map(|child| &child.node.content);
@@ -216,7 +226,7 @@ impl TreeBuilder {
         }
     }
 
-    /// Counts a node against the limits.
+    /// Adds a node's size to the total, and fails if the size limit or the depth limit is exceeded.
     fn count_against_limits(
         &mut self,
         line: usize,
@@ -244,7 +254,8 @@ impl TreeBuilder {
         self.anchored_nodes[index].clone().ok_or_else(cyclic)
     }
 
-    /// Gives a complete node to its parent.
+    /// Adds a completed node to the innermost open list or object. A node without a parent becomes
+    /// a document.
     fn add_to_parent(
         &mut self,
         built: CompletedNode,
@@ -282,8 +293,11 @@ impl TreeBuilder {
         Ok(())
     }
 
-    /// The entries of an object. A merge inserts its entries where it stands, so it overrides
-    /// the keys before it, unlike in the specification.
+    /// Builds the entries of an object from its alternating keys and values.
+    ///
+    /// A merge key (`<<`) inserts its entries at its own position, so they override the keys before
+    /// it. This differs from the YAML specification. For Kustomize, merges are moved to the front,
+    /// so that they never override the object's own keys.
     fn build_object_entries(
         &mut self,
         children: &[ChildNode],
@@ -300,7 +314,8 @@ impl TreeBuilder {
                 let why = "map merge requires map or sequence of maps as the value";
                 let merged =
                     entries_to_merge(&value.node).ok_or_else(|| Error::new(value.line, why))?;
-                // The copies count too, or merges within merges would multiply them.
+                // The merged copies also count against the limits. Otherwise, nested merges could
+                // multiply the copies without a limit.
                 let text = merged.iter().map(|(key, _)| key.len()).sum();
                 self.count_against_limits(
                     value.line,
@@ -338,7 +353,8 @@ impl TreeBuilder {
         Ok(entries)
     }
 
-    /// Names the open collection for an error of the parser that has no other hint.
+    /// Adds a hint to a syntax error that has no hint yet. The hint says where the innermost open
+    /// list or object begins.
     fn add_open_collection_hint(&self, mut error: Error) -> Error {
         if let Some(open) = self.open_collections.last()
             && error.column.is_some()
@@ -352,12 +368,15 @@ impl TreeBuilder {
     }
 }
 
-/// Whether `<<` in this form is the merge key.
+/// Returns true if the scalar `<<` is the merge key when it is written with this style and tag.
+/// `plain` means that it has no quotes.
 fn has_merge_key_style(plain: bool, tag: Option<&str>) -> bool {
     tag.map_or(plain, |tag| tag == "!" || tag.strip_prefix(STANDARD_TAG_PREFIX) == Some("merge"))
 }
 
-/// The entries that the value of a merge key inserts. Of several objects the first one wins.
+/// Returns the entries that the value of a merge key (`<<`) inserts. If several objects have the
+/// same key, the first object wins. Returns `None` unless the value is an object or a list of
+/// objects.
 fn entries_to_merge(value: &Rc<Node>) -> Option<Vec<(String, Rc<Node>)>> {
     let objects = match &value.content {
         Content::List(objects) => objects.as_slice(),

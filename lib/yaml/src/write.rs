@@ -7,7 +7,8 @@ use serde_saphyr::DoubleQuoted;
 
 use crate::Error;
 
-/// Writes a value as one document. Text that would be read as another type gets quotes.
+/// Writes a value as a single YAML document. A string is quoted if it would otherwise be read as
+/// another type.
 pub fn write(value: &Value) -> Result<String, Error> {
     let options = serde_saphyr::ser_options! {
         compact_list_indent: true,
@@ -17,7 +18,8 @@ pub fn write(value: &Value) -> Result<String, Error> {
     serde_saphyr::to_string_with_options(&QuoteLeadingTabs(value), options).map_err(Error::custom)
 }
 
-/// Quotes text that begins with a tab. In a block, Kubernetes would take that for indentation.
+/// A wrapper that serializes a value with quotes around each string that begins with a tab. In a
+/// block scalar, Kubernetes would mistake the tab for indentation.
 struct QuoteLeadingTabs<'a>(&'a Value);
 
 impl Serialize for QuoteLeadingTabs<'_> {

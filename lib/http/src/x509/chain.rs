@@ -1,7 +1,7 @@
-//! Checks a chain by Go's rules after rustls has refused the form of a certificate.
+//! Checks a certificate chain by Go's rules after rustls has rejected the form of a certificate.
 //!
-//! The check is narrower than Go's: it follows only the first issuer that fits, and refuses
-//! constraints on names and policies instead of evaluating them.
+//! This check accepts fewer chains than Go does. It follows only the first matching issuer, and it
+//! rejects name constraints and policy constraints instead of evaluating them.
 
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
@@ -17,17 +17,19 @@ use x509_parser::prelude::{
 use super::handshake::first_der_content;
 use super::{AltName, parse};
 
-/// Intermediates that are considered. It bounds the signatures that a peer can have checked.
+/// The maximum number of intermediate certificates that are considered. It limits how many
+/// signatures a peer can make Skiff verify.
 const MAX_INTERMEDIATES: usize = 6;
 
-/// The role of a certificate's owner.
+/// Specifies whether a certificate is used to authenticate a client or a server.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Purpose {
     Client,
     Server,
 }
 
-/// Decides about a chain that rustls has refused with `refusal`.
+/// Checks a certificate chain again by Go's rules, after rustls has rejected it with the error
+/// `refusal`. Only errors about the form or purpose of a certificate lead to this second check.
 pub(crate) fn recheck_with_go_rules(
     refusal: Error,
     leaf: &[u8],
@@ -50,7 +52,8 @@ pub(crate) fn recheck_with_go_rules(
             return if root.name_constraints.is_some() { Err(refusal) } else { Ok(()) };
         }
         let issuer = unused.iter().position(|issuer| {
-            // Any user's version 1 certificate would otherwise count as an authority.
+            // Require version 3 for an intermediate. Otherwise, any user's version 1 certificate
+            // would count as a certificate authority.
             issuer.version() == X509Version::V3
                 && may_sign_certificates(issuer, intermediates_below)
                 && issuer.subject().as_raw() == current.issuer().as_raw()
@@ -61,7 +64,8 @@ pub(crate) fn recheck_with_go_rules(
     }
 }
 
-/// Checks the time, purpose and extensions of one certificate.
+/// Checks the validity period, purpose and extensions of a single certificate, but not its
+/// signature.
 pub(crate) fn check_single_certificate(
     certificate: &X509Certificate<'_>,
     purpose: Purpose,
@@ -112,7 +116,8 @@ pub(crate) fn check_validity_period(
     }
 }
 
-/// Checks that a server's certificate has its name. The common name does not count.
+/// Checks that a server's certificate is valid for the server name `name`. Only the subject
+/// alternative names count, not the common name.
 pub(crate) fn check_server_name(
     leaf: &CertificateDer<'_>,
     name: &ServerName<'_>,
@@ -145,7 +150,8 @@ pub(crate) fn check_server_name(
     if has_name { Ok(()) } else { Err(refusal) }
 }
 
-/// Whether a certificate may sign a chain with `intermediates_below` intermediates.
+/// Returns true if `issuer` is a certificate authority that may sign a chain with
+/// `intermediates_below` intermediate certificates between itself and the leaf.
 pub(crate) fn may_sign_certificates(
     issuer: &X509Certificate<'_>,
     intermediates_below: u32,
@@ -167,7 +173,8 @@ pub(crate) fn may_sign_certificates(
             .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
 }
 
-/// A root keeps its name and key without their outer headers.
+/// Returns true if `root` has issued and signed `certificate`. A `TrustAnchor` stores its subject
+/// and public key without their outer DER headers, so they cannot be used directly.
 fn is_issued_by_root(certificate: &X509Certificate<'_>, root: &TrustAnchor<'_>) -> bool {
     let key = || {
         let (rest, algorithm) =

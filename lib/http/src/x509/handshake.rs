@@ -1,4 +1,5 @@
-//! Verifies that a peer has the key of its certificate, whatever the certificate's version.
+//! Verifies the signature in a TLS handshake, which proves that the peer has the private key of its
+//! certificate. This works for certificates of every X.509 version.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature_with_raw_key;
@@ -22,7 +23,8 @@ pub(crate) fn verify_tls13(
     )
 }
 
-/// A scheme of TLS 1.2 names no curve, so the key selects among its algorithms.
+/// Verifies a peer's handshake signature in TLS 1.2. A signature scheme of TLS 1.2 does not specify
+/// the elliptic curve, so the type of the peer's key selects one of the scheme's algorithms.
 pub(crate) fn verify_tls12(
     message: &[u8],
     leaf: &[u8],
@@ -42,7 +44,7 @@ pub(crate) fn verify_tls12(
     Ok(HandshakeSignatureValid::assertion())
 }
 
-/// The content of the first value in `der`.
+/// Returns the content of the first DER value in `der`, without its tag and length.
 pub(super) fn first_der_content(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, value)| value.data)
 }

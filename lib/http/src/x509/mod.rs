@@ -1,10 +1,13 @@
-//! X.509 as Go reads it: people make their certificates for Kubernetes' programs.
+//! Reads and checks X.509 certificates by the same rules as Go, because users create their
+//! certificates for Kubernetes, which is written in Go.
 //!
-//! rustls follows the rules of browsers. It refuses version 1 certificates, which
-//! `openssl x509 -req` makes, and peers that are marked as authorities, which
-//! `openssl req -x509` makes. `chain` gives such certificates a second check.
+//! rustls follows the stricter rules of browsers. It rejects version 1 certificates, which
+//! `openssl x509 -req` creates. It also rejects peers whose certificate is marked as a certificate
+//! authority, which `openssl req -x509` creates. The module `chain` checks such certificates a
+//! second time.
 //!
-//! Left out, because ring lacks them: P-521, ECDSA with SHA-512, RSA below 2048 bits.
+//! P-521, ECDSA with SHA-512, and RSA keys below 2048 bits are not supported, because the `ring`
+//! library lacks them.
 
 pub(crate) mod chain;
 pub(crate) mod handshake;
@@ -31,7 +34,7 @@ pub(crate) fn signature_algorithms() -> &'static rustls::crypto::WebPkiSupported
     &PROVIDER.signature_verification_algorithms
 }
 
-/// Parses exactly one certificate of any version.
+/// Parses a DER certificate of any X.509 version. Fails if other data follows the certificate.
 pub fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     match x509_parser::parse_x509_certificate(der) {
         Ok(([], certificate))

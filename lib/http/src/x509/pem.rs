@@ -1,4 +1,5 @@
-//! Reads authorities and identities from PEM. Like Go, it skips text and damaged blocks.
+//! Reads certificates and private keys from PEM text. Like Go, it skips damaged blocks and any text
+//! between the blocks.
 
 use rustls::pki_types::pem;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -7,32 +8,33 @@ use rustls::{Error, InconsistentKeys, RootCertStore};
 
 use super::{PROVIDER, parse};
 
-/// Errors from reading certificates and keys.
+/// An error that occurs when certificates or private keys are read from PEM.
 #[derive(Debug, thiserror::Error)]
 pub enum PemError {
-    /// The text of a certificate is damaged.
+    /// The PEM text of a certificate is damaged or missing.
     #[error(transparent)]
     Certificate(pem::Error),
-    /// The text of the key is damaged or missing.
+    /// The PEM text of the private key is damaged or missing.
     #[error(transparent)]
     Key(pem::Error),
-    /// TLS cannot use the content, or key and certificate do not belong together.
+    /// The TLS library cannot use the certificate or key, or the key does not belong to the
+    /// certificate.
     #[error(transparent)]
     Unusable(#[from] rustls::Error),
 }
 
-/// One intact block of a PEM text.
+/// One undamaged block of a PEM text, from its `BEGIN` line to its `END` line.
 #[derive(Debug)]
 pub struct PemBlock {
-    /// The words after `BEGIN`.
+    /// The type of the block, which follows the word `BEGIN`. An example is `CERTIFICATE`.
     pub label: String,
-    /// Whether lines such as `Proc-Type: …` precede the content.
+    /// Whether the block has header lines, such as `Proc-Type: …`, before its content.
     pub has_headers: bool,
-    /// The decoded content.
+    /// The block's content after Base64 decoding.
     pub der: Vec<u8>,
 }
 
-/// Reads all intact blocks.
+/// Reads all undamaged blocks of a PEM text.
 pub fn read_blocks(pem: &[u8]) -> Vec<PemBlock> {
     let text = String::from_utf8_lossy(pem);
     let mut blocks = Vec::new();
@@ -63,15 +65,16 @@ pub fn read_blocks(pem: &[u8]) -> Vec<PemBlock> {
     blocks
 }
 
-/// Reads all intact blocks of certificates.
+/// Reads all undamaged `CERTIFICATE` blocks of a PEM text.
 pub fn read_certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
     let blocks = read_blocks(pem).into_iter();
     let certificates = blocks.filter(|block| block.label == "CERTIFICATE" && !block.has_headers);
     certificates.map(|block| block.der.into()).collect()
 }
 
-/// Reads authorities. Invalid ones are an error only if no valid one is left. Without any,
-/// the result trusts nobody.
+/// Reads trusted certificate authorities from a PEM text. Invalid certificates cause an error only
+/// if there is no valid certificate. If the text contains no certificates at all, the result is an
+/// empty store that trusts nobody.
 pub fn read_roots(pem: &[u8]) -> Result<RootCertStore, PemError> {
     let mut roots = RootCertStore::empty();
     let mut last_result = Ok(());
@@ -85,7 +88,8 @@ pub fn read_roots(pem: &[u8]) -> Result<RootCertStore, PemError> {
     Ok(roots)
 }
 
-/// Reads the first private key. Its content tells its format, whatever its label says.
+/// Reads the first private key of a PEM text. The key's format is detected from its content, not
+/// from the block's label.
 pub fn read_key(pem: &[u8]) -> Option<PrivateKeyDer<'static>> {
     let block = read_blocks(pem).into_iter().find(|block| block.label.ends_with("PRIVATE KEY"))?;
     block.der.try_into().ok()

@@ -1,4 +1,5 @@
-//! Reads signing requests (PKCS #10). Extensions other than alternative names are ignored.
+//! Reads certificate signing requests (PKCS #10). All extensions except the subject alternative
+//! names are ignored.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -13,18 +14,18 @@ use x509_parser::public_key::PublicKey;
 use super::Subject;
 use super::pem::read_blocks;
 
-/// The contents of a request whose signature is right.
+/// The content of a certificate signing request whose signature has been verified.
 #[derive(Debug, Clone)]
 pub struct SigningRequest {
-    /// User, groups and other attributes.
+    /// The requested subject, which contains the user name, the groups and other attributes.
     pub subject: Subject,
-    /// Alternative names.
+    /// The requested subject alternative names.
     pub names: Vec<AltName>,
-    /// The key with its algorithm, as DER.
+    /// The public key together with its algorithm, in DER format.
     pub public_key: Vec<u8>,
 }
 
-/// An alternative name of a type that Kubernetes issues.
+/// A subject alternative name of one of the types that Kubernetes puts into certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AltName {
     /// A host name.
@@ -37,16 +38,17 @@ pub enum AltName {
     Uri(String),
 }
 
-/// Errors from reading a request.
+/// An error that occurs when a certificate signing request is read.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// The first block is missing, or is something else.
+    /// The text contains no PEM block, or the first block is not a `CERTIFICATE REQUEST`.
     #[error("PEM block type must be CERTIFICATE REQUEST")]
     NotARequest,
-    /// Its content or signature is wrong.
+    /// The request's content or signature is invalid.
     #[error("x509: {0}")]
     Invalid(#[from] X509Error),
-    /// The request may be valid, and another signer may serve it.
+    /// Skiff does not support the request's algorithm. The request may still be valid, and another
+    /// signer may be able to sign it.
     #[error(
         "the request's algorithm is not supported; use RSA with 2048 to 8192 bits, Ed25519, or P-256 or P-384 with SHA-256"
     )]
@@ -54,7 +56,8 @@ pub enum RequestError {
 }
 
 impl SigningRequest {
-    /// Reads the first block of `pem`, and verifies its signature.
+    /// Parses the first block of `pem` as a certificate signing request, and verifies its
+    /// signature.
     pub fn from_pem(pem: &[u8]) -> Result<Self, RequestError> {
         let blocks = read_blocks(pem);
         let block = blocks.first().filter(|block| block.label == "CERTIFICATE REQUEST");
@@ -80,7 +83,8 @@ impl SigningRequest {
 }
 
 impl AltName {
-    /// `None` for other types.
+    /// Converts a parsed subject alternative name. Returns `Ok(None)` if Kubernetes does not use
+    /// names of this type.
     pub(super) fn from_general_name(name: &GeneralName<'_>) -> Result<Option<Self>, X509Error> {
         let ascii = |text: &str| text.is_ascii().then(|| text.to_owned());
         let alt_name = match *name {

@@ -3,19 +3,23 @@
 use x509_parser::asn1_rs::{Any, Tag};
 use x509_parser::x509::X509Name;
 
-/// Attribute types, by the last number of their identifiers 2.5.4.N.
+/// The type of the common name attribute. Each attribute type here is given as the last number N of
+/// its object identifier 2.5.4.N.
 const COMMON_NAME: u8 = 3;
 const SERIAL_NUMBER: u8 = 5;
 const ORGANIZATION: u8 = 10;
-/// Country, province, locality, street, postal code, organization, unit, name and number.
+/// The attribute types that Kubernetes uses, in this order: country, province, locality, street,
+/// postal code, organization, organizational unit, common name and serial number.
 const ATTRIBUTE_TYPES: [u8; 9] = [6, 8, 7, 9, 17, ORGANIZATION, 11, COMMON_NAME, SERIAL_NUMBER];
 
-/// The attributes that Kubernetes reads and issues, in its order.
+/// The subject of a certificate. It contains the attributes that Kubernetes reads and issues, in
+/// the order that Kubernetes uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject(Vec<(u8, Vec<String>)>);
 
 impl Subject {
-    /// `None` if an attribute is not text. Of several common names the last counts.
+    /// Converts a parsed X.509 name into a subject. Returns `None` if the value of an attribute is
+    /// not text. If there are several common names or serial numbers, only the last is kept.
     pub fn read(name: &X509Name<'_>) -> Option<Self> {
         let mut attributes = Vec::new();
         for kind in ATTRIBUTE_TYPES {
@@ -36,17 +40,18 @@ impl Subject {
         Some(Self(attributes))
     }
 
-    /// The user; empty if there is none.
+    /// Returns the common name, which Kubernetes uses as the user name. It is empty if the subject
+    /// has no common name.
     pub fn common_name(&self) -> &str {
         self.attribute_values(COMMON_NAME).first().map_or("", String::as_str)
     }
 
-    /// The groups.
+    /// Returns the organizations, which Kubernetes uses as the user's groups.
     pub fn organizations(&self) -> &[String] {
         self.attribute_values(ORGANIZATION)
     }
 
-    /// The identifier and the values of each attribute type.
+    /// Returns the object identifier and the values of each attribute type in the subject.
     pub fn attributes(&self) -> impl Iterator<Item = ([u64; 4], &[String])> {
         self.0.iter().map(|(kind, values)| ([2, 5, 4, u64::from(*kind)], values.as_slice()))
     }

@@ -1,4 +1,5 @@
-//! Certificates and requests that OpenSSL has made, with the verdicts of Go's `crypto/x509`.
+//! Tests that certificates and signing requests created by OpenSSL are accepted or rejected in the
+//! same way as by Go's `crypto/x509`.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use super::*;
 use crate::{AnyClient, KnownClient, Trust, read_identity, read_roots, server_name};
 
-/// The samples of these names, as PEM.
+/// Returns the entries of `samples.pem` that have the given space-separated names, as PEM text.
 fn sample_pem(names: &str) -> Vec<u8> {
     let all =
         || include_str!("samples.pem").split("# ").filter_map(|section| section.split_once('\n'));

@@ -1,8 +1,12 @@
-//! Invisible and typographic characters, which word processors and web pages put into text.
+//! Recognizes invisible and typographic characters, which word processors and web pages put into
+//! text.
+//!
+//! These characters are called lookalikes, because they look like a plain character or like nothing
+//! at all.
 
 use crate::Error;
 
-/// All such characters, with their offsets.
+/// Returns all invisible and typographic characters in `text`, with their byte offsets.
 pub(super) fn all_lookalikes(text: &str) -> impl Iterator<Item = (usize, char)> {
     text.char_indices().filter(|(_, letter)| classify_lookalike(*letter).is_some())
 }
@@ -11,7 +15,8 @@ pub(super) fn first_lookalike(text: &str) -> Option<(usize, char)> {
     all_lookalikes(text).next()
 }
 
-/// The text as it was meant.
+/// Returns the text with typographic characters replaced by plain characters, and with invisible
+/// characters removed.
 pub(super) fn replace_lookalikes(text: &str) -> String {
     let plain_form = |character: char| match classify_lookalike(character) {
         Some((_, replacement)) => replacement,
@@ -20,13 +25,15 @@ pub(super) fn replace_lookalikes(text: &str) -> String {
     text.chars().filter_map(plain_form).collect()
 }
 
-/// The error for such a character, which follows `before` in its line.
+/// Builds the error for the invisible or typographic character `letter`. `before` is the part of
+/// the line that precedes the character.
 pub(super) fn lookalike_error(line: usize, before: &str, letter: char) -> Error {
     let why = format!("found {}; {}", describe_lookalike(letter), fix_for_lookalike(letter));
     Error { column: Some(before.chars().count() + 1), ..Error::new(line, why) }
 }
 
-/// Such as `a no-break space (U+00A0)`.
+/// Describes an invisible or typographic character for a message, for example as
+/// `a no-break space (U+00A0)`.
 pub(super) fn describe_lookalike(letter: char) -> String {
     format!("{} (U+{:04X})", classify_lookalike(letter).unwrap_or_default().0, u32::from(letter))
 }
@@ -41,7 +48,8 @@ pub(super) fn fix_for_lookalike(letter: char) -> String {
     }
 }
 
-/// The name of such a character, and the plain one for which it stands.
+/// Returns the name of an invisible or typographic character, and the plain character that should
+/// replace it, if any. Returns `None` for an ordinary character.
 fn classify_lookalike(letter: char) -> Option<(&'static str, Option<char>)> {
     Some(match letter {
         '\u{a0}' | '\u{202f}' => ("a no-break space", Some(' ')),

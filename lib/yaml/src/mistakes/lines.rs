@@ -1,7 +1,8 @@
-//! Finds mistakes in the structure of lines: their indentation, dashes, keys and colons.
+//! Finds mistakes in the structure of YAML lines: in their indentation, dashes, keys and colons.
 //!
-//! It works without the parser, since the text may be invalid. It skips values and comments,
-//! which may hold anything: a ConfigMap can have a script, a template or a page of Markdown.
+//! This module does not use the parser, because the text may be invalid. It skips values and
+//! comments, because they may contain anything. For example, a ConfigMap can contain a script, a
+//! template or a page of Markdown.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +15,7 @@ const NO_SPACE_AFTER_COLON: &str = "found no space after the colon; write `key: 
 const PASTED_SHELL_TEXT: &str = "found a shell prompt, command or heredoc marker that was pasted along; \
     delete it, so that only the YAML is left";
 
-/// Beginnings of lines that are no YAML.
+/// The prefixes that show that a line is not YAML, each with the message that explains the mistake.
 const NON_YAML_PREFIXES: [(&str, &str); 4] = [
     ("```", MARKDOWN_FENCE),
     ("~~~", MARKDOWN_FENCE),
@@ -22,11 +23,12 @@ const NON_YAML_PREFIXES: [(&str, &str); 4] = [
     ("//", "found a // comment; delete it, since YAML's comments begin with # and JSON has none"),
 ];
 
-/// First words of prompts, of commands and of the lines that end a heredoc.
+/// The words that typically begin a shell prompt, a shell command, or the last line of a heredoc.
 const SHELL_WORDS: [&str; 13] =
     ["$", "%", ">", "❯", "PS", "cat", "sudo", "kubectl", "skiffctl", "EOF", "EOT", "EOL", "END"];
 
-/// The first mistake in the lines with these numbers. The first must not continue a value.
+/// Returns the first mistake in the lines whose line numbers are in `numbers`. The first of these
+/// lines must not be the continuation of a multi-line value.
 pub(super) fn first_mistake(lines: &[String], numbers: RangeInclusive<usize>) -> Option<Error> {
     let indent_of = |line: &str| line.len() - line.trim_start_matches(' ').len();
     let margin =
@@ -57,15 +59,17 @@ pub(super) fn first_mistake(lines: &[String], numbers: RangeInclusive<usize>) ->
     None
 }
 
-/// The parts of a line such as `  - name: web`.
+/// The parts of a YAML line such as `  - name: web`: the dash, the key and the value.
 struct LineParts<'a> {
-    /// Offset of the key, or else of the dash or the text.
+    /// The byte offset of the key in the line. If there is no key, it is the offset of the dash or
+    /// of the text.
     column: usize,
-    /// Offset of the value.
+    /// The byte offset of the value in the line.
     value_offset: usize,
     is_list_item: bool,
     key: Option<&'a str>,
-    /// All that follows the colon, or else the dash or the indentation.
+    /// The text after the key's colon. If there is no key, it is the text after the dash or the
+    /// indentation.
     rest: &'a str,
 }
 
@@ -106,13 +110,15 @@ impl<'a> LineParts<'a> {
         !self.value().is_empty() && !self.value().starts_with('#')
     }
 
-    /// Whether the line begins a scalar, which deeper lines continue.
+    /// Returns true if the line begins a scalar, which may continue on lines that are indented
+    /// further.
     fn begins_scalar(&self) -> bool {
         let is_anchor = self.value().starts_with('&') && !self.value().contains(' ');
         self.has_value() && !is_anchor && !self.value().starts_with(['{', '['])
     }
 
-    /// Whether it is like `replicas:2`. JSON, items, addresses and longer keys may look so.
+    /// Returns true if the space after the key's colon is missing, as in `replicas:2`. JSON, list
+    /// items, URLs and keys that contain a colon may look similar, and are not reported.
     fn lacks_space_after_colon(&self) -> bool {
         !self.is_list_item
             && self.key.is_some_and(|key| !key.starts_with(['"', '\'']))
@@ -122,7 +128,8 @@ impl<'a> LineParts<'a> {
     }
 }
 
-/// Whether a key is like the name of a field. Other keys are data, and may hold anything.
+/// Returns true if a key looks like the name of a field. Other keys are user data, and may contain
+/// any character.
 fn looks_like_field_name(key: &str) -> bool {
     let key = key.trim_ascii_end().trim_matches(['"', '\'']);
     !key.is_empty()
@@ -131,7 +138,8 @@ fn looks_like_field_name(key: &str) -> bool {
             .all(|character| character.is_ascii_alphanumeric() || "-_./".contains(character))
 }
 
-/// Explains a line of Markdown, of a shell or of a template.
+/// Returns an explanation if a line is not YAML but was pasted from Markdown, a shell or a
+/// template.
 fn explain_pasted_line(
     content: &str,
     parts: &LineParts<'_>,
@@ -153,7 +161,8 @@ fn explain_pasted_line(
         .then_some(PASTED_SHELL_TEXT)
 }
 
-/// Explains an invisible or typographic character outside the value and the comment of a line.
+/// Returns an error if the line has an invisible or typographic character outside its value and its
+/// comment.
 fn find_lookalike_in_structure(
     lines: &[String],
     number: usize,

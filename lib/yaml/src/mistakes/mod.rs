@@ -1,11 +1,14 @@
-//! Names common mistakes in files that people type, paste or save, each with line and remedy.
+//! Explains common mistakes in YAML files that people type, paste or save. Each explanation has a
+//! line number and a fix.
 //!
-//! A caller asks only after something has failed, so nothing here refuses a file. The parser
-//! often stops behind a mistake, or not at all: a no-break space is a letter to it.
+//! Callers use this module only after something has failed, so nothing here rejects a file. The
+//! parser's own error is often not enough. The parser may stop some lines after the mistake, or not
+//! notice it at all. For example, it treats a no-break space as a letter.
 //!
-//! `characters` knows the characters that look like others. `lines` finds them, and pasted
-//! lines, outside of values. [`Written`] finds an object's fields, and mistakes in their values.
-//! Messages quote no value, since it may be a secret.
+//! The module `characters` knows the characters that look like other characters. The module `lines`
+//! finds such characters, and accidentally pasted lines, outside of values. [`Written`] finds an
+//! object's fields, and mistakes in their values. The messages never quote a value, because the
+//! value may be a secret.
 
 mod characters;
 mod lines;
@@ -18,13 +21,15 @@ pub use written::Written;
 
 use crate::{Error, read_all};
 
-/// Number of lines that are repaired on trial. Each trial parses the whole text.
+/// The maximum number of trial repairs in one search for the cause of a parse error. Each trial
+/// parses the whole text again.
 const MAX_TRIAL_REPAIRS: usize = 20;
 
 const UNRENDERED_TEMPLATE: &str = "found {{ of a template that is not rendered; \
     for a Helm chart, pipe `helm template CHART` into `-f -`";
 
-/// The first mistake in a text that could not be read or used.
+/// Returns the first common mistake in a text that could not be parsed or used, or `None` if no
+/// known mistake is found.
 pub fn in_text(text: &str) -> Option<Error> {
     let text = normalize_line_breaks(text);
     let all_lines = Vec::from_iter(text.lines().map(String::from));
@@ -49,7 +54,8 @@ pub fn in_text(text: &str) -> Option<Error> {
     Some(mistake)
 }
 
-/// The text with one kind of line break, and without the byte order marks that are allowed.
+/// Converts all line breaks to `\n`, and removes the byte order marks at the start of the text and
+/// after a `---` line.
 fn normalize_line_breaks(text: &str) -> String {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     text.replace("\r\n", "\n").replace('\r', "\n").replace("---\n\u{feff}", "---\n")
@@ -69,21 +75,25 @@ fn detect_html_or_rtf(text: &str) -> Option<Error> {
     Some(Error::at_byte_offset(text.as_bytes(), text.len() - start.len(), why))
 }
 
-/// A tab or a template at the place where the parser stopped.
+/// Returns an error if the parser stopped at a tab or at an unrendered template. `number` and
+/// `column` are the position of the parser's error.
 fn find_tab_or_template(lines: &[String], number: usize, column: Option<usize>) -> Option<Error> {
     let line = lines.get(number - 1)?;
     if column.and_then(|column| line.chars().nth(column - 1)) == Some('\t') {
         let why = "found a tab; indent with spaces, not tabs";
         return Some(Error { column, ..Error::new(number, why) });
     }
-    // The braces may be meant, as in a rule of Prometheus, and the line wrong in another way.
+    // The braces may be intentional, as in a Prometheus rule, and the line may have a different
+    // mistake. So blame the template only if the parser gets further without it.
     let (before, rest) = line.split_once("{{")?;
     let rendered = format!("{before}x{}", rest.rsplit_once("}}")?.1);
     parses_further_with_line(lines, number - 1, &rendered, number)
         .then(|| Error::new(number, UNRENDERED_TEMPLATE))
 }
 
-/// A character in a value is to blame only if the parser gets further without it.
+/// Looks for an invisible or typographic character that caused the parse error on the line
+/// `stopped_at`. A character in a value is reported only if the parser gets further after the
+/// character is replaced.
 fn find_lookalike_by_repair(lines: &[String], stopped_at: usize) -> Option<Error> {
     let lines_backwards = lines.iter().enumerate().take(stopped_at).rev();
     let mut suspects = lines_backwards
@@ -92,7 +102,8 @@ fn find_lookalike_by_repair(lines: &[String], stopped_at: usize) -> Option<Error
     let helps = |index, line: &str| parses_further_with_line(lines, index, line, stopped_at);
     let (index, line) =
         suspects.find(|(index, line)| helps(*index, &characters::replace_lookalikes(line)))?;
-    // Other such characters in the line may be meant, like the dash in `"a – b”`.
+    // The line may contain other typographic characters that are intentional, like the dash in
+    // `"a – b”`. A character is harmless if the repair also works when that character is kept.
     let is_harmless = |letter: char| {
         let pieces = Vec::from_iter(line.split(letter).map(characters::replace_lookalikes));
         helps(index, &pieces.join(letter.to_string().as_str()))
@@ -104,7 +115,8 @@ fn find_lookalike_by_repair(lines: &[String], stopped_at: usize) -> Option<Error
     Some(characters::lookalike_error(index + 1, &line[..offset], letter))
 }
 
-/// Whether the parser passes the line `stopped_at` with another line at `index`.
+/// Returns true if the parser gets past the line number `stopped_at` when the line at `index` is
+/// replaced by `line`.
 fn parses_further_with_line(lines: &[String], index: usize, line: &str, stopped_at: usize) -> bool {
     let mut lines = Vec::from_iter(lines.iter().map(String::as_str));
     lines[index] = line;

@@ -1,9 +1,11 @@
-//! Mistakes in a manifest and their messages. In the tables, `~` stands for a no-break space.
+//! Tests the messages for common mistakes in a manifest. In the test cases, `~` stands for a
+//! no-break space.
 
 use super::{Written, in_text};
 use crate::{Error, read_all};
 
-/// The first document has everything that would be a mistake outside of a value.
+/// A valid file with two documents. The values of the first document contain everything that would
+/// be a mistake outside of a value.
 const FILE: &str = "\
 apiVersion: v1
 kind: ConfigMap
@@ -31,7 +33,7 @@ spec:
     - containerPort: 80
 ";
 
-/// The file with a change in its second document.
+/// Returns the test file with the first `from` in its second document replaced by `to`.
 fn file_with_change(from: &str, to: &str) -> String {
     let (first, second) = FILE.split_once("---\n").unwrap();
     assert!(second.contains(from), "{from}");
@@ -72,7 +74,7 @@ fn mistakes_in_the_structure_are_named_with_their_line() {
         ("spec:", "{{- if .Values.on }}\nspec:", "line 18: found {{ of a template"),
         ("\"b\"", "\"a – b”", "line 22, column 23: found a typographic quote (U+201D)"),
         ("name: web", "name: \"{{ a \"b\" }}\"", "line 15: found {{ of a template"),
-        // Other mistakes keep the parser's message.
+        // The following mistakes get no special explanation, so the user sees the parser's message.
         ("name: web", "name: Error: {{ $labels.job }}", ""),
         ("  labels:", "   note: '{{ a }}'", ""),
         ("name: web", "name: a – b: c", ""),

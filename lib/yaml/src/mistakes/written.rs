@@ -1,4 +1,5 @@
-//! An object as it is written in a text: the lines of its fields, and mistakes in their values.
+//! Relates a parsed object to the YAML text in which it is written. It finds the line of each
+//! field, and explains mistakes in the fields' values.
 
 use std::rc::Rc;
 
@@ -15,7 +16,8 @@ const LIST: &str = "a list";
 const MAPPING: &str = "a mapping";
 const NUMBER_OR_TEXT: &str = "a number or text";
 
-/// Beginnings of the names of types in Go and in OpenAPI. The first that fits applies.
+/// Maps the prefix of a Go or OpenAPI type name to the description that messages use. The first
+/// matching prefix applies.
 const TYPE_DESCRIPTIONS: [(&str, &str); 14] = [
     ("string", TEXT),
     ("[]uint8", TEXT),
@@ -33,22 +35,26 @@ const TYPE_DESCRIPTIONS: [(&str, &str); 14] = [
     ("v", MAPPING),
 ];
 
-/// Fields of which a kustomization without a kind has at least one, as a list.
+/// The list fields that identify a kustomization without a `kind`. Such a file has at least one of
+/// these fields.
 const KUSTOMIZE_LISTS: [&str; 6] =
     ["resources", "bases", "components", "patches", "configMapGenerator", "secretGenerator"];
 
-/// An object in a text. A `path` has the form `spec.containers[0].image` or `data[key]`.
+/// An object together with the YAML text in which it is written, so that errors can refer to lines.
+/// In the methods, a field's `path` has the form `spec.containers[0].image` or `data[key]`.
 #[derive(Debug)]
 pub struct Written {
-    /// All lines of the text. They are split once, since each of its objects may fail.
+    /// All lines of the text. The text is split only once and shared, because each object in it may
+    /// need an explanation.
     lines: Rc<[String]>,
     node: Rc<Node>,
     last_line: usize,
 }
 
 impl Written {
-    /// The objects of each document that is not empty: the document itself, or the items of a
-    /// `List`. `as_kustomize` reads as [`crate::read_all_as_kustomize`] does.
+    /// Returns the objects of each non-empty document in `text`. The objects are the items if the
+    /// document is a `List`, and otherwise the document itself. If `as_kustomize` is true, the text
+    /// is parsed as by [`crate::read_all_as_kustomize`].
     pub fn all(text: &str, as_kustomize: bool) -> Vec<Vec<Self>> {
         let text = normalize_line_breaks(text);
         let lines: Rc<[String]> = text.lines().map(String::from).collect();
@@ -72,28 +78,29 @@ impl Written {
         objects_by_document
     }
 
-    /// The first object of a text.
+    /// Returns the first object in `text`, or `None` if the text is empty or cannot be parsed.
     pub fn first(text: &str) -> Option<Self> {
         Self::all(text, false).into_iter().flatten().next()
     }
 
-    /// The object as it is read.
+    /// Returns the parsed object as a JSON value, or null if it cannot be converted.
     pub fn value(&self) -> Value {
         self.node.to_value().unwrap_or_default()
     }
 
-    /// The line of a field, or of the object if it lacks the field.
+    /// Returns the line number of the field at `path`. If the field is missing, returns the line on
+    /// which the object begins.
     pub fn line(&self, path: &str) -> usize {
         self.find_node_and_line(path).map_or(self.node.line, |(_, line)| line)
     }
 
-    /// An error at the [`line`](Self::line) of a field.
+    /// Creates an error with the message `why` at the [`line`](Self::line) of the field `path`.
     pub fn at(&self, path: &str, why: &str) -> Error {
         Error::new(self.line(path), why)
     }
 
-    /// A mistake that can cause any failure: in the structure of the lines, in the type of the
-    /// file, or in the fields that identify the object.
+    /// Looks for a mistake that could explain any kind of failure. It checks the structure of the
+    /// lines, whether the file is meant for another tool, and the fields that identify the object.
     pub fn misread(&self) -> Option<Error> {
         let identifying_paths =
             ["", "apiVersion", "kind", "metadata", "metadata.name", "metadata.namespace"];
@@ -104,7 +111,7 @@ impl Written {
             .or_else(|| identifying_paths.into_iter().find_map(|path| self.in_field(path)))
     }
 
-    /// Explains a document that lacks `apiVersion` or `kind`.
+    /// Returns an explanation if the document is not an object, or lacks `apiVersion` or `kind`.
     pub fn incomplete(&self) -> Option<Error> {
         let Content::Object(entries) = &self.node.content else {
             let found = describe_node_type(&self.node);
@@ -127,7 +134,9 @@ impl Written {
         })
     }
 
-    /// A lookalike character or a template in the value, or in the keys, of a refused field.
+    /// Looks for an invisible or typographic character, or an unrendered template, in the rejected
+    /// field at `path`. It checks the value if the field is a scalar, and the keys if the field is
+    /// a mapping.
     pub fn in_field(&self, path: &str) -> Option<Error> {
         let (node, line) = self.find_node_and_line(path)?;
         match &node.content {
@@ -141,12 +150,14 @@ impl Written {
         }
     }
 
-    /// The same for the values of all mappings with one of these names, at any depth.
+    /// Like [`Self::in_field`], but checks the keys and values of all mappings that have one of the
+    /// `names`, at any depth.
     pub fn in_mappings(&self, names: &[&str]) -> Option<Error> {
         find_mistake_in_mappings(&self.node, names, false)
     }
 
-    /// Explains a field that lacks the `wanted` type, as Go or OpenAPI names it.
+    /// Explains why the field at `path` does not have the type `wanted`, which is a Go or OpenAPI
+    /// type name. Returns `None` if no explanation is found.
     pub fn wrong_type(&self, path: &str, wanted: &str) -> Option<Error> {
         let (node, line) = self.find_node_and_line(path)?;
         let (_, wanted) =
@@ -181,7 +192,7 @@ impl Written {
         ))
     }
 
-    /// Explains a field that the object's type lacks.
+    /// Returns the error for a field that does not exist in the object's type.
     pub fn unknown_field(&self, path: &str) -> Error {
         let line = self.line(path);
         let why = format!("{path} is an unknown field; check its spelling and its indentation");
@@ -200,7 +211,8 @@ impl Written {
         Some((node, line))
     }
 
-    /// A node knows only its own line, and a mapping or a list may begin below its key.
+    /// Returns the line on which `key` is written. A node stores only its own line, and a mapping
+    /// or a list may begin on a line below its key, so the text is searched for the key.
     fn key_line(&self, parent: &Node, key: &str, value: &Node) -> usize {
         if key.is_empty() || matches!(value.content, Content::Scalar(..)) {
             return value.line;
@@ -213,7 +225,7 @@ impl Written {
     }
 }
 
-/// The object itself, or the items of a `List`.
+/// Returns the items if the node is a Kubernetes `List`, and otherwise the node itself.
 fn flatten_list_items(node: &Rc<Node>) -> Vec<&Rc<Node>> {
     let field = |name: &str| follow_path_segment(node, name).map(|(_, value, _)| value);
     let is_list = field("kind").is_some_and(|kind| scalar_text(kind).ends_with("List"));
@@ -225,7 +237,8 @@ fn flatten_list_items(node: &Rc<Node>) -> Vec<&Rc<Node>> {
     }
 }
 
-/// The key and the child that a path begins with, and the rest of the path. A key may have dots.
+/// Follows the first segment of `path` from `node`. Returns the key, the child node and the rest of
+/// the path. A key may contain dots, so the longest matching key is chosen.
 fn follow_path_segment<'n, 'p>(
     node: &'n Node,
     path: &'p str,
@@ -251,7 +264,8 @@ fn follow_path_segment<'n, 'p>(
     }
 }
 
-/// Recognizes the files of other tools. Returns the field that shows it, and the advice.
+/// Recognizes a file that is not a manifest, such as a Docker Compose file. Returns the path of the
+/// field that reveals the file's type, and advice for the user.
 fn detect_non_manifest_file(file: &Value) -> Option<(&'static str, &'static str)> {
     let has = |field: &str| !file[field].is_null();
     let is_kustomize = match file["apiVersion"].as_str() {
@@ -301,7 +315,9 @@ fn find_mistake_in_mappings(
     }
 }
 
-/// A text of several lines is prose or a file, in which any character may be meant.
+/// Looks for an unrendered template or an invisible or typographic character in a scalar. A text
+/// with several lines is not checked, because it is prose or a file in which any character may be
+/// intentional.
 fn find_mistake_in_scalar(line: usize, name: &str, text: &str) -> Option<Error> {
     if text.contains('\n') {
         return None;
