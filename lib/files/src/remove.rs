@@ -33,7 +33,10 @@ fn remove_tree_checking_mounts(
     mount_id: fn(BorrowedFd<'_>) -> io::Result<u64>,
 ) -> io::Result<()> {
     let Some(name) = path.file_name() else {
-        return Err(io::Error::new(ErrorKind::InvalidInput, format!("{path:?} names no file")));
+        return Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            format!("cannot remove {path:?}, because the path does not end with a file name"),
+        ));
     };
     let name = std::ffi::CString::new(name.as_encoded_bytes())?;
     let parent = match File::open(parent_dir_of(path)) {
@@ -84,9 +87,9 @@ pub(crate) fn mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
 fn mount_id_from_proc(file: BorrowedFd<'_>) -> io::Result<u64> {
     let info = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()));
     let parse_mount_id = |line: &str| line.strip_prefix("mnt_id:")?.trim().parse().ok();
-    info.ok()
-        .and_then(|info| info.lines().find_map(parse_mount_id))
-        .ok_or_else(|| io::Error::other("the kernel does not report mounts; mount /proc"))
+    info.ok().and_then(|info| info.lines().find_map(parse_mount_id)).ok_or_else(|| {
+        io::Error::other("the kernel does not report mount IDs; make sure that /proc is mounted")
+    })
 }
 
 #[cfg(test)]

@@ -111,7 +111,10 @@ impl Room {
         let reserve_note = match self.floor {
             0 => String::new(),
             floor => {
-                format!(", and keeps {} for the store and so that no pod is evicted", size(floor))
+                format!(
+                    ", and Skiff keeps {} free for the store and so that no pod is evicted",
+                    size(floor)
+                )
             }
         };
         let message = format!("no space: the disk has only {} free{reserve_note}", size(free));

@@ -84,7 +84,10 @@ pub(crate) fn walk_from_open_dir(
         let Some(ancestor) = ancestors.pop() else { return Ok(()) };
         current_dir = open_dir(&current_dir, c"..")?;
         if device_and_inode(&current_dir)? != ancestor.id {
-            let message = format!("the directory {:?} was moved meanwhile", ancestor.entered_child);
+            let message = format!(
+                "the directory {:?} was moved while its content was being read",
+                ancestor.entered_child
+            );
             return Err(io::Error::other(message));
         }
         unvisited = ancestor.unvisited;

@@ -28,8 +28,10 @@ pub struct Family {
 /// returns an empty text.
 pub fn registered(registry: &Registry) -> String {
     let text = TextEncoder::new().encode_to_string(&registry.gather());
-    text.inspect_err(|error| tracing::error!(%error, "metrics cannot be written"))
-        .unwrap_or_default()
+    text.inspect_err(
+        |error| tracing::error!(%error, "cannot encode the metrics in Prometheus' text format"),
+    )
+    .unwrap_or_default()
 }
 
 /// Returns the metric families in Prometheus' text format, one after the other. The texts that this

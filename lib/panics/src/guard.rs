@@ -57,7 +57,10 @@ fn catch_and_log(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut())
     match caught {
         Ok(()) => {}
         Err(payload) if payload.is::<Panicked>() => {
-            tracing::error!(object = object(), "failed after a panic in a subtask");
+            tracing::error!(
+                object = object(),
+                "the work failed because one of its subtasks panicked"
+            );
         }
         Err(_) => count_and_log_panic(work, &object(), UNWINDING.take().as_deref()),
     }

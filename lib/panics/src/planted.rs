@@ -44,6 +44,6 @@ pub(crate) fn panic_if_planted(work: Work, object: &dyn Fn() -> String) {
         |(label, text): &(String, String)| label == work.metric_label() && object.contains(text);
     if let Some(index) = planted.iter().position(is_match) {
         planted.remove(index);
-        panic!("planted by a test");
+        panic!("this panic was injected by a test");
     }
 }

@@ -38,7 +38,7 @@ impl Work {
 /// The error for a panic that has already been logged and counted. The panic's message may quote a
 /// Secret, so it appears only in the log and not in this error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a bug in Skiff caused a panic; its log has the details")]
+#[error("a bug in Skiff caused a panic; see Skiff's log for the details")]
 #[non_exhaustive]
 pub struct Panicked;
 

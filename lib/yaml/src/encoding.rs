@@ -20,7 +20,10 @@ pub fn decode(bytes: &[u8]) -> Result<String, Error> {
     let units: Vec<u16> = pairs.iter().copied().map(to_code_unit).collect();
     match String::from_utf16(&units) {
         Ok(text) if odd_byte.is_empty() => Ok(text),
-        _ => Err(Error::new(1, "the text begins as UTF-16 does and is not")),
+        _ => Err(Error::new(
+            1,
+            "the text begins with a UTF-16 byte order mark, but is not valid UTF-16",
+        )),
     }
 }
 

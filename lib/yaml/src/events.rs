@@ -54,7 +54,7 @@ pub(crate) fn for_each_event(
     // a successful call has filled it, and each event is deleted exactly once.
     unsafe {
         if sys::yaml_parser_initialize(parser).fail {
-            return Err(Error::new(1, "the parser cannot start"));
+            return Err(Error::new(1, "cannot initialize the YAML parser"));
         }
         sys::yaml_parser_set_input_string(parser, text.as_ptr(), text.len() as u64);
         let mut result = Ok(());

@@ -154,17 +154,18 @@ fn reject_slow_to_parse_text(text: &str) -> Result<(), Error> {
     let lines = lines.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
     let directive_bytes: usize = lines.filter(|line| line.starts_with("%TAG")).map(str::len).sum();
     if directive_bytes > MAX_TAG_DIRECTIVE_BYTES {
-        return Err(Error::new(
-            1,
-            format!("more than {MAX_TAG_DIRECTIVE_BYTES} bytes of %TAG directives"),
-        ));
+        let why =
+            format!("document has more than {MAX_TAG_DIRECTIVE_BYTES} bytes of %TAG directives");
+        return Err(Error::new(1, why));
     }
     let mut whitespace_start = 0;
     for (offset, character) in text.char_indices() {
         if !character.is_whitespace() {
             whitespace_start = offset + character.len_utf8();
         } else if offset - whitespace_start >= MAX_WHITESPACE_RUN_BYTES {
-            let why = format!("more than {MAX_WHITESPACE_RUN_BYTES} bytes of white space in a row");
+            let why = format!(
+                "document has more than {MAX_WHITESPACE_RUN_BYTES} bytes of white space in a row"
+            );
             return Err(Error::at_byte_offset(text.as_bytes(), whitespace_start, why));
         }
     }

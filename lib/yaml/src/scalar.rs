@@ -58,7 +58,7 @@ impl Scalar {
             | ("float", scalar @ Self::Float(_)) => Ok(scalar),
             ("float", Self::Int(int)) => Ok(Self::Float(int as f64)),
             ("null" | "bool" | "int" | "float", _) => {
-                Err(Error::new(line, format!("the value does not fit {tag}")))
+                Err(Error::new(line, format!("the value does not have the type of its tag {tag}")))
             }
             ("binary", _) => {
                 let invalid = || Error::new(line, "!!binary value contains invalid base64 data");

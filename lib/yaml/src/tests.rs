@@ -65,9 +65,12 @@ fn invalid_documents_are_refused() {
         (b"a:\n \xc3\x28", "line 2: invalid UTF-8"),
         (b"a: 1\n\0b: 2", "line 2: control characters are not allowed"),
         (b"a: 1\n---\nb: 2\n", "line 3: expected only one document"),
-        (b"? [a, b]\n: c\n", "line 1: a key must be a text"),
+        (b"? [a, b]\n: c\n", "line 1: a key must be a text, not a list, an object or null"),
         (b"a: .nan", "line 1: .nan is not a JSON number"),
-        (b"a: !!int 1.5", "line 1: the value does not fit tag:yaml.org,2002:int"),
+        (
+            b"a: !!int 1.5",
+            "line 1: the value does not have the type of its tag tag:yaml.org,2002:int",
+        ),
         (b"a: *missing", "line 1: unknown anchor 'missing' referenced"),
     ];
     for (text, why) in cases {

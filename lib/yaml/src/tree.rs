@@ -333,7 +333,9 @@ impl TreeBuilder {
                 Content::Scalar(scalar, text) => scalar.to_json_key(text),
                 _ => None,
             };
-            let name = name.ok_or_else(|| Error::new(key.line, "a key must be a text"))?;
+            let name = name.ok_or_else(|| {
+                Error::new(key.line, "a key must be a text, not a list, an object or null")
+            })?;
             if self.dialect == Dialect::Kustomize && !explicit_keys.insert(name.clone()) {
                 let why =
                     format!("key {name:?} is repeated; remove one, or put --- between objects");

@@ -185,8 +185,8 @@ fn find_lookalike_in_structure(
     let later_lines = lines.iter().skip(number).filter(|line| line.contains(letter)).count();
     let hint = match later_lines {
         0 => None,
-        1 => Some("1 later line has one too".to_owned()),
-        _ => Some(format!("{later_lines} later lines have one too")),
+        1 => Some("1 later line has the same character".to_owned()),
+        _ => Some(format!("{later_lines} later lines have the same character")),
     };
     Some(Error { hint, ..characters::lookalike_error(number, before, letter) })
 }

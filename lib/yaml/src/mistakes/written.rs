@@ -173,9 +173,10 @@ impl Written {
             }
             (NUMBER_OR_TEXT, ..) => return None,
             (NUMBER | BOOLEAN, ..) => match characters::first_lookalike(text) {
-                Some((_, letter)) => {
-                    format!("it has {}, so delete that", characters::describe_lookalike(letter))
-                }
+                Some((_, letter)) => format!(
+                    "it has {}, so delete that character",
+                    characters::describe_lookalike(letter)
+                ),
                 None if text.contains("{{") => return Some(Error::new(line, UNRENDERED_TEMPLATE)),
                 None if wanted == NUMBER => "write only digits".into(),
                 None => "write true or false".into(),
