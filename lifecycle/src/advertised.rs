@@ -16,11 +16,12 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     let versions = tokio::time::timeout(TIMEOUT, client.list_core_api_versions()).await??;
     let first = versions.server_address_by_client_cidrs.first();
-    let mut own: SocketAddr = first.context("it names no address")?.server_address.parse()?;
-    if own.ip() == Family::of(own.ip()).offline() {
-        own.set_ip([127, 0, 0, 1].into());
+    let mut advertised: SocketAddr =
+        first.context("it names no address")?.server_address.parse()?;
+    if advertised.ip() == Family::of(advertised.ip()).offline() {
+        advertised.set_ip([127, 0, 0, 1].into());
     }
-    Ok(own)
+    Ok(advertised)
 }
 
 /// The command with which a new machine joins through this machine's master, then advice about
@@ -30,46 +31,48 @@ pub async fn join_command(client: &Client, purpose: Purpose, token: &str) -> Str
         Purpose::Master => "skiff server --join",
         Purpose::Node => "skiff agent --server",
     };
-    let Ok(own) = of(client).await else {
+    let Ok(advertised) = of(client).await else {
         return format!("{command} https://HOST:6443 --token {token}");
     };
-    let advice = match problem(own.ip()) {
+    let advice = match unreachable_address_warning(advertised.ip()) {
         Some(problem) => Some(format!("Warning: {problem}.")),
-        None => alternatives(own.ip(), &address::reachable(Family::of(own.ip()))),
+        None => {
+            other_networks_advice(advertised.ip(), &address::reachable(Family::of(advertised.ip())))
+        }
     };
     let advice = advice.map(|text| format!("\n\n{text}")).unwrap_or_default();
-    format!("{command} https://{own} --token {token}{advice}")
+    format!("{command} https://{advertised} --token {token}{advice}")
 }
 
 /// Logs that other machines cannot reach an address of this one.
-pub fn warn_if_useless(own: IpAddr) {
-    if let Some(problem) = problem(own) {
+pub fn warn_if_useless(ip: IpAddr) {
+    if let Some(problem) = unreachable_address_warning(ip) {
         tracing::warn!("{problem}");
     }
 }
 
 /// Whether an address leads each machine to itself.
-pub fn is_useless(own: IpAddr) -> bool {
-    skiff_ip::is_offline(own) || address::is_shared(own)
+pub fn is_useless(ip: IpAddr) -> bool {
+    skiff_ip::is_offline(ip) || address::is_shared(ip)
 }
 
-fn problem(own: IpAddr) -> Option<String> {
-    is_useless(own).then(|| {
+fn unreachable_address_warning(ip: IpAddr) -> Option<String> {
+    is_useless(ip).then(|| {
         format!(
-            "other machines cannot reach this one at {own}, which they may have themselves; add \
+            "other machines cannot reach this one at {ip}, which they may have themselves; add \
              a network between them, or give another address with --node-ip"
         )
     })
 }
 
-/// Offers the master's other networks, if `own` is on one of them.
-fn alternatives(own: IpAddr, reachable: &[(String, IpAddr)]) -> Option<String> {
-    let (interface, _) = reachable.iter().find(|(_, ip)| *ip == own)?;
-    let others = reachable.iter().filter(|(_, ip)| *ip != own);
+/// Offers the master's other networks, if `advertised` is on one of them.
+fn other_networks_advice(advertised: IpAddr, reachable: &[(String, IpAddr)]) -> Option<String> {
+    let (interface, _) = reachable.iter().find(|(_, ip)| *ip == advertised)?;
+    let others = reachable.iter().filter(|(_, ip)| *ip != advertised);
     let others: Vec<_> = others.map(|(name, ip)| format!("  --node-ip {ip}   ({name})")).collect();
     (!others.is_empty()).then(|| {
         format!(
-            "All nodes must reach {own} ({interface}). To use another network, such as a private \
+            "All nodes must reach {advertised} ({interface}). To use another network, such as a private \
              one,\nstart each master with its address there, and join to that. This one has:\n\n{}",
             others.join("\n")
         )
@@ -86,9 +89,11 @@ mod tests {
             .map(|(name, ip)| (name.to_owned(), IpAddr::from(ip)));
         let public = cards[0].1;
         assert!(
-            alternatives(public, &cards).unwrap().ends_with("\n\n  --node-ip 10.1.0.1   (eth1)")
+            other_networks_advice(public, &cards)
+                .unwrap()
+                .ends_with("\n\n  --node-ip 10.1.0.1   (eth1)")
         );
-        assert_eq!(alternatives(public, &cards[..1]), None, "one network");
-        assert_eq!(alternatives(public, &cards[1..]), None, "an address behind NAT");
+        assert_eq!(other_networks_advice(public, &cards[..1]), None, "one network");
+        assert_eq!(other_networks_advice(public, &cards[1..]), None, "an address behind NAT");
     }
 }

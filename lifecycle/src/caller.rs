@@ -14,28 +14,34 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 /// A leader dials several times a second, and a candidate within two election time-outs.
-const WAIT: Duration = Duration::from_millis(2500);
+const LISTEN_TIME: Duration = Duration::from_millis(2500);
 
 /// Connections that are examined at once. Nodes dial, too.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
-/// The address of a master with this CA that dials `own` within a moment.
-pub(crate) async fn wait_for_peer(ca: &CertificateAuthority, own: SocketAddr) -> Option<String> {
+/// The address of a master with this CA that dials `own_address` within a moment.
+pub(crate) async fn wait_for_peer(
+    ca: &CertificateAuthority,
+    own_address: SocketAddr,
+) -> Option<String> {
     let mut addresses = skiff_agent::address::all();
-    addresses.extend([own.ip(), [127, 0, 0, 1].into()]);
+    addresses.extend([own_address.ip(), [127, 0, 0, 1].into()]);
     let leaf = ca.issue(&Leaf::server("skiff", Vec::new(), addresses), skiff_clock::now()).ok()?;
     let verifier = Arc::new(ClientVerifier::new(ca).ok()?);
     let config =
         tls::server_config(Arc::new(CurrentCertificate::new(&leaf).ok()?), verifier.clone());
     let tls = TlsAcceptor::from(config.ok()?);
-    let listener = TcpListener::bind(own).await.ok()?;
-    let greeting = async |stream: TcpStream| {
+    let listener = TcpListener::bind(own_address).await.ok()?;
+    let read_peer_address = async |stream: TcpStream| {
         let stream = tls.accept(stream).await.ok()?;
         verifier.verify(stream.get_ref().1.peer_certificates()?, skiff_clock::now()).ok()?;
         skiff_store::greeting_address(stream).await
     };
     let callers =
         futures::stream::unfold((), async |()| Some((listener.accept().await.ok()?.0, ())));
-    let peers = callers.map(&greeting).buffer_unordered(CONNECTIONS).filter_map(std::future::ready);
-    tokio::time::timeout(WAIT, pin!(peers).next()).await.ok()?
+    let peers = callers
+        .map(&read_peer_address)
+        .buffer_unordered(MAX_CONNECTIONS)
+        .filter_map(std::future::ready);
+    tokio::time::timeout(LISTEN_TIME, pin!(peers).next()).await.ok()?
 }

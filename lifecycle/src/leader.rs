@@ -48,9 +48,10 @@ impl Leader {
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
         loop {
-            let now = *leadership.borrow_and_update();
-            if now.is_leader {
-                self.work(now.term, &mut leadership, cancel.child_token()).await?;
+            let current = *leadership.borrow_and_update();
+            if current.is_leader {
+                self.run_tasks_for_term(current.term, &mut leadership, cancel.child_token())
+                    .await?;
                 if cancel.is_cancelled() {
                     return Ok(());
                 }
@@ -65,32 +66,34 @@ impl Leader {
 
     /// Runs the tasks until this master no longer leads in `term`, or until
     /// cancelled.
-    async fn work(
+    async fn run_tasks_for_term(
         &self,
         term: u64,
         leadership: &mut watch::Receiver<Leadership>,
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
         info!(term, "leading: starting controllers and scheduler");
-        let own = || self.api.unreviewed_client(UserInfo::loopback().in_term(term));
+        let loopback_client = || self.api.unreviewed_client(UserInfo::loopback().in_term(term));
         let dns = MasterDns {
             address: SocketAddr::new(self.address, master_dns::PORT),
             kubelets_tx: watch::Sender::default(),
         };
-        let control = |holder, cancel| self.control(term, dns.clone(), holder, cancel);
-        let schedule = |holder, cancel| self.schedule(term, holder, cancel);
+        let control = |holder, cancel| self.run_controllers(term, dns.clone(), holder, cancel);
+        let schedule = |holder, cancel| self.run_scheduler(term, holder, cancel);
         let work = async {
             tokio::try_join!(
-                Election::manager(own(), &self.without).run(&cancel, control),
-                Election::scheduler(own(), &self.without).run(&cancel, schedule),
-                cancel.run_until_cancelled(self.api.publish_settings(&self.info, own())).map(Ok),
-                self.serve_dns(&dns, own(), &cancel),
+                Election::manager(loopback_client(), &self.without).run(&cancel, control),
+                Election::scheduler(loopback_client(), &self.without).run(&cancel, schedule),
+                cancel
+                    .run_until_cancelled(self.api.publish_settings(&self.info, loopback_client()))
+                    .map(Ok),
+                self.serve_dns(&dns, loopback_client(), &cancel),
             )
         };
         tokio::pin!(work);
         tokio::select! {
             result = &mut work => return result.map(drop),
-            () = lost_leadership(leadership, term) => info!(term, "no longer leading"),
+            () = wait_for_lost_leadership(leadership, term) => info!(term, "no longer leading"),
         }
         // From now on the next leader explains.
         self.api.set_scheduler(None);
@@ -99,7 +102,7 @@ impl Leader {
     }
 
     /// Runs the controllers; without their Lease, only those that its holder lacks.
-    async fn control(
+    async fn run_controllers(
         &self,
         term: u64,
         dns: MasterDns,
@@ -119,14 +122,14 @@ impl Leader {
             Holder::Skiff => self.without.clone(),
             Holder::Other(_) | Holder::Nobody => self.without.and_manager(),
         };
-        let user = system("kube-controller-manager").in_term(term);
+        let user = system_user("kube-controller-manager").in_term(term);
         options.unreviewed = Some(self.api.unreviewed_client(user.clone()));
         let client = self.api.client(user);
         skiff_controllers::run_with(client, self.config.clone(), options, cancel).await
     }
 
     /// Runs the scheduler; without its Lease, only tells `why` about the holder.
-    async fn schedule(
+    async fn run_scheduler(
         &self,
         term: u64,
         holder: Holder,
@@ -139,7 +142,7 @@ impl Leader {
                     let explainer = explainer.clone();
                     Box::pin(async move { explainer.explain(pod).await })
                 })));
-                let client = self.api.client(system("kube-scheduler").in_term(term));
+                let client = self.api.client(system_user("kube-scheduler").in_term(term));
                 return skiff_scheduler::run(client, questions, cancel).await;
             }
             Holder::Other(identity) => Some(identity),
@@ -168,10 +171,10 @@ impl Leader {
 }
 
 /// Waits until this master no longer leads in `term`, or the store has closed.
-async fn lost_leadership(leadership: &mut watch::Receiver<Leadership>, term: u64) {
-    let _ = leadership.wait_for(|now| !now.is_leader || now.term != term).await;
+async fn wait_for_lost_leadership(leadership: &mut watch::Receiver<Leadership>, term: u64) {
+    let _ = leadership.wait_for(|current| !current.is_leader || current.term != term).await;
 }
 
-fn system(name: &str) -> UserInfo {
+fn system_user(name: &str) -> UserInfo {
     UserInfo::new(&format!("system:{name}"), ["system:authenticated"])
 }

@@ -18,19 +18,19 @@ use skiff_client::Credentials;
 use tokio::time::timeout;
 
 use crate::decision::Peers;
-use crate::disk::keys::Keys;
+use crate::disk::keys::ClusterKeys;
 use crate::disk::record::Record;
 
 /// Time by which a silent master delays a start.
-const QUICK: Duration = Duration::from_secs(2);
+const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a repair, which must not take a slow master for a dead one.
-const THOROUGH: Duration = Duration::from_secs(6);
+const THOROUGH_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time-out for a request about the members. A group without a leader responds, too.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The answer of a master.
 #[derive(Clone)]
-pub(crate) struct Answer {
+pub(crate) struct PeerResponse {
     pub(crate) url: String,
     pub(crate) client: Client,
     /// Missing from masters of early releases, and from those that have no cluster yet.
@@ -38,7 +38,7 @@ pub(crate) struct Answer {
     /// Missing from a quick answer, and from that to a join token.
     pub(crate) status: Option<GroupStatus>,
     /// Whether the user has named this master.
-    pub(crate) is_named: bool,
+    pub(crate) is_given_by_user: bool,
 }
 
 /// Creates a client with a certificate.
@@ -57,25 +57,31 @@ pub fn client(
     Ok(skiff_client::connect(url.parse()?, ca, credentials, program)?)
 }
 
-/// Sends a request to the members' route, with `rest` after its path.
-pub async fn members(client: &Client, method: &str, rest: &str) -> anyhow::Result<GroupStatus> {
-    let request = http::Request::builder().method(method).uri(format!("{MEMBERS_PATH}{rest}"));
-    let answer = timeout(TIMEOUT, client.request(request.body(Vec::new())?)).await;
-    match answer.ok().context("the master does not answer")? {
+/// Sends a request to the members' route, with `path_suffix` after its path.
+pub async fn members(
+    client: &Client,
+    method: &str,
+    path_suffix: &str,
+) -> anyhow::Result<GroupStatus> {
+    let request =
+        http::Request::builder().method(method).uri(format!("{MEMBERS_PATH}{path_suffix}"));
+    let response = timeout(TIMEOUT, client.request(request.body(Vec::new())?)).await;
+    match response.ok().context("the master does not answer")? {
         Err(kube::Error::Api(status)) => bail!("the master refuses: {}", status.message),
-        answer => Ok(answer?),
+        response => Ok(response?),
     }
 }
 
 /// Asks the masters at URLs or addresses as the administrator. The silent ones are left out.
-pub(crate) async fn ask_all(
-    keys: &Keys,
-    places: &BTreeSet<String>,
+pub(crate) async fn query_masters(
+    keys: &ClusterKeys,
+    addresses: &BTreeSet<String>,
     is_thorough: bool,
-) -> Vec<Answer> {
-    let ask = async |place: &String| {
-        let url = if place.contains("://") { place.clone() } else { format!("https://{place}") };
-        let ca = keys.authority()?;
+) -> Vec<PeerResponse> {
+    let query = async |address: &String| {
+        let url =
+            if address.contains("://") { address.clone() } else { format!("https://{address}") };
+        let ca = keys.certificate_authority()?;
         // The stored certificate is valid on the peers even if this machine's clock is wrong.
         let text = |name: &str| String::from_utf8(keys.files.get(name)?.clone()).ok();
         let stored = text("admin.crt").zip(text("admin.key"));
@@ -83,41 +89,46 @@ pub(crate) async fn ask_all(
         let fresh = ca.issue(&pki::admin_leaf(), skiff_clock::now()).ok();
         let users = fresh.into_iter().chain(stored);
         let clients = users.flat_map(|user| client(&url, ca.certificate_pem(), &user, "skiff"));
-        let first = async {
+        let first_response = async {
             for client in clients {
-                if let Some(answer) = Answer::of(&url, client).await {
-                    return Some(answer);
+                if let Some(response) = PeerResponse::query(&url, client).await {
+                    return Some(response);
                 }
             }
             None
         };
-        let mut answer =
-            timeout(if is_thorough { THOROUGH } else { QUICK }, first).await.ok()??;
+        let mut response =
+            timeout(if is_thorough { THOROUGH_TIMEOUT } else { QUICK_TIMEOUT }, first_response)
+                .await
+                .ok()??;
         if is_thorough {
-            answer.status = members(&answer.client, "GET", "").await.ok();
+            response.status = members(&response.client, "GET", "").await.ok();
         }
-        Some(answer)
+        Some(response)
     };
-    join_all(places.iter().map(ask)).await.into_iter().flatten().collect()
+    join_all(addresses.iter().map(query)).await.into_iter().flatten().collect()
 }
 
 /// Asks the master at `url` with a join token.
-pub(crate) async fn ask_with_token(
+pub(crate) async fn query_master_with_token(
     url: &str,
     token: &str,
     is_thorough: bool,
-) -> anyhow::Result<Answer> {
-    let ask = async {
-        let answer = Answer::of(url, skiff_agent::token_client(url, token).await?).await;
+) -> anyhow::Result<PeerResponse> {
+    let query = async {
+        let response = PeerResponse::query(url, skiff_agent::token_client(url, token).await?).await;
         let expired =
             "the token is not accepted; make one there with `skiff token create --master`";
-        Ok(Answer { is_named: true, ..answer.context(expired)? })
+        Ok(PeerResponse { is_given_by_user: true, ..response.context(expired)? })
     };
-    timeout(if is_thorough { THOROUGH } else { QUICK }, ask).await.ok().context("no answer")?
+    timeout(if is_thorough { THOROUGH_TIMEOUT } else { QUICK_TIMEOUT }, query)
+        .await
+        .ok()
+        .context("no answer")?
 }
 
-impl Answer {
-    async fn of(url: &str, client: Client) -> Option<Self> {
+impl PeerResponse {
+    async fn query(url: &str, client: Client) -> Option<Self> {
         let request = http::Request::get("/livez").header(cluster_id::HEADER, cluster_id::ANY);
         let response = client.send(request.body(Body::empty()).ok()?).await.ok()?;
         let url = url.to_owned();
@@ -127,7 +138,7 @@ impl Answer {
             client,
             stamp,
             status: None,
-            is_named: false,
+            is_given_by_user: false,
         })
     }
 
@@ -135,16 +146,16 @@ impl Answer {
         self.url.trim_start_matches("https://")
     }
 
-    pub(crate) fn member(&self) -> Option<u64> {
+    pub(crate) fn member_id(&self) -> Option<u64> {
         self.status.as_ref().map(|status| status.group.member)
     }
 
-    pub(crate) fn lists(&self, id: u64) -> bool {
+    pub(crate) fn lists_member(&self, id: u64) -> bool {
         self.status.iter().flat_map(|status| &status.group.members).any(|member| member.id == id)
     }
 
-    pub(crate) fn is_in(&self, own: &Record) -> bool {
-        self.stamp.as_ref().is_none_or(|stamp| own.has_group_of(stamp))
+    pub(crate) fn is_in_group_of(&self, own_record: &Record) -> bool {
+        self.stamp.as_ref().is_none_or(|stamp| own_record.matches_group(stamp))
     }
 
     /// Whether this master has a leader.
@@ -155,7 +166,7 @@ impl Answer {
     }
 
     /// Term and index of its last log entry. Earlier releases tell only the applied index.
-    pub(crate) fn position(&self) -> (Option<u64>, u64) {
+    pub(crate) fn log_position(&self) -> (Option<u64>, u64) {
         self.status.as_ref().map_or((None, 0), |status| {
             (status.last_term, status.last_index.unwrap_or(status.group.applied_index))
         })
@@ -163,57 +174,70 @@ impl Answer {
 
     /// The votes that its group lacks for a quorum. Those count that answer or that it knows to
     /// live, but not the member `without`.
-    pub(crate) fn missing_votes(&self, all: &[Answer], without: Option<u64>) -> usize {
+    pub(crate) fn missing_votes(&self, responses: &[PeerResponse], without: Option<u64>) -> usize {
         // A master on etcd has the id 0, and needs no votes.
-        let Some(status) = self.status.as_ref().filter(|it| it.group.member != 0) else { return 0 };
-        let group = |answer: &Answer| answer.stamp.as_ref().map(Stamp::group);
-        let answers = |id| all.iter().any(|it| it.member() == Some(id) && group(it) == group(self));
+        let status = self.status.as_ref().filter(|status| status.group.member != 0);
+        let Some(status) = status else { return 0 };
+        let group = |response: &PeerResponse| response.stamp.as_ref().map(Stamp::group);
+        let has_responded = |id| {
+            responses
+                .iter()
+                .any(|other| other.member_id() == Some(id) && group(other) == group(self))
+        };
         let voters = status.group.members.iter().filter(|member| member.voter);
         let living = voters.clone().filter(|member| {
-            let is_heard = self.is_serving() && (member.leader || member.active == Some(true));
-            answers(member.id) || is_heard && Some(member.id) != without
+            let is_reported_alive =
+                self.is_serving() && (member.leader || member.active == Some(true));
+            has_responded(member.id) || (is_reported_alive && Some(member.id) != without)
         });
-        (voters.count() / 2 + 1).saturating_sub(living.count())
+        let quorum = voters.count() / 2 + 1;
+        quorum.saturating_sub(living.count())
     }
 
-    /// The meaning of this answer for the master `own`, whose log ends at `position`.
-    pub(crate) fn judge(
+    /// The meaning of this answer for the master `own_record`, whose log ends at `position`.
+    pub(crate) fn to_peers_state(
         &self,
-        all: &[Answer],
-        own: &Record,
+        responses: &[PeerResponse],
+        own_record: &Record,
         position: (Option<u64>, u64),
     ) -> Peers {
-        let missing = self.missing_votes(all, self.is_in(own).then_some(own.member));
+        let missing = self
+            .missing_votes(responses, self.is_in_group_of(own_record).then_some(own_record.member));
         match &self.stamp {
             // Both a restore and a recovery move the revision far ahead.
-            Some(stamp) if !own.has_group_of(stamp) => {
-                let is_ours = own.has_cluster_of(stamp);
-                let is_later =
-                    own.cluster.is_some() && stamp.group() != 0 && stamp.revision() > own.revision;
-                match (is_ours && is_later, missing) {
+            Some(stamp) if !own_record.matches_group(stamp) => {
+                let is_same_cluster = own_record.matches_cluster(stamp);
+                let is_later = own_record.cluster.is_some()
+                    && stamp.group() != 0
+                    && stamp.revision() > own_record.revision;
+                match (is_same_cluster && is_later, missing) {
                     (true, 0) => Peers::Successor,
                     (true, _) => Peers::Ahead,
-                    (false, 0) if self.is_named => Peers::Foreign,
-                    (false, 0) if is_ours => Peers::Quorum,
-                    (false, _) if is_ours || self.is_named => Peers::Minority,
+                    (false, 0) if self.is_given_by_user => Peers::Foreign,
+                    (false, 0) if is_same_cluster => Peers::Quorum,
+                    (false, _) if is_same_cluster || self.is_given_by_user => Peers::Minority,
                     (false, _) => Peers::Silent,
                 }
             }
             _ if missing == 0 => Peers::Quorum,
-            _ if missing == 1 && self.counts_on(own.member) && self.is_serving() => Peers::Waiting,
-            _ if is_ahead(self.position(), position) => Peers::Ahead,
-            _ if missing == 1 && self.counts_on(own.member) => Peers::Waiting,
+            _ if missing == 1 && self.has_voter(own_record.member) && self.is_serving() => {
+                Peers::Waiting
+            }
+            _ if is_log_ahead(self.log_position(), position) => Peers::Ahead,
+            _ if missing == 1 && self.has_voter(own_record.member) => Peers::Waiting,
             _ => Peers::Minority,
         }
     }
 
-    pub(crate) fn counts_on(&self, id: u64) -> bool {
+    pub(crate) fn has_voter(&self, id: u64) -> bool {
         let mut members = self.status.iter().flat_map(|status| &status.group.members);
         members.any(|member| member.id == id && member.voter)
     }
 }
 
 /// Compares logs as an election does.
-fn is_ahead(one: (Option<u64>, u64), other: (Option<u64>, u64)) -> bool {
-    if one.0.and(other.0).is_some() { one > other } else { one.1 > other.1 }
+fn is_log_ahead(position: (Option<u64>, u64), other: (Option<u64>, u64)) -> bool {
+    let (term, index) = position;
+    let (other_term, other_index) = other;
+    if term.is_some() && other_term.is_some() { position > other } else { index > other_index }
 }

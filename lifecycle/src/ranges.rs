@@ -23,25 +23,26 @@ pub struct Wanted {
 }
 
 /// Ranges for pods, the default first. The last ones serve machines that route all of 10.0.0.0/8.
-fn cluster_candidates(family: Family) -> Vec<IpNet> {
+fn pod_range_candidates(family: Family) -> Vec<IpNet> {
     let v4 = (244..=254).map(|second| [10, second]).chain([[172, 28], [172, 26], [198, 18]]);
-    let v6 = (0x244..=0x254).map(|third| net_v6(third, 56));
-    family.pick(v4.map(|start| net(start, 16)).collect(), v6.collect())
+    let v6 = (0x244..=0x254).map(|third| ipv6_range(third, 56));
+    family.pick(v4.map(|start| ipv4_range(start, 16)).collect(), v6.collect())
 }
 
 /// Ranges for services. The default is that of kubeadm, because some manifests contain its
 /// addresses.
-fn service_candidates(family: Family) -> Vec<IpNet> {
+fn service_range_candidates(family: Family) -> Vec<IpNet> {
     let narrow = (96..=127).map(|second| [10, second]).chain([[172, 27], [172, 25], [198, 19]]);
-    let v4 = std::iter::once(net([10, 96], 12)).chain(narrow.map(|start| net(start, 16)));
-    family.pick(v4.collect(), (0x96..=0xa6).map(|third| net_v6(third, 112)).collect())
+    let v4 =
+        std::iter::once(ipv4_range([10, 96], 12)).chain(narrow.map(|start| ipv4_range(start, 16)));
+    family.pick(v4.collect(), (0x96..=0xa6).map(|third| ipv6_range(third, 112)).collect())
 }
 
-const fn net_v6(third: u16, prefix: u8) -> IpNet {
+const fn ipv6_range(third: u16, prefix: u8) -> IpNet {
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfd00, 0x10, third, 0, 0, 0, 0, 0)), prefix)
 }
 
-const fn net([a, b]: [u8; 2], prefix: u8) -> IpNet {
+const fn ipv4_range([a, b]: [u8; 2], prefix: u8) -> IpNet {
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(a, b, 0, 0)), prefix)
 }
 
@@ -60,27 +61,30 @@ impl Ranges {
         Self { cluster: settings.cluster_cidr, service: settings.service_cidr }
     }
 
-    /// Ranges of the cluster that has `kept`, or of a new one on a machine that has `used`.
-    pub fn plan(args: Wanted, kept: Option<Self>, used: &[Used]) -> anyhow::Result<Self> {
+    /// Ranges of the cluster that has `stored`, or of a new one on a machine that has `used`.
+    pub fn plan(args: Wanted, stored: Option<Self>, used: &[Used]) -> anyhow::Result<Self> {
         let flags = [args.service_cidr, args.cluster_cidr].into_iter().flatten();
         let taken: Vec<_> =
             used.iter().map(Used::net).chain(flags.clone().flat_map(Cidrs::iter)).collect();
-        let named = kept.map(|kept| kept.service).into_iter().chain(flags.clone());
-        let Some(all) = Cidrs::first_of(named.flat_map(Cidrs::iter)) else {
+        let named = stored.map(|stored| stored.service).into_iter().chain(flags.clone());
+        let Some(first_per_family) = Cidrs::first_of(named.flat_map(Cidrs::iter)) else {
             return Ok(Self::of_new_cluster(Family::V4, &taken));
         };
-        let primary = all.family();
+        let primary = first_per_family.family();
         if let Some(flag) = flags.clone().find(|flag| flag.family() != primary) {
             bail!(
                 "{flag} must start with an {primary} range, like the service range {}; \
                  the primary IP family of a cluster cannot change",
-                all.primary()
+                first_per_family.primary()
             );
         }
-        let complete = |flag: Option<Cidrs>, of: fn(Self) -> Cidrs| {
-            let default = |family| of(Self::of_new_cluster(family, &taken));
-            let others = kept.map(of).into_iter().chain(all.families().map(default));
-            flag.or(kept.map(of)).unwrap_or(default(primary)).with(others.flat_map(Cidrs::iter))
+        // Prefer the flag, then the stored range, then the default. Add the missing IP families.
+        let complete = |flag: Option<Cidrs>, select: fn(Self) -> Cidrs| {
+            let default = |family| select(Self::of_new_cluster(family, &taken));
+            let others =
+                stored.map(select).into_iter().chain(first_per_family.families().map(default));
+            let preferred = flag.or(stored.map(select)).unwrap_or(default(primary));
+            preferred.with(others.flat_map(Cidrs::iter))
         };
         Ok(Self {
             cluster: complete(args.cluster_cidr, |ranges| ranges.cluster),
@@ -91,11 +95,12 @@ impl Ranges {
     /// The first ranges of a family beside `taken`; the defaults if none is free.
     pub fn of_new_cluster(family: Family, taken: &[IpNet]) -> Self {
         let is_free = |range: &IpNet| !taken.iter().any(|net| overlap(*net, *range));
-        let choose =
-            |all: Vec<IpNet>| Cidrs::from(all.iter().copied().find(is_free).unwrap_or(all[0]));
+        let choose = |candidates: Vec<IpNet>| {
+            Cidrs::from(candidates.iter().copied().find(is_free).unwrap_or(candidates[0]))
+        };
         Self {
-            cluster: choose(cluster_candidates(family)),
-            service: choose(service_candidates(family)),
+            cluster: choose(pod_range_candidates(family)),
+            service: choose(service_range_candidates(family)),
         }
     }
 }

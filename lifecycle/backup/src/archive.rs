@@ -23,18 +23,18 @@ use tokio_util::either::Either;
 
 use crate::volumes::replacement::tar_has_files;
 
-pub(crate) const OBJECTS: &str = "objects";
+pub(crate) const OBJECTS_MEMBER: &str = "objects";
 /// End of the name of a volume's archive.
 pub(crate) const SUFFIX: &str = ".tar.gz";
 /// A tar without members: the archive of a volume that has no directory.
 pub(crate) const EMPTY_TAR: &[u8] = &[0; 1024];
 /// The name of a member whose content was removed.
-pub(crate) const REMOVED: &str = "volumes/removed";
+pub(crate) const REMOVED_MEMBER: &str = "volumes/removed";
 /// The size of a tar's blocks, and of the header before each member.
-pub(crate) const BLOCK: u64 = 512;
+pub(crate) const BLOCK_SIZE: u64 = 512;
 
 /// The name of the member that has the files of a volume.
-pub(crate) fn member_name(volume: &str) -> String {
+pub(crate) fn volume_member_name(volume: &str) -> String {
     format!("volumes/{volume}{SUFFIX}")
 }
 
@@ -49,10 +49,10 @@ pub fn has_volumes(file: &Path) -> bool {
 /// The members of a backup. A plain one has none.
 #[derive(Default)]
 pub(crate) struct Archive {
-    pub(crate) volumes: BTreeMap<String, Member>,
-    objects: Option<Member>,
+    pub(crate) volumes: BTreeMap<String, TarMember>,
+    objects: Option<TarMember>,
     /// The members named [`REMOVED`].
-    pub(crate) removed: Vec<Member>,
+    pub(crate) removed: Vec<TarMember>,
     /// Whether a damaged header hides a member.
     pub(crate) has_gap: bool,
 }
@@ -60,51 +60,51 @@ pub(crate) struct Archive {
 impl Archive {
     /// Reads only the headers. After a damaged one it searches for the next.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let mut found = Self::default();
-        let mut at = 0;
+        let mut archive = Self::default();
+        let mut offset = 0;
         let mut file = File::open(path)?;
         let end = if has_volumes(path) { file.metadata()?.len() } else { 0 };
-        while at < end {
-            file.seek(SeekFrom::Start(at))?;
+        while offset < end {
+            file.seek(SeekFrom::Start(offset))?;
             let mut tar = tar::Archive::new(&file);
             let Some(Ok(entry)) = tar.entries()?.next() else {
-                found.has_gap |= found.objects.is_none();
-                at += BLOCK;
+                archive.has_gap |= archive.objects.is_none();
+                offset += BLOCK_SIZE;
                 continue;
             };
-            let start = at + entry.raw_file_position();
+            let start = offset + entry.raw_file_position();
             let length = entry.size();
             if length > end.saturating_sub(start) {
                 break;
             }
-            let member = Member { path: path.into(), start, length };
+            let member = TarMember { path: path.into(), start, length };
             let name = entry.path()?;
-            let is_removed = name == Path::new(REMOVED);
+            let is_removed = name == Path::new(REMOVED_MEMBER);
             let name = name.file_name().unwrap_or_default().to_string_lossy();
             if let Some(volume) = name.strip_suffix(SUFFIX) {
-                found.volumes.insert(volume.into(), member);
-            } else if name == OBJECTS {
-                found.objects = Some(member);
+                archive.volumes.insert(volume.into(), member);
+            } else if name == OBJECTS_MEMBER {
+                archive.objects = Some(member);
             } else if is_removed {
-                found.removed.push(member);
+                archive.removed.push(member);
             }
-            at = start + length.next_multiple_of(BLOCK);
+            offset = start + length.next_multiple_of(BLOCK_SIZE);
         }
-        Ok(found)
+        Ok(archive)
     }
 
     /// The archive of a volume, unless it has no files, because such an archive replaces no older copy.
-    pub(crate) fn files_of(&self, volume: &str) -> Option<&Member> {
+    pub(crate) fn non_empty_archive_of(&self, volume: &str) -> Option<&TarMember> {
         self.volumes.get(volume).filter(|member| member.has_files().unwrap_or(true))
     }
 
     /// The member that has the plain backup, unless the file is truncated.
-    pub(crate) fn objects_member(&self) -> Option<&Member> {
+    pub(crate) fn objects_member(&self) -> Option<&TarMember> {
         self.objects.as_ref()
     }
 
     /// The plain backup in the file `path`. It has no name, so no interruption leaves it behind.
-    pub(crate) fn objects(&self, path: &Path) -> anyhow::Result<File> {
+    pub(crate) fn open_plain_backup(&self, path: &Path) -> anyhow::Result<File> {
         if !has_volumes(path) {
             return Ok(File::open(path)?);
         }
@@ -115,26 +115,27 @@ impl Archive {
             io::copy(&mut member.open()?, &mut copy).map(|_| copy)
         };
         let dir = std::env::temp_dir();
-        let beside = |error| copy_to(&std::path::absolute(path)?.with_file_name("")).or(Err(error));
-        let copy = copy_to(&dir).or_else(beside);
+        let copy_beside_backup =
+            |error| copy_to(&std::path::absolute(path)?.with_file_name("")).or(Err(error));
+        let copy = copy_to(&dir).or_else(copy_beside_backup);
         copy.with_context(|| format!("cannot unpack its objects in $TMPDIR, {}", dir.display()))
     }
 }
 
 /// A path of an open file, for this process.
-pub(crate) fn path_of(file: &File) -> PathBuf {
+pub(crate) fn proc_fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// A range of a file.
 #[derive(Clone)]
-pub(crate) struct Member {
+pub(crate) struct TarMember {
     pub(crate) path: PathBuf,
     pub(crate) start: u64,
     pub(crate) length: u64,
 }
 
-impl Member {
+impl TarMember {
     pub(crate) fn open(&self) -> io::Result<Take<File>> {
         let mut file = File::open(&self.path)?;
         file.seek(SeekFrom::Start(self.start))?;
@@ -142,13 +143,13 @@ impl Member {
     }
 
     /// A volume's archive as an agent takes it.
-    pub(crate) fn content(&self) -> io::Result<impl AsyncRead + Unpin + use<>> {
+    pub(crate) fn open_for_import(&self) -> io::Result<impl AsyncRead + Unpin + use<>> {
         let file = tokio::fs::File::from_std(self.open()?.into_inner()).take(self.length);
         Ok(if self.length == 0 { Either::Left(EMPTY_TAR) } else { Either::Right(file) })
     }
 
     /// Compares a volume's archive with its checksum. Returns its unpacked size.
-    pub(crate) fn verify(&self, progress: &dyn Fn(u64)) -> io::Result<u64> {
+    pub(crate) fn verify_checksum(&self, progress: &dyn Fn(u64)) -> io::Result<u64> {
         let mut tar = GzDecoder::new(self.open()?);
         let mut buffer = vec![0; 256 << 10];
         let mut size = 0;
@@ -167,9 +168,12 @@ impl Member {
     }
 
     /// Whether a volume's archive has no member besides the volume's own directory.
-    pub(crate) fn lacks_files(&self) -> io::Result<bool> {
+    pub(crate) fn has_nothing_below_root(&self) -> io::Result<bool> {
         let mut tar = tar::Archive::new(GzDecoder::new(self.open()?));
-        Ok(self.length == 0
-            || tar.entries()?.all(|one| one.is_ok_and(|one| matches!(&*one.path_bytes(), b"./"))))
+        if self.length == 0 {
+            return Ok(true);
+        }
+        let mut entries = tar.entries()?;
+        Ok(entries.all(|entry| entry.is_ok_and(|entry| matches!(&*entry.path_bytes(), b"./"))))
     }
 }

@@ -24,11 +24,11 @@ use tempfile::NamedTempFile;
 
 use crate::archive::{Archive, has_volumes};
 use crate::catalog::Catalog;
-use crate::writer::{Rotation, Writer};
+use crate::writer::{BackupTarWriter, RotationBudget};
 use crate::{Messages, volumes};
 
 /// Time for a node on this machine to name its thresholds.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const THRESHOLDS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A backup that is about to be written.
 pub struct Backup {
@@ -74,7 +74,7 @@ impl Backup {
 
     /// Makes this a scheduled backup. No user is there to react to a full disk, so it leaves out
     /// the volumes that do not fit, and saves the others.
-    pub(crate) fn scheduled(self, missing_generations: u64) -> Self {
+    pub(crate) fn into_scheduled(self, missing_generations: u64) -> Self {
         Self { missing_generations: Some(missing_generations), ..self }
     }
 
@@ -86,8 +86,8 @@ impl Backup {
 
     /// Writes the file. Blocks its thread while it does.
     pub async fn write(self, thresholds: &Thresholds) -> anyhow::Result<Written> {
-        let filled = self.fill(thresholds).await;
-        let mut written = filled.map_err(|error| self.advise(error))?;
+        let filled = self.write_temporary_files(thresholds).await;
+        let mut written = filled.map_err(|error| self.add_full_disk_advice(error))?;
         let Self { mut output, objects, volumes, messages, .. } = self;
         let part = volumes.as_ref().map_or(&objects, |(tar, _)| tar);
         written.bytes += part.as_file().metadata()?.len();
@@ -96,9 +96,13 @@ impl Backup {
             let saved = Archive::open(readable(part))?;
             let progress = messages.shows_progress.then(|| Progress::on_terminal(written.bytes));
             for (name, member) in &saved.volumes {
-                let show = |bytes| progress.iter().for_each(|it| it.show(member.start + bytes));
+                let show = |bytes| {
+                    if let Some(progress) = &progress {
+                        progress.show(member.start + bytes);
+                    }
+                };
                 member
-                    .verify(&show)
+                    .verify_checksum(&show)
                     .with_context(|| format!("the disk has damaged volume {name}"))?;
             }
             drop(progress);
@@ -106,7 +110,12 @@ impl Backup {
                 path.as_mut_os_string().push(INCOMPLETE);
             }
             if has_volumes(path) {
-                spare(path, &saved, &Catalog::open(readable(&objects))?, messages)?;
+                keep_old_backup_if_needed(
+                    path,
+                    &saved,
+                    &Catalog::open(readable(&objects))?,
+                    messages,
+                )?;
             }
             written.file = Some(path.clone());
         }
@@ -114,26 +123,35 @@ impl Backup {
         Ok(written)
     }
 
-    async fn fill(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
-        let Some((tar, skipped)) = &self.volumes else { return self.fetch(thresholds).await };
+    async fn write_temporary_files(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
+        let Some((tar, skipped)) = &self.volumes else {
+            return self.download_objects(thresholds).await;
+        };
         let room = thresholds.room(tar.path())?;
         let rotation = match self.missing_generations {
             Some(missing_generations) => {
-                Some(Rotation { room: thresholds.room(tar.path())?, missing_generations })
+                Some(RotationBudget { room: thresholds.room(tar.path())?, missing_generations })
             }
             None => None,
         };
         let part = tar.as_file();
-        let mut writer =
-            Writer::new(&self.client, part, room, &self.output, skipped, rotation, self.messages);
+        let mut writer = BackupTarWriter::new(
+            &self.client,
+            part,
+            room,
+            &self.output,
+            skipped,
+            rotation,
+            self.messages,
+        );
         // The objects follow the files, so they know of the moves and deletions meanwhile.
         if !writer.add_volumes().await?.is_empty() {
             writer.wait_for_restore().await?;
         }
         let written = loop {
-            match self.fetch(thresholds).await {
+            match self.download_objects(thresholds).await {
                 Ok(written) => break written,
-                Err(error) => writer.make_room(error)?,
+                Err(error) => writer.remove_last_volume_if_full(error)?,
             }
         };
         // They may also have new volumes. Those that failed get another try.
@@ -144,17 +162,17 @@ impl Backup {
     }
 
     /// Writes the server's backup of the objects, and verifies it.
-    async fn fetch(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
+    async fn download_objects(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
-        let answer = self.client.request_stream(request).await;
-        let mut answer = answer.context("the master gave no backup")?;
+        let response = self.client.request_stream(request).await;
+        let mut response = response.context("the master gave no backup")?;
         // An earlier attempt may have run out of room in the middle.
         let mut part = self.objects.as_file();
         part.rewind()?;
         let mut out = thresholds.room_for_objects(self.objects.path())?.guard(part);
         let mut buffer = vec![0; 64 << 10];
-        let broke = "the connection to the master broke";
-        while let count @ 1.. = answer.read(&mut buffer).await.context(broke)? {
+        let connection_error = "the connection to the master broke";
+        while let count @ 1.. = response.read(&mut buffer).await.context(connection_error)? {
             out.write_all(&buffer[..count])?;
         }
         let length = part.stream_position()?;
@@ -165,9 +183,9 @@ impl Backup {
         Ok(Written { contents, bytes: 0, recovery_key, failures: Vec::new(), file: None })
     }
 
-    fn advise(&self, error: anyhow::Error) -> anyhow::Error {
+    fn add_full_disk_advice(&self, error: anyhow::Error) -> anyhow::Error {
         let fix = match self.output {
-            _ if kind(&error) != ErrorKind::StorageFull => return error,
+            _ if io_error_kind(&error) != ErrorKind::StorageFull => return error,
             Output::File(_) => "make room, or write the backup to another disk",
             Output::Stream(_) => "its parts pass through $TMPDIR, so set that to a larger disk",
         };
@@ -177,102 +195,126 @@ impl Backup {
 
 /// The eviction thresholds of the nodes on this machine, or without any the store's reserve.
 pub async fn thresholds(client: &Client, data_dir: &Path) -> Thresholds {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let ask = |node: Node| {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let request_if_on_this_machine = |node: Node| {
         let info = node.status.as_ref()?.node_info.as_ref()?;
-        let is_here = info.boot_id == boot.trim() && is_ready(&node) && !is_hollow(&node);
+        let is_here = info.boot_id == boot_id.trim() && is_ready(&node) && !is_hollow(&node);
         let path = format!("/api/v1/nodes/{}/proxy/diskThresholds", node.name_any());
         let request = http::Request::get(path).body(Vec::new()).ok()?;
-        is_here.then(|| tokio::time::timeout(TIMEOUT, client.request_text(request)))
+        is_here.then(|| tokio::time::timeout(THRESHOLDS_TIMEOUT, client.request_text(request)))
     };
-    let nodes = tokio::time::timeout(TIMEOUT, volumes::nodes(client)).await;
+    let nodes = tokio::time::timeout(THRESHOLDS_TIMEOUT, volumes::nodes(client)).await;
     let is_listed = matches!(nodes, Ok(Ok(_)));
-    let asked = Vec::from_iter(nodes.into_iter().flatten().flatten().filter_map(ask));
-    if is_listed && asked.is_empty() && !data_dir.join("agent").exists() {
+    let requests = Vec::from_iter(
+        nodes.into_iter().flatten().flatten().filter_map(request_if_on_this_machine),
+    );
+    if is_listed && requests.is_empty() && !data_dir.join("agent").exists() {
         return Thresholds::default()
             .with(data_dir, RESERVE)
             .with(&data_dir.join("store"), RESERVE);
     }
-    let mut all = Thresholds::around(data_dir);
-    for answer in futures::future::join_all(asked).await.into_iter().flatten().flatten() {
-        let Ok(Value::Object(disks)) = serde_json::from_str(&answer) else { continue };
+    let mut disk_thresholds = Thresholds::around(data_dir);
+    for response in futures::future::join_all(requests).await.into_iter().flatten().flatten() {
+        let Ok(Value::Object(disks)) = serde_json::from_str(&response) else { continue };
         for (dir, bytes) in disks.iter().filter(|(dir, _)| Path::new(dir).exists()) {
-            all = all.with(Path::new(dir), bytes.as_u64().unwrap_or(0));
+            disk_thresholds = disk_thresholds.with(Path::new(dir), bytes.as_u64().unwrap_or(0));
         }
     }
-    all
+    disk_thresholds
 }
 
-pub(crate) fn kind(error: &anyhow::Error) -> ErrorKind {
+pub(crate) fn io_error_kind(error: &anyhow::Error) -> ErrorKind {
     error.downcast_ref().map_or(ErrorKind::Other, io::Error::kind)
 }
 
 /// The form of TIME in `FILE.TIME`.
-const TIME: &str = "%Y%m%dT%H%M%SZ";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// The existing volumes and claims whose files are in `file` and not in `new`. Of another cluster,
 /// all count, by the names of their volumes.
-fn only_in(file: &Path, new: &Archive, now: &Catalog) -> anyhow::Result<Vec<String>> {
+fn volumes_saved_only_in(
+    file: &Path,
+    new: &Archive,
+    new_catalog: &Catalog,
+) -> anyhow::Result<Vec<String>> {
     let old = Archive::open(file)?;
-    let then = Catalog::open(file).ok();
-    let rows = now.rows();
-    let is_foreign = then.as_ref().is_some_and(|then| then.cluster() != now.cluster());
+    let old_catalog = Catalog::open(file).ok();
+    let rows = new_catalog.rows();
+    let is_other_cluster = old_catalog
+        .as_ref()
+        .is_some_and(|catalog| catalog.cluster_id() != new_catalog.cluster_id());
+    let same_cluster_catalog = old_catalog.as_ref().filter(|_| !is_other_cluster);
+
     let mut lost = Vec::new();
-    for name in
-        old.volumes.keys().filter(|it| old.files_of(it).is_some() && new.files_of(it).is_none())
-    {
-        let volume = then.as_ref().filter(|_| !is_foreign).and_then(|then| then.volume(name));
+    for name in old.volumes.keys() {
+        let is_only_in_old =
+            old.non_empty_archive_of(name).is_some() && new.non_empty_archive_of(name).is_none();
+        if !is_only_in_old {
+            continue;
+        }
+        let volume = same_cluster_catalog.and_then(|catalog| catalog.volume_named(name));
         let claim = volume.map(volumes::argument);
-        let exists =
-            now.volume(name).is_some() || rows.iter().any(|row| Some(&row.name) == claim.as_ref());
-        lost.extend((exists || is_foreign).then(|| claim.unwrap_or(format!("pv/{name}"))));
+        let still_exists = new_catalog.volume_named(name).is_some()
+            || rows.iter().any(|row| Some(&row.name) == claim.as_ref());
+        if still_exists || is_other_cluster {
+            lost.push(claim.unwrap_or(format!("pv/{name}")));
+        }
     }
     Ok(lost)
 }
 
 /// The files `FILE.TIME`, oldest first.
-fn predecessors(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
+fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let file = std::path::absolute(file)?;
     let is_kept = |path: &PathBuf| {
         let time = path.extension().unwrap_or_default().as_encoded_bytes();
-        path.with_extension("") == file && jiff::civil::DateTime::strptime(TIME, time).is_ok()
+        path.with_extension("") == file
+            && jiff::civil::DateTime::strptime(TIME_FORMAT, time).is_ok()
     };
-    let all = file.parent().unwrap_or(&file).read_dir()?.flatten();
-    Ok(all.map(|entry| entry.path()).filter(is_kept).collect())
+    let entries = file.parent().unwrap_or(&file).read_dir()?.flatten();
+    Ok(entries.map(|entry| entry.path()).filter(is_kept).collect())
 }
 
 /// Keeps `file` as `FILE.TIME` if it has files that its successor lacks. A claim may be emptied
 /// every night, so of the files that stay for the same claims, only the first and the last do.
-fn spare(file: &Path, new: &Archive, now: &Catalog, messages: Messages) -> anyhow::Result<()> {
-    let lost = only_in(file, new, now)?;
+fn keep_old_backup_if_needed(
+    file: &Path,
+    new: &Archive,
+    new_catalog: &Catalog,
+    messages: Messages,
+) -> anyhow::Result<()> {
+    let lost = volumes_saved_only_in(file, new, new_catalog)?;
     if lost.is_empty() {
         return Ok(());
     }
-    let mut alike = predecessors(file).unwrap_or_default();
-    alike.retain(|older| {
-        only_in(older, new, now)
-            .is_ok_and(|own| !own.is_empty() && own.iter().all(|it| lost.contains(it)))
+    let mut kept_for_same_claims = list_kept_backups(file).unwrap_or_default();
+    kept_for_same_claims.retain(|older| {
+        volumes_saved_only_in(older, new, new_catalog).is_ok_and(|volumes| {
+            !volumes.is_empty() && volumes.iter().all(|volume| lost.contains(volume))
+        })
     });
     let time = Timestamp::try_from(file.metadata()?.modified()?)?;
-    let mut kept = file.with_added_extension(time.strftime(TIME).to_string());
-    while kept.exists() {
-        kept.add_extension("1");
+    let mut kept_path = file.with_added_extension(time.strftime(TIME_FORMAT).to_string());
+    while kept_path.exists() {
+        kept_path.add_extension("1");
     }
     // Not every file system has links, which leave no moment without `file`.
-    std::fs::hard_link(file, &kept).or_else(|_| std::fs::rename(file, &kept))?;
-    skiff_files::sync_parent(&kept)?;
+    std::fs::hard_link(file, &kept_path).or_else(|_| std::fs::rename(file, &kept_path))?;
+    skiff_files::sync_parent(&kept_path)?;
     let names = lost.join(", ");
     (messages.warn)(&format!(
         "the former backup stays as {}, because the new one lacks its files of {names}",
-        kept.display()
+        kept_path.display()
     ));
-    let is_intact = |all: Archive| {
-        all.volumes.keys().filter_map(|it| all.files_of(it)).all(|it| it.verify(&|_| {}).is_ok())
+    let is_intact = |archive: Archive| {
+        let names = archive.volumes.keys();
+        let mut members = names.filter_map(|name| archive.non_empty_archive_of(name));
+        members.all(|member| member.verify_checksum(&|_| {}).is_ok())
     };
-    if alike.len() > 1 && Archive::open(&kept).is_ok_and(is_intact) {
-        for between in alike.iter().skip(1) {
-            std::fs::remove_file(between)?;
-            (messages.warn)(&format!("it replaces {}", between.display()));
+    if kept_for_same_claims.len() > 1 && Archive::open(&kept_path).is_ok_and(is_intact) {
+        for superseded in kept_for_same_claims.iter().skip(1) {
+            std::fs::remove_file(superseded)?;
+            (messages.warn)(&format!("it replaces {}", superseded.display()));
         }
     }
     Ok(())

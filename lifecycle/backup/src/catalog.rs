@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use skiff_api::volume::home;
 use skiff_apiserver::object_keys;
 
-use crate::archive::{Archive, path_of};
+use crate::archive::{Archive, proc_fd_path};
 
 /// A backup of either form whose objects are intact.
 pub struct Catalog {
@@ -36,19 +36,20 @@ impl Catalog {
     /// Reads and verifies the objects, but no volume.
     pub fn open(file: &Path) -> anyhow::Result<Self> {
         let archive = Archive::open(file)?;
-        let objects = archive.objects(file)?;
+        let objects = archive.open_plain_backup(file)?;
         let mut namespaces = Vec::new();
         let mut claims = Vec::new();
         let mut volumes = Vec::new();
-        skiff_store::plain_entries(
-            &path_of(&objects),
-            &mut |key, value| match object_keys::split(key) {
-                Some(("", "namespaces", ..)) => namespaces.extend(decode(value)),
-                Some(("", "persistentvolumeclaims", ..)) => claims.extend(decode(value)),
-                Some(("", "persistentvolumes", ..)) => volumes.extend(decode(value)),
+        skiff_store::plain_entries(&proc_fd_path(&objects), &mut |key, value| {
+            match object_keys::split(key) {
+                Some(("", "namespaces", ..)) => namespaces.extend(decode_stored_object(value)),
+                Some(("", "persistentvolumeclaims", ..)) => {
+                    claims.extend(decode_stored_object(value))
+                }
+                Some(("", "persistentvolumes", ..)) => volumes.extend(decode_stored_object(value)),
                 _ => {}
-            },
-        )?;
+            }
+        })?;
         Ok(Self { archive, objects, namespaces, claims, volumes })
     }
 
@@ -57,34 +58,39 @@ impl Catalog {
         let row = |name, volume: Option<&str>| Row {
             name,
             volume: volume.map(str::to_owned),
-            node: volume.and_then(|name| home(self.volume(name)?)).map(str::to_owned),
+            node: volume.and_then(|name| home(self.volume_named(name)?)).map(str::to_owned),
             bytes: volume.and_then(|name| Some(self.archive.volumes.get(name)?.length)),
         };
-        let is_free = |name: &String| self.claims.iter().all(|it| volume_of(it) != Some(name));
-        let free = self.volumes.iter().map(ResourceExt::name_any).filter(is_free);
-        let claims = self.claims.iter().map(|claim| row(name_of(claim), volume_of(claim)));
-        claims.chain(free.map(|name| row(format!("pv/{name}"), Some(&name)))).collect()
+        let is_unclaimed = |name: &String| {
+            self.claims.iter().all(|claim| volume_name_of_claim(claim) != Some(name))
+        };
+        let unclaimed = self.volumes.iter().map(ResourceExt::name_any).filter(is_unclaimed);
+        let claims = self
+            .claims
+            .iter()
+            .map(|claim| row(namespaced_claim_name(claim), volume_name_of_claim(claim)));
+        claims.chain(unclaimed.map(|name| row(format!("pv/{name}"), Some(&name)))).collect()
     }
 
     /// A value that differs between clusters, and outlasts restores.
-    pub(crate) fn cluster(&self) -> Option<String> {
-        self.namespaces.iter().find(|it| it.name_any() == "kube-system")?.uid()
+    pub(crate) fn cluster_id(&self) -> Option<String> {
+        self.namespaces.iter().find(|namespace| namespace.name_any() == "kube-system")?.uid()
     }
 
-    pub(crate) fn volume(&self, name: &str) -> Option<&PersistentVolume> {
+    pub(crate) fn volume_named(&self, name: &str) -> Option<&PersistentVolume> {
         self.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name))
     }
 }
 
 /// `NAMESPACE/CLAIM`.
-pub(crate) fn name_of(claim: &PersistentVolumeClaim) -> String {
+pub(crate) fn namespaced_claim_name(claim: &PersistentVolumeClaim) -> String {
     format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any())
 }
 
-pub(crate) fn volume_of(claim: &PersistentVolumeClaim) -> Option<&str> {
+pub(crate) fn volume_name_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
-fn decode<K: serde::de::DeserializeOwned>(stored: &[u8]) -> Option<K> {
+fn decode_stored_object<K: serde::de::DeserializeOwned>(stored: &[u8]) -> Option<K> {
     skiff_codec::decode(&serde_json::from_slice(stored).ok()?).ok()
 }

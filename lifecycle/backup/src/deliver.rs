@@ -21,88 +21,100 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use crate::stage::{self, dirs};
+use crate::stage::{self, staging_dirs};
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, argument, home_among, relocate, unmark, update};
 
 /// Time for nodes that joined after the backup to register again. They may have newer files.
-const REGISTRATION: Duration = Duration::from_secs(10);
+const REGISTRATION_DELAY: Duration = Duration::from_secs(10);
 /// Time after which a node that counts as ready, but does not answer, delays no other's volume.
-const PATIENCE: Duration = Duration::from_secs(120);
+const SILENT_NODE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Marks the volumes at the first start after a restore, and ends the backup's own transfers.
 pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
-    let [new, marked] = dirs(data_dir);
+    let [unmarked_dir, marked_dir] = staging_dirs(data_dir);
     if store.is_etcd() && skiff_apiserver::backup::is_just_restored(store) {
-        let held = skiff_apiserver::backup::reset_volumes(store, &[]).await;
-        return held.context("cannot mark the volumes of the restored etcd");
+        let result = skiff_apiserver::backup::reset_volumes(store, &[]).await;
+        return result.context("cannot mark the volumes of the restored etcd");
     }
-    if !new.exists() {
+    if !unmarked_dir.exists() {
         return Ok(());
     }
     // The only member of a restored group elects itself.
-    store.leadership().wait_for(|now| now.is_leader).await?;
-    let held = skiff_apiserver::backup::reset_volumes(store, &stage::names(&new)?).await;
-    held.context("cannot mark the volumes for their restore")?;
-    skiff_files::rename(&new, &marked)?;
-    Ok(skiff_files::data_dir::remove_if_empty(&marked)?)
+    store.leadership().wait_for(|leadership| leadership.is_leader).await?;
+    let result =
+        skiff_apiserver::backup::reset_volumes(store, &stage::staged_volume_names(&unmarked_dir)?)
+            .await;
+    result.context("cannot mark the volumes for their restore")?;
+    skiff_files::rename(&unmarked_dir, &marked_dir)?;
+    Ok(skiff_files::data_dir::remove_if_empty(&marked_dir)?)
 }
 
 /// Whether [`run`] has work.
 pub fn is_due(data_dir: &Path) -> bool {
-    dirs(data_dir)[1].exists()
+    staging_dirs(data_dir)[1].exists()
 }
 
 /// Sends the archives. `objects` has to bypass webhooks, whose pods may be waiting for these
 /// volumes. `tunnels` needs real connections, which can be upgraded.
 pub async fn run(data_dir: &Path, objects: Client, tunnels: Client) -> std::io::Result<()> {
-    let [_, dir] = dirs(data_dir);
+    let [_, dir] = staging_dirs(data_dir);
     let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
     let (events, write_events) = Recorder::new(objects.clone(), options);
-    let names = stage::names(&dir)?;
+    let names = stage::staged_volume_names(&dir)?;
     let start = Instant::now();
-    let looks = Semaphore::new(16);
-    let lanes = Default::default();
-    let sender = Sender { dir, objects, tunnels, events, start, looks, lanes };
-    join(sender.run(names), write_events).await;
+    let node_query_permits = Semaphore::new(16);
+    let size_class_locks = Default::default();
+    let sender = ArchiveSender {
+        dir,
+        objects,
+        tunnels,
+        events,
+        start,
+        node_query_permits,
+        size_class_locks,
+    };
+    join(sender.restore_all_volumes(names), write_events).await;
     Ok(())
 }
 
-struct Sender {
+struct ArchiveSender {
     dir: PathBuf,
     objects: Client,
     tunnels: Client,
     events: Recorder,
     start: Instant,
     /// Limits the questions to nodes.
-    looks: Semaphore,
+    node_query_permits: Semaphore,
     /// One transfer for each power of ten, so that none waits for a much larger one.
-    lanes: [Mutex<()>; 20],
+    size_class_locks: [Mutex<()>; 20],
 }
 
-impl Sender {
-    async fn run(self, names: Vec<String>) {
-        join_all(Vec::from_iter(names.iter().map(|name| self.keep_trying(name)))).await;
+impl ArchiveSender {
+    async fn restore_all_volumes(self, names: Vec<String>) {
+        join_all(Vec::from_iter(names.iter().map(|name| self.restore_with_retries(name)))).await;
         if let Err(error) = skiff_files::remove_tree(&self.dir) {
             warn!(%error, dir = %self.dir.display(), "cannot remove the rest of a restore");
         }
     }
 
-    async fn keep_trying(&self, name: &str) {
+    async fn restore_with_retries(&self, name: &str) {
         for pause in Delays::new(Duration::from_millis(500), Duration::from_secs(15)) {
             sleep(pause).await;
-            let Err(error) = self.restore(name).await else { return };
+            let Err(error) = self.restore_volume(name).await else { return };
             warn!(volume = name, error = format!("{error:#}"), "volume not restored yet");
         }
     }
 
     /// Sends an archive, unless its volume is gone or waits no longer, and deletes it.
-    async fn restore(&self, name: &str) -> anyhow::Result<()> {
+    async fn restore_volume(&self, name: &str) -> anyhow::Result<()> {
         let volume = Api::<PersistentVolume>::all(self.objects.clone()).get_opt(name).await?;
-        if let Some(volume) = volume.filter(|it| Transfer::of(it) == Some(Transfer::Restore)) {
-            let sent = self.send(&volume).await;
+        if let Some(volume) =
+            volume.filter(|volume| Transfer::of(volume) == Some(Transfer::Restore))
+        {
+            let sent = self.send_archive_and_release(&volume).await;
             let (severity, reason, message) = match &sent {
-                Ok(facts) => describe_result(*facts, &volume),
+                Ok(facts) => describe_restore_result(*facts, &volume),
                 Err(error) => {
                     (Severity::Warning, "VolumeRestoreFailed", format!("waits: {error:#}"))
                 }
@@ -114,23 +126,23 @@ impl Sender {
             sent?;
             info!("{message}");
         }
-        Ok(stage::remove(&self.dir, name)?)
+        Ok(stage::remove_staged_volume(&self.dir, name)?)
     }
 
     /// Sends the archive if the plan allows that, and releases the volume. Returns the facts that
     /// decided.
-    async fn send(&self, volume: &PersistentVolume) -> anyhow::Result<Facts> {
-        sleep_until(self.start + REGISTRATION).await;
-        let look = self.looks.acquire().await?;
+    async fn send_archive_and_release(&self, volume: &PersistentVolume) -> anyhow::Result<Facts> {
+        sleep_until(self.start + REGISTRATION_DELAY).await;
+        let query_permit = self.node_query_permits.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
-        let has_files = match self.agent(volume, &nodes) {
+        let has_files = match self.agent_of_home_node(volume, &nodes) {
             Ok(agent) => agent.has_files().await?,
             // Another node may have the files.
             Err(_) => false,
         };
-        self.check_others(volume, &nodes, has_files).await?;
+        self.check_no_files_on_other_nodes(volume, &nodes, has_files).await?;
         let on_disk = volumes::names(&self.tunnels, home_among(volume, &nodes)?).await;
-        drop(look);
+        drop(query_permit);
         let was_lost = on_disk.is_some_and(|names| !names.contains(&volume.name_any()));
         let mut facts = Facts {
             archive_has_files: self.archive_has_files(volume).await?,
@@ -140,25 +152,25 @@ impl Sender {
             // its volume got the reclaim policy `Retain` before the master began to serve.
             stopping_pods_erases_files: false,
         };
-        let mut is_taken = false;
+        let mut is_imported = false;
         if matches!(plan_replacement(facts), Plan::Write | Plan::WriteEmpty) {
             if !was_lost {
                 volumes::wait_for_removed_pods(&self.objects, volume).await?;
             }
-            is_taken = self.fill(volume).await?;
+            is_imported = self.import_archive(volume).await?;
             // The node refuses the archive if a pod has written files in the meantime.
-            facts.volume_has_files = !is_taken;
+            facts.volume_has_files = !is_imported;
         }
         // The node may have registered another data directory than that of the backup.
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;
-        let release = |now: &mut PersistentVolume| {
-            ensure!(is_home(now, home), "it has got another node meanwhile");
+        let release = |current: &mut PersistentVolume| {
+            ensure!(is_home(current, home), "it has got another node meanwhile");
             // No earlier pod has the new directory.
-            if is_taken && was_lost {
-                now.annotations_mut().remove(HELD_BY);
+            if is_imported && was_lost {
+                current.annotations_mut().remove(HELD_BY);
             }
-            unmark(now, &Transfer::Restore).and_then(|()| relocate(now, home))
+            unmark(current, &Transfer::Restore).and_then(|()| relocate(current, home))
         };
         update(&self.objects, &volume.name_any(), release).await?;
         Ok(facts)
@@ -168,53 +180,59 @@ impl Sender {
     async fn archive_has_files(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
         let dir = self.dir.clone();
         let name = volume.name_any();
-        let read = move || anyhow::Ok(stage::find(&dir, &name)?.has_files()?);
+        let read = move || anyhow::Ok(stage::find_staged_archive(&dir, &name)?.has_files()?);
         Ok(tokio::task::spawn_blocking(read).await?.unwrap_or(true))
     }
 
     /// Returns whether the node took the archive.
-    async fn fill(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
-        let look = self.looks.acquire().await?;
+    async fn import_archive(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
+        let query_permit = self.node_query_permits.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
-        let agent = self.agent(volume, &nodes)?;
+        let agent = self.agent_of_home_node(volume, &nodes)?;
         let dir = self.dir.clone();
         let name = volume.name_any();
-        let found = tokio::task::spawn_blocking(move || stage::find(&dir, &name)).await?;
+        let found =
+            tokio::task::spawn_blocking(move || stage::find_staged_archive(&dir, &name)).await?;
         let archive = found.map_err(|error| {
             anyhow!("{error:#}; run `skiff restore BACKUP --volume {}`", argument(volume))
         })?;
         // A volume that is still empty needs no import, which would wait for the end of its pods.
         // A lost or moved one has no usage.
-        if archive.lacks_files()? && agent.usage().await.is_ok_and(|bytes| bytes == 0) {
+        if archive.has_nothing_below_root()? && agent.usage().await.is_ok_and(|bytes| bytes == 0) {
             return Ok(true);
         }
-        drop(look);
-        let _lane = self.lanes[archive.length.max(1).ilog10() as usize].lock().await;
-        Ok(agent.import(&Transfer::Restore, false, archive.content()?, &|_| {}).await?.is_some())
+        drop(query_permit);
+        let size_class = archive.length.max(1).ilog10() as usize;
+        let _size_class_guard = self.size_class_locks[size_class].lock().await;
+        let content = archive.open_for_import()?;
+        let imported_bytes = agent.import(&Transfer::Restore, false, content, &|_| {}).await?;
+        Ok(imported_bytes.is_some())
     }
 
     /// Refuses a volume that has moved since the backup, unless the user has chosen its node.
-    async fn check_others(
+    async fn check_no_files_on_other_nodes(
         &self,
         volume: &PersistentVolume,
         nodes: &[Node],
-        has_own: bool,
+        home_has_files: bool,
     ) -> anyhow::Result<()> {
         let name = volume.name_any();
         let home = home_among(volume, nodes).map(Node::name_any).ok();
         if home.is_some() && volume.annotations().get(RESTORE_ON) == home.as_ref() {
             return Ok(());
         }
-        let rival = if has_own { "those on its own node" } else { "the backup's" };
-        for (node, has_files) in volumes::elsewhere(&self.tunnels, volume, nodes).await {
+        let alternative = if home_has_files { "those on its own node" } else { "the backup's" };
+        for (node, has_files) in
+            volumes::query_other_nodes_for_files(&self.tunnels, volume, nodes).await
+        {
             match has_files {
                 Ok(true) => bail!(
                     "node {node} has files of it, which may be newer; keep them with `skiffctl \
-                     volume move pv/{name} --to {node} --adopt`, or take {rival} with \
+                     volume move pv/{name} --to {node} --adopt`, or take {alternative} with \
                      `skiffctl volume move pv/{name} --to {}`",
                     home.as_deref().unwrap_or("NODE")
                 ),
-                Err(_) if !has_own && self.start.elapsed() < PATIENCE => {
+                Err(_) if !home_has_files && self.start.elapsed() < SILENT_NODE_TIMEOUT => {
                     bail!("node {node} has not said yet whether it has newer files")
                 }
                 _ => {}
@@ -223,13 +241,20 @@ impl Sender {
         Ok(())
     }
 
-    fn agent(&self, volume: &PersistentVolume, nodes: &[Node]) -> anyhow::Result<Agent> {
+    fn agent_of_home_node(
+        &self,
+        volume: &PersistentVolume,
+        nodes: &[Node],
+    ) -> anyhow::Result<Agent> {
         Agent::new(&self.tunnels, home_among(volume, nodes)?, volume)
     }
 }
 
 /// The severity, the reason and the message of the Event about a volume that was released.
-fn describe_result(facts: Facts, volume: &PersistentVolume) -> (Severity, &'static str, String) {
+fn describe_restore_result(
+    facts: Facts,
+    volume: &PersistentVolume,
+) -> (Severity, &'static str, String) {
     match plan_replacement(facts) {
         Plan::Write => (Severity::Normal, "VolumeRestored", "has its data from the backup".into()),
         Plan::WriteEmpty | Plan::Erase => {

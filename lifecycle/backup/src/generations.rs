@@ -19,16 +19,16 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::backup::{Backup, kind, thresholds};
-use crate::prune::Pruning;
+use crate::backup::{Backup, io_error_kind, thresholds};
+use crate::prune::PruningRound;
 use crate::{Messages, deliver, stage, volumes};
 
 /// Time after a master's start in which a backup waits for nodes, which may be starting too.
-const START: Duration = Duration::from_secs(90);
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(90);
 /// The same for volumes that a restore delivers.
-const DELIVERY: Duration = Duration::from_secs(900);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(900);
 
-const LOG: Messages =
+const LOG_MESSAGES: Messages =
     Messages { say: |line| debug!("{line}"), warn: |line| warn!("{line}"), shows_progress: false };
 
 /// Writes and prunes the generations of one master.
@@ -47,14 +47,14 @@ impl Generations {
         Self { client, data_dir, keep, start: Instant::now(), last_copies: Arc::default() }
     }
 
-    async fn add(&self, file: PathBuf, mut older: Vec<PathBuf>) -> anyhow::Result<()> {
+    async fn write_generation(&self, file: PathBuf, mut older: Vec<PathBuf>) -> anyhow::Result<()> {
         let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(5));
-        while deliver::is_due(&self.data_dir) && self.start.elapsed() < DELIVERY {
-            sleep(pauses.next().unwrap_or(START)).await;
+        while deliver::is_due(&self.data_dir) && self.start.elapsed() < DELIVERY_TIMEOUT {
+            sleep(pauses.next().unwrap_or(NODE_START_TIMEOUT)).await;
         }
-        let _ = timeout_at(self.start + START, self.wait_for_nodes()).await;
-        let [_, staged] = stage::dirs(&self.data_dir);
-        let run = Run {
+        let _ = timeout_at(self.start + NODE_START_TIMEOUT, self.wait_for_nodes()).await;
+        let [_, staged] = stage::staging_dirs(&self.data_dir);
+        let job = GenerationJob {
             client: self.client.clone(),
             keep: self.keep,
             thresholds: self.thresholds().await,
@@ -62,9 +62,9 @@ impl Generations {
         };
         let work = move || async move {
             // A restore may still read from one of the older generations.
-            let source = source_of_restore(&staged);
+            let source = backup_used_by_restore(&staged);
             older.retain(|file| file.canonicalize().ok() != source);
-            run.write_and_prune(&file, older).await
+            job.write_and_prune(&file, older).await
         };
         // Compression and a slow disk must not take a thread from the API server.
         let stop = CancellationToken::new();
@@ -79,7 +79,7 @@ impl Generations {
             while let Ok(home) = volumes::home_among(&volume, &volumes::nodes(&self.client).await?)
                 && volumes::names(&self.client, home).await.is_none()
             {
-                sleep(pauses.next().unwrap_or(START)).await;
+                sleep(pauses.next().unwrap_or(NODE_START_TIMEOUT)).await;
             }
         }
         Ok(())
@@ -96,7 +96,7 @@ impl Nodes for Generations {
     }
 
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async move { self.add(file, older).await.map_err(explain_failure) })
+        Box::pin(async move { self.write_generation(file, older).await.map_err(explain_failure) })
     }
 
     fn last_copies(&self) -> Vec<String> {
@@ -105,24 +105,25 @@ impl Nodes for Generations {
 }
 
 /// The work for one generation. It runs on a thread of its own.
-struct Run {
+struct GenerationJob {
     client: Client,
     keep: u16,
     thresholds: Thresholds,
     last_copies: Arc<Mutex<Vec<String>>>,
 }
 
-impl Run {
+impl GenerationJob {
     /// `generations` has the older files, of which the newest is first.
     async fn write_and_prune(
         &self,
         file: &Path,
         mut generations: Vec<PathBuf>,
     ) -> anyhow::Result<()> {
-        let backup = self.prepare(file, &mut generations).await.context(NotStarted)?;
+        let backup =
+            self.prune_and_open_backup(file, &mut generations).await.context(BackupNotStarted)?;
         let written = backup.write(&self.thresholds).await?;
         generations.splice(..0, written.file.clone());
-        self.prune(&mut generations, written.file.as_deref()).await?;
+        self.prune_generations(&mut generations, written.file.as_deref()).await?;
 
         let failures: Vec<String> =
             written.failures.iter().map(|error| format!("{error:#}")).collect();
@@ -135,14 +136,19 @@ impl Run {
     }
 
     /// Makes room for the new generation, and opens its file.
-    async fn prepare(&self, file: &Path, older: &mut Vec<PathBuf>) -> anyhow::Result<Backup> {
-        self.prune(older, None).await?;
+    async fn prune_and_open_backup(
+        &self,
+        file: &Path,
+        older: &mut Vec<PathBuf>,
+    ) -> anyhow::Result<Backup> {
+        self.prune_generations(older, None).await?;
         let missing_generations = u64::from(self.keep).saturating_sub(older.len() as u64);
-        let backup = Backup::open(self.client.clone(), file, LOG)?.with_volumes(Vec::new())?;
-        Ok(backup.scheduled(missing_generations))
+        let backup =
+            Backup::open(self.client.clone(), file, LOG_MESSAGES)?.with_volumes(Vec::new())?;
+        Ok(backup.into_scheduled(missing_generations))
     }
 
-    async fn prune(
+    async fn prune_generations(
         &self,
         generations: &mut Vec<PathBuf>,
         verified: Option<&Path>,
@@ -152,13 +158,13 @@ impl Run {
             existing.insert(volume.name_any());
             existing.insert(volumes::argument(&volume));
         }
-        let pruning = Pruning {
+        let pruning = PruningRound {
             keep: self.keep,
             existing: &existing,
             verified,
             thresholds: &self.thresholds,
         };
-        let last_copies = pruning.run(generations);
+        let last_copies = pruning.prune_backups(generations);
         *self.last_copies.lock() = last_copies;
         Ok(())
     }
@@ -166,9 +172,9 @@ impl Run {
 
 /// Marks the failure of a backup that has not copied any volume yet.
 #[derive(Debug)]
-struct NotStarted;
+struct BackupNotStarted;
 
-impl fmt::Display for NotStarted {
+impl fmt::Display for BackupNotStarted {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("the backup could not start")
     }
@@ -177,16 +183,16 @@ impl fmt::Display for NotStarted {
 /// Turns a failure into the error that the schedule reports.
 fn explain_failure(error: anyhow::Error) -> io::Error {
     let mut message = format!("{error:#}");
-    if kind(&error) == io::ErrorKind::StorageFull {
+    if io_error_kind(&error) == io::ErrorKind::StorageFull {
         message += "; --backup-volumes N needs room for N + 1 files, and for the last copies of \
                     volumes that those files lack";
     }
-    let kind = if error.is::<NotStarted>() { NOT_STARTED } else { io::ErrorKind::Other };
+    let kind = if error.is::<BackupNotStarted>() { NOT_STARTED } else { io::ErrorKind::Other };
     io::Error::new(kind, message)
 }
 
 /// The backup from which a restore still has to deliver volumes, because it had no room for copies.
-fn source_of_restore(staged: &Path) -> Option<PathBuf> {
+fn backup_used_by_restore(staged: &Path) -> Option<PathBuf> {
     let mut entries = staged.read_dir().ok()?.flatten();
     entries.find_map(|entry| entry.path().read_link().ok())
 }
@@ -201,7 +207,7 @@ mod tests {
         for kind in kinds {
             let failure = || anyhow::Error::from(io::Error::from(kind));
             assert_ne!(explain_failure(failure()).kind(), NOT_STARTED);
-            assert_eq!(explain_failure(failure().context(NotStarted)).kind(), NOT_STARTED);
+            assert_eq!(explain_failure(failure().context(BackupNotStarted)).kind(), NOT_STARTED);
         }
     }
 }

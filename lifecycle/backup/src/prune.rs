@@ -14,13 +14,13 @@ use skiff_api::restore::is_leap;
 use skiff_files::room::Thresholds;
 use tracing::{info, warn};
 
-use crate::archive::{Archive, path_of};
+use crate::archive::{Archive, proc_fd_path};
 use crate::catalog::Catalog;
-use crate::trim::trim;
+use crate::trim::trim_backup;
 use crate::volumes;
 
 /// The settings of one round of pruning.
-pub(crate) struct Pruning<'a> {
+pub(crate) struct PruningRound<'a> {
     /// The number of recent generations, which stay as they are.
     pub(crate) keep: u16,
     /// The names of the cluster's volumes, and of their claims as `NAMESPACE/CLAIM`.
@@ -30,12 +30,12 @@ pub(crate) struct Pruning<'a> {
     pub(crate) thresholds: &'a Thresholds,
 }
 
-impl Pruning<'_> {
+impl PruningRound<'_> {
     /// Prunes `files`, of which the newest is first, and leaves those that remain in the list.
     ///
     /// It keeps the newest intact copy of each volume that exists or was dropped by a restore.
     /// Returns a sentence for each old file that stays for that reason.
-    pub(crate) fn run(&self, files: &mut Vec<PathBuf>) -> Vec<String> {
+    pub(crate) fn prune_backups(&self, files: &mut Vec<PathBuf>) -> Vec<String> {
         let keep = usize::from(self.keep);
         if files.len() <= keep {
             return Vec::new();
@@ -49,17 +49,17 @@ impl Pruning<'_> {
             let catalog = Catalog::open(&path).ok();
 
             let known = catalog.iter().flat_map(|catalog| &catalog.volumes);
-            let mut gone: Vec<String> = known.map(ResourceExt::name_any).collect();
-            gone.retain(|volume| !self.existing.contains(volume));
+            let mut vanished_volumes: Vec<String> = known.map(ResourceExt::name_any).collect();
+            vanished_volumes.retain(|volume| !self.existing.contains(volume));
 
             // A deleted volume keeps its last copy while a recent generation knows the volume, so
             // that the user has time to notice a mistake. A volume that a restore has dropped keeps
             // it for good. In that case this generation's objects stay too, because only they tell
             // that the volume was dropped.
-            let precedes_restore = restores.follows(&path, catalog.as_ref());
-            let tells_of_dropped_volumes = precedes_restore && !gone.is_empty();
+            let precedes_restore = restores.is_followed_by_restore(&path, catalog.as_ref());
+            let records_dropped_volumes = precedes_restore && !vanished_volumes.is_empty();
             if position < keep || precedes_restore {
-                unsaved.extend(gone);
+                unsaved.extend(vanished_volumes);
             }
 
             let last_copies = match self.find_last_copies(&path, catalog.as_ref(), &mut unsaved) {
@@ -72,15 +72,15 @@ impl Pruning<'_> {
             };
             if position < keep {
                 files.push(path);
-            } else if last_copies.is_empty() && !tells_of_dropped_volumes {
+            } else if last_copies.is_empty() && !records_dropped_volumes {
                 if let Err(error) = std::fs::remove_file(&path) {
                     warn!(%error, file = %path.display(), "cannot delete an old backup");
                 }
             } else {
-                if let Err(error) = trim(&mut path, &last_copies, self.thresholds) {
+                if let Err(error) = trim_backup(&mut path, &last_copies, self.thresholds) {
                     warn!(%error, file = %path.display(), "cannot make an old backup smaller");
                 }
-                let note = describe(&path, catalog.as_ref(), &last_copies);
+                let note = explain_kept_backup(&path, catalog.as_ref(), &last_copies);
                 info!("an old backup stays: {note}");
                 notes.push(note);
                 files.push(path);
@@ -101,12 +101,12 @@ impl Pruning<'_> {
         let mut last_copies = BTreeSet::new();
         for volume in archive.volumes.keys() {
             // A claim that was restored has a new volume, so a copy counts for both names.
-            let claim = claim_of(volume, catalog);
+            let claim = restore_argument_for(volume, catalog);
             if !unsaved.contains(volume) && !unsaved.contains(&claim) {
                 continue;
             }
-            let Some(member) = archive.files_of(volume) else { continue };
-            let is_intact = self.verified == Some(path) || member.verify(&|_| {}).is_ok();
+            let Some(member) = archive.non_empty_archive_of(volume) else { continue };
+            let is_intact = self.verified == Some(path) || member.verify_checksum(&|_| {}).is_ok();
             if !is_intact {
                 continue;
             }
@@ -136,8 +136,8 @@ impl RestoreFinder {
     }
 
     /// Whether a restore lies between this generation and the one that was visited before it.
-    fn follows(&mut self, path: &Path, catalog: Option<&Catalog>) -> bool {
-        let objects = catalog.map(|catalog| path_of(&catalog.objects));
+    fn is_followed_by_restore(&mut self, path: &Path, catalog: Option<&Catalog>) -> bool {
+        let objects = catalog.map(|catalog| proc_fd_path(&catalog.objects));
         let contents = objects.and_then(|objects| skiff_store::inspect(&objects).ok());
         let revision = contents.map_or(self.later_revision, |contents| contents.revision.0);
         let time = path.metadata().and_then(|file| file.modified()).unwrap_or(self.later_time);
@@ -151,39 +151,53 @@ impl RestoreFinder {
 }
 
 /// The name that `skiff restore --volume` takes for a volume of this generation.
-fn claim_of(volume: &str, catalog: Option<&Catalog>) -> String {
-    let object = catalog.and_then(|catalog| catalog.volume(volume));
+fn restore_argument_for(volume: &str, catalog: Option<&Catalog>) -> String {
+    let object = catalog.and_then(|catalog| catalog.volume_named(volume));
     object.map_or_else(|| format!("pv/{volume}"), volumes::argument)
 }
 
 /// Says why an old generation stays.
-fn describe(path: &Path, catalog: Option<&Catalog>, last_copies: &BTreeSet<String>) -> String {
+fn explain_kept_backup(
+    path: &Path,
+    catalog: Option<&Catalog>,
+    last_copies: &BTreeSet<String>,
+) -> String {
     let file = path.display();
     if last_copies.is_empty() {
         return format!("{file} records the volumes that a restore has dropped");
     }
-    let claims: Vec<String> = last_copies.iter().map(|volume| claim_of(volume, catalog)).collect();
+    let claims: Vec<String> =
+        last_copies.iter().map(|volume| restore_argument_for(volume, catalog)).collect();
     format!("{file} has the last copy of {}", claims.join(", "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Generation, volume_names};
+    use crate::testing::{TestBackup, volume_names};
 
-    fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &[&str]) -> Vec<String> {
+    fn prune_after_new_backup(
+        files: &mut Vec<PathBuf>,
+        keep: u16,
+        existing: &[&str],
+    ) -> Vec<String> {
         let existing = existing.iter().map(|name| (*name).to_owned()).collect();
         let thresholds = Thresholds::default();
         let verified = files[0].clone();
-        Pruning { keep, existing: &existing, verified: Some(&verified), thresholds: &thresholds }
-            .run(files)
+        PruningRound {
+            keep,
+            existing: &existing,
+            verified: Some(&verified),
+            thresholds: &thresholds,
+        }
+        .prune_backups(files)
     }
 
     #[tokio::test]
     async fn pruning_spares_the_last_intact_copy_of_an_existing_volume() {
         let dir = tempfile::tempdir().unwrap();
-        let with_files = |volume| Generation::default().volume(volume, 10);
-        let with_archive = |archive| Generation::default().raw_volume("lost", archive);
+        let with_files = |volume| TestBackup::default().with_volume(volume, 10);
+        let with_archive = |archive| TestBackup::default().with_raw_volume("lost", archive);
         // The file's name, its content, whether its objects are intact, and whether it stays.
         let generations = [
             ("new.incomplete", with_files("healthy"), true, true),
@@ -198,24 +212,24 @@ mod tests {
         ];
         let mut files = Vec::new();
         for (name, generation, has_objects, _) in &generations {
-            let objects = if *has_objects { generation.objects().await } else { Vec::new() };
+            let objects = if *has_objects { generation.plain_backup().await } else { Vec::new() };
             generation.write_with_objects(&dir.path().join(name), objects);
             files.push(dir.path().join(name));
         }
 
-        prune(&mut files, 1, &["healthy", "lost"]);
+        prune_after_new_backup(&mut files, 1, &["healthy", "lost"]);
 
-        for (name, _, _, stays) in generations {
-            assert_eq!(dir.path().join(name).exists(), stays, "{name}");
+        for (name, _, _, is_kept) in generations {
+            assert_eq!(dir.path().join(name).exists(), is_kept, "{name}");
         }
     }
 
     #[tokio::test]
     async fn the_last_copy_of_a_deleted_volume_stays_as_long_as_any_other_copy_would() {
         let dir = tempfile::tempdir().unwrap();
-        let saved = Generation::default().volume("db", 10);
-        let emptied = Generation::default().raw_volume("db", b"");
-        let deleted = Generation::default();
+        let saved = TestBackup::default().with_volume("db", 10);
+        let emptied = TestBackup::default().with_raw_volume("db", b"");
+        let deleted = TestBackup::default();
         let mut files = Vec::new();
         // The day, its backup, the existing volumes, and whether Monday's copy stays.
         let days = [
@@ -228,7 +242,7 @@ mod tests {
         for (day, generation, existing, has_copy) in days {
             generation.write(&dir.path().join(day)).await;
             files.insert(0, dir.path().join(day));
-            prune(&mut files, 2, existing);
+            prune_after_new_backup(&mut files, 2, existing);
             assert_eq!(dir.path().join("monday").exists(), has_copy, "{day}");
         }
     }
@@ -239,14 +253,14 @@ mod tests {
         let mut files = Vec::new();
         let mut notes = Vec::new();
         for day in ["monday", "tuesday", "wednesday", "thursday", "friday"] {
-            let generation = Generation::default().volume("db", 1000);
+            let generation = TestBackup::default().with_volume("db", 1000);
             let generation = match day {
-                "monday" | "tuesday" => generation.volume("inbox", 10),
-                _ => generation.raw_volume("inbox", b""),
+                "monday" | "tuesday" => generation.with_volume("inbox", 10),
+                _ => generation.with_raw_volume("inbox", b""),
             };
             generation.write(&dir.path().join(day)).await;
             files.insert(0, dir.path().join(day));
-            notes = prune(&mut files, 2, &["db", "inbox"]);
+            notes = prune_after_new_backup(&mut files, 2, &["db", "inbox"]);
         }
 
         let remaining = ["friday", "thursday", "tuesday.incomplete"];
@@ -258,9 +272,13 @@ mod tests {
 
         // A new copy makes the old one unnecessary.
         let saturday = dir.path().join("saturday");
-        Generation::default().volume("db", 1000).volume("inbox", 10).write(&saturday).await;
+        TestBackup::default()
+            .with_volume("db", 1000)
+            .with_volume("inbox", 10)
+            .write(&saturday)
+            .await;
         files.insert(0, saturday);
-        assert!(prune(&mut files, 2, &["db", "inbox"]).is_empty());
+        assert!(prune_after_new_backup(&mut files, 2, &["db", "inbox"]).is_empty());
         assert_eq!(dir.path().read_dir().unwrap().count(), 2);
     }
 }

@@ -10,7 +10,7 @@ use kube::{Client, ResourceExt};
 use skiff_api::volume::{BACKUP, is_excluded_from_backups};
 use skiff_client::Api;
 
-use crate::catalog::name_of;
+use crate::catalog::namespaced_claim_name;
 use crate::volumes::{self, Agent, home_among};
 
 /// The time in which a node has to measure a volume. A volume that takes longer counts as large.
@@ -23,7 +23,7 @@ pub(crate) async fn excluded_claims(client: &Client) -> anyhow::Result<HashSet<S
     let api = Api::<PersistentVolumeClaim>::all(client.clone());
     let claims = api.list(&ListParams::default()).await?;
     let excluded = claims.iter().filter(|claim| is_excluded_from_backups(&claim.metadata));
-    Ok(excluded.map(name_of).collect())
+    Ok(excluded.map(namespaced_claim_name).collect())
 }
 
 /// The command that excludes a volume from all later backups.
@@ -37,7 +37,7 @@ pub(crate) fn exclusion_command(volume: &PersistentVolume) -> String {
 
 /// Sorts volumes by their size, so that a large volume cannot take the room of the small ones.
 /// A volume whose size is unknown comes last.
-pub(crate) async fn smallest_first(
+pub(crate) async fn sort_smallest_first(
     client: &Client,
     volumes: Vec<PersistentVolume>,
     nodes: &[Node],
@@ -45,7 +45,7 @@ pub(crate) async fn smallest_first(
     let mut measurements = Vec::new();
     for volume in volumes {
         measurements.push(async move {
-            let bytes = measure(client, &volume, nodes).await.unwrap_or(u64::MAX);
+            let bytes = measure_volume_bytes(client, &volume, nodes).await.unwrap_or(u64::MAX);
             (bytes, volume)
         });
     }
@@ -55,7 +55,11 @@ pub(crate) async fn smallest_first(
     measured.into_iter().map(|(_, volume)| volume).collect()
 }
 
-async fn measure(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> Option<u64> {
+async fn measure_volume_bytes(
+    client: &Client,
+    volume: &PersistentVolume,
+    nodes: &[Node],
+) -> Option<u64> {
     let home = home_among(volume, nodes).ok()?;
     let agent = Agent::new(client, home, volume).ok()?;
     tokio::time::timeout(MEASURING_TIME, agent.usage()).await.ok()?.ok()

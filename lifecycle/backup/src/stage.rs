@@ -15,12 +15,12 @@ use anyhow::{Context, ensure};
 use skiff_files::progress::{Progress, size};
 use skiff_files::room::Thresholds;
 
-use crate::archive::{Archive, Member, SUFFIX, has_volumes, path_of};
+use crate::archive::{Archive, SUFFIX, TarMember, has_volumes, proc_fd_path};
 use crate::catalog::Catalog;
 
-const LINK: &str = ".link";
-const DAMAGED: &str = ".damaged";
-const SUFFIXES: [&str; 3] = [SUFFIX, LINK, DAMAGED];
+const LINK_SUFFIX: &str = ".link";
+const DAMAGED_SUFFIX: &str = ".damaged";
+const SUFFIXES: [&str; 3] = [SUFFIX, LINK_SUFFIX, DAMAGED_SUFFIX];
 
 /// A backup of either form whose checksums were compared. Only its objects have to be intact.
 pub struct Verified {
@@ -29,7 +29,7 @@ pub struct Verified {
     /// Keeps `objects` open.
     _catalog: Catalog,
     /// The volumes by name; `None` for a damaged one.
-    volumes: Vec<(String, Option<Member>)>,
+    volumes: Vec<(String, Option<TarMember>)>,
     unpacked_bytes: u64,
     warnings: Vec<String>,
 }
@@ -39,12 +39,13 @@ impl Verified {
     pub fn open(file: &Path) -> anyhow::Result<Self> {
         let file = file.canonicalize()?;
         let catalog = Catalog::open(&file)?;
-        let progress =
-            Progress::on_terminal(catalog.archive.volumes.values().map(|it| it.length).sum());
+        let progress = Progress::on_terminal(
+            catalog.archive.volumes.values().map(|member| member.length).sum(),
+        );
         let mut volumes = Vec::new();
         let mut warnings = Vec::new();
         let mut without_files = Vec::new();
-        let mut read = 0;
+        let mut bytes_read = 0;
         let mut unpacked_bytes = 0;
 
         // Skiff keeps only the files of volumes that are on a node.
@@ -58,9 +59,9 @@ impl Verified {
             let name = row.name;
             let volume = row.volume.unwrap_or_default();
             let member = catalog.archive.volumes.get(&volume);
-            let show_progress = |bytes| progress.show(read + bytes);
-            let size = member.and_then(|member| member.verify(&show_progress).ok());
-            read += row.bytes.unwrap_or(0);
+            let show_progress = |bytes| progress.show(bytes_read + bytes);
+            let size = member.and_then(|member| member.verify_checksum(&show_progress).ok());
+            bytes_read += row.bytes.unwrap_or(0);
             unpacked_bytes += size.unwrap_or(0);
 
             let intact = member.filter(|_| size.is_some());
@@ -88,7 +89,7 @@ impl Verified {
                 without_files.join(", ")
             ));
         }
-        let objects = path_of(&catalog.objects);
+        let objects = proc_fd_path(&catalog.objects);
         Ok(Self { file, objects, _catalog: catalog, volumes, unpacked_bytes, warnings })
     }
 
@@ -108,8 +109,8 @@ impl Verified {
     /// Leaves the volumes for the master. This precedes the store, which would otherwise start
     /// pods on empty ones. Returns lines for the user.
     pub fn stage(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<Vec<String>> {
-        unstage(data_dir)?;
-        let [dir, _] = dirs(data_dir);
+        remove_staged_volumes(data_dir)?;
+        let [dir, _] = staging_dirs(data_dir);
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         let intact = || self.volumes.iter().filter_map(|(_, member)| member.as_ref());
         let packed: u64 = intact().map(|member| member.length).sum();
@@ -118,7 +119,7 @@ impl Verified {
         let fits = packed == 0 || thresholds.room(&dir)?.check(needed).is_ok();
         let progress = Progress::on_terminal(packed);
         let mut copied = 0;
-        let mut copy = |member: &Member, path: PathBuf| {
+        let mut copy = |member: &TarMember, path: PathBuf| {
             let mut from = member.open()?;
             let mut to = File::create(path)?;
             while let count @ 1.. = io::copy(&mut (&mut from).take(8 << 20), &mut to)? {
@@ -131,8 +132,8 @@ impl Verified {
             let path = |suffix| dir.join(format!("{name}{suffix}"));
             let staged = match member {
                 Some(member) if fits => copy(member, path(SUFFIX)),
-                Some(_) => symlink(&self.file, path(LINK)),
-                None => File::create(path(DAMAGED)).map(drop),
+                Some(_) => symlink(&self.file, path(LINK_SUFFIX)),
+                None => File::create(path(DAMAGED_SUFFIX)).map(drop),
             };
             staged.with_context(|| format!("cannot write volume {name} to {}", dir.display()))?;
         }
@@ -168,17 +169,17 @@ fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
 }
 
 /// Removes the volumes that a restore has left in a data directory.
-fn unstage(data_dir: &Path) -> io::Result<()> {
-    dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
+fn remove_staged_volumes(data_dir: &Path) -> io::Result<()> {
+    staging_dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
 }
 
 /// The directories of volumes that are not marked yet, and of those that are.
-pub(crate) fn dirs(data_dir: &Path) -> [PathBuf; 2] {
+pub(crate) fn staging_dirs(data_dir: &Path) -> [PathBuf; 2] {
     ["store/volumes.new", "store/volumes"].map(|name| data_dir.join(name))
 }
 
 /// The names of the volumes in `dir`.
-pub(crate) fn names(dir: &Path) -> io::Result<Vec<String>> {
+pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
     let files = std::fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
     let name = |file: &std::fs::DirEntry| {
         let name = file.file_name().into_string().ok()?;
@@ -188,11 +189,11 @@ pub(crate) fn names(dir: &Path) -> io::Result<Vec<String>> {
 }
 
 /// The archive of a volume in `dir`.
-pub(crate) fn find(dir: &Path, name: &str) -> anyhow::Result<Member> {
+pub(crate) fn find_staged_archive(dir: &Path, name: &str) -> anyhow::Result<TarMember> {
     let [path, link, damaged] = SUFFIXES.map(|suffix| dir.join(format!("{name}{suffix}")));
     ensure!(!damaged.exists(), "its files are damaged in the backup");
     let Ok(file) = link.read_link() else {
-        return Ok(Member { start: 0, length: path.metadata()?.len(), path });
+        return Ok(TarMember { start: 0, length: path.metadata()?.len(), path });
     };
     let member = Archive::open(&file)
         .and_then(|mut archive| archive.volumes.remove(name).ok_or(ErrorKind::NotFound.into()));
@@ -200,22 +201,28 @@ pub(crate) fn find(dir: &Path, name: &str) -> anyhow::Result<Member> {
 }
 
 /// Removes a volume from `dir`.
-pub(crate) fn remove(dir: &Path, name: &str) -> io::Result<()> {
-    SUFFIXES.iter().try_for_each(|end| skiff_files::remove_tree(&dir.join(format!("{name}{end}"))))
+pub(crate) fn remove_staged_volume(dir: &Path, name: &str) -> io::Result<()> {
+    SUFFIXES
+        .iter()
+        .try_for_each(|suffix| skiff_files::remove_tree(&dir.join(format!("{name}{suffix}"))))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Generation;
+    use crate::testing::TestBackup;
 
     /// The unpacked size of a volume's archive: a header, a file of four blocks, and the tar's end.
-    const UNPACKED: u64 = 7 * 512;
+    const UNPACKED_BYTES: u64 = 7 * 512;
 
     /// A backup of the volumes `a` and `b`.
-    async fn backup() -> Vec<u8> {
+    async fn backup_with_two_volumes() -> Vec<u8> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        Generation::default().volume("a", 2048).volume("b", 2048).write(file.path()).await;
+        TestBackup::default()
+            .with_volume("a", 2048)
+            .with_volume("b", 2048)
+            .write(file.path())
+            .await;
         std::fs::read(file.path()).unwrap()
     }
 
@@ -223,19 +230,20 @@ mod tests {
     async fn a_restore_that_brings_no_files_says_so() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("backup");
-        let generation = Generation::default().volume("full", 10).raw_volume("inbox", b"");
+        let generation =
+            TestBackup::default().with_volume("full", 10).with_raw_volume("inbox", b"");
 
         generation.write(&file).await;
         let warnings = Verified::open(&file).unwrap().warnings;
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(warnings[0].contains("no files for pv/inbox, because"), "{warnings:?}");
 
-        std::fs::write(&file, generation.objects().await).unwrap();
+        std::fs::write(&file, generation.plain_backup().await).unwrap();
         let warnings = Verified::open(&file).unwrap().warnings;
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(warnings[0].contains("no files for the volumes of pv/full, pv/inbox"));
 
-        std::fs::write(&file, Generation::default().objects().await).unwrap();
+        std::fs::write(&file, TestBackup::default().plain_backup().await).unwrap();
         assert!(Verified::open(&file).unwrap().warnings.is_empty(), "there are no volumes");
     }
 
@@ -243,10 +251,10 @@ mod tests {
     async fn a_damaged_volume_is_named_and_blocks_no_other() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("backup");
-        let [staged, _] = dirs(dir.path());
-        for (part, at) in [("header", 130), ("content", 1000)] {
-            let mut bytes = backup().await;
-            bytes[at] ^= 1;
+        let [staged, _] = staging_dirs(dir.path());
+        for (part, offset) in [("header", 130), ("content", 1000)] {
+            let mut bytes = backup_with_two_volumes().await;
+            bytes[offset] ^= 1;
             std::fs::write(&file, &bytes).unwrap();
             let backup = Verified::open(&file).unwrap();
             let lines = backup.stage(dir.path(), &Thresholds::default()).unwrap();
@@ -254,9 +262,12 @@ mod tests {
             std::fs::write(&file, &bytes[..4000]).unwrap();
             assert!(Verified::open(&file).is_err(), "truncated");
             assert_eq!(skiff_store::inspect(backup.objects()).unwrap().keys, 2);
-            assert_eq!(names(&staged).unwrap().len(), 2, "both are held");
-            assert!(find(&staged, "a").is_err());
-            assert_eq!(find(&staged, "b").unwrap().verify(&|_| {}).unwrap(), UNPACKED);
+            assert_eq!(staged_volume_names(&staged).unwrap().len(), 2, "both are held");
+            assert!(find_staged_archive(&staged, "a").is_err());
+            assert_eq!(
+                find_staged_archive(&staged, "b").unwrap().verify_checksum(&|_| {}).unwrap(),
+                UNPACKED_BYTES
+            );
         }
     }
 
@@ -264,14 +275,17 @@ mod tests {
     async fn volumes_without_room_stay_in_the_backup() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("backup");
-        let [staged, _] = dirs(dir.path());
-        std::fs::write(&file, backup().await).unwrap();
+        let [staged, _] = staging_dirs(dir.path());
+        std::fs::write(&file, backup_with_two_volumes().await).unwrap();
         let backup = Verified { unpacked_bytes: 1 << 60, ..Verified::open(&file).unwrap() };
         let lines = backup.stage(dir.path(), &Thresholds::default()).unwrap();
         assert!(lines[1].contains("in place"), "{lines:?}");
-        let archive = find(&staged, "b").unwrap();
-        assert_eq!((archive.verify(&|_| {}).unwrap(), &archive.path), (UNPACKED, &backup.file));
-        remove(&staged, "b").unwrap();
-        assert!(file.exists() && names(&staged).unwrap() == ["a"]);
+        let archive = find_staged_archive(&staged, "b").unwrap();
+        assert_eq!(
+            (archive.verify_checksum(&|_| {}).unwrap(), &archive.path),
+            (UNPACKED_BYTES, &backup.file)
+        );
+        remove_staged_volume(&staged, "b").unwrap();
+        assert!(file.exists() && staged_volume_names(&staged).unwrap() == ["a"]);
     }
 }

@@ -9,30 +9,30 @@ use serde_json::json;
 use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
 use skiff_store::{Draft, Store, Txn};
 
-use crate::archive::{Archive, OBJECTS, member_name};
+use crate::archive::{Archive, OBJECTS_MEMBER, volume_member_name};
 
 /// The content of a backup: the names of its volumes, each with its compressed archive.
 #[derive(Default)]
-pub(crate) struct Generation {
+pub(crate) struct TestBackup {
     volumes: Vec<(String, Vec<u8>)>,
 }
 
-impl Generation {
+impl TestBackup {
     /// Adds a volume with one file of this size.
-    pub(crate) fn volume(self, name: &str, bytes: usize) -> Self {
+    pub(crate) fn with_volume(self, name: &str, bytes: usize) -> Self {
         let mut archive = GzEncoder::new(Vec::new(), Compression::none());
-        archive.write_all(&tar_of(&[("table".to_owned(), vec![7; bytes])])).unwrap();
-        self.raw_volume(name, &archive.finish().unwrap())
+        archive.write_all(&build_tar(&[("table".to_owned(), vec![7; bytes])])).unwrap();
+        self.with_raw_volume(name, &archive.finish().unwrap())
     }
 
     /// Adds a volume whose archive has exactly these bytes.
-    pub(crate) fn raw_volume(mut self, name: &str, archive: &[u8]) -> Self {
+    pub(crate) fn with_raw_volume(mut self, name: &str, archive: &[u8]) -> Self {
         self.volumes.push((name.to_owned(), archive.to_vec()));
         self
     }
 
     /// The plain backup, which has a PersistentVolume for each volume.
-    pub(crate) async fn objects(&self) -> Vec<u8> {
+    pub(crate) async fn plain_backup(&self) -> Vec<u8> {
         let store = Store::memory().await.unwrap();
         for (name, _) in &self.volumes {
             let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "node"});
@@ -46,16 +46,16 @@ impl Generation {
     }
 
     pub(crate) async fn write(&self, path: &Path) {
-        self.write_with_objects(path, self.objects().await);
+        self.write_with_objects(path, self.plain_backup().await);
     }
 
     pub(crate) fn write_with_objects(&self, path: &Path, objects: Vec<u8>) {
         let mut members = Vec::new();
         for (name, archive) in &self.volumes {
-            members.push((member_name(name), archive.clone()));
+            members.push((volume_member_name(name), archive.clone()));
         }
-        members.push((OBJECTS.to_owned(), objects));
-        std::fs::write(path, tar_of(&members)).unwrap();
+        members.push((OBJECTS_MEMBER.to_owned(), objects));
+        std::fs::write(path, build_tar(&members)).unwrap();
     }
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn volume_names(path: &Path) -> Vec<String> {
     Archive::open(path).unwrap().volumes.into_keys().collect()
 }
 
-fn tar_of(members: &[(String, Vec<u8>)]) -> Vec<u8> {
+fn build_tar(members: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());
     for (name, content) in members {
         let mut header = tar::Header::new_gnu();

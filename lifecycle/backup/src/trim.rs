@@ -15,11 +15,13 @@ use skiff_apiserver::scheduled_backups::INCOMPLETE;
 use skiff_files::output::{Output, readable};
 use skiff_files::room::Thresholds;
 
-use crate::archive::{Archive, BLOCK, Member, OBJECTS, REMOVED, member_name};
+use crate::archive::{
+    Archive, BLOCK_SIZE, OBJECTS_MEMBER, REMOVED_MEMBER, TarMember, volume_member_name,
+};
 use crate::writer::is_out_of_room;
 
 /// Removes all volumes but those in `kept` from the backup at `path`, and updates that path.
-pub(crate) fn trim(
+pub(crate) fn trim_backup(
     path: &mut PathBuf,
     kept: &BTreeSet<String>,
     thresholds: &Thresholds,
@@ -40,27 +42,27 @@ pub(crate) fn trim(
     }
 
     let archive = Archive::open(path)?;
-    match replace_with_copy(path, &archive, kept, thresholds) {
+    match replace_with_trimmed_copy(path, &archive, kept, thresholds) {
         // The volume that has outgrown the disk is the one that does not fit a second time.
-        Err(error) if is_out_of_room(&error) => free_in_place(path, &archive, kept),
+        Err(error) if is_out_of_room(&error) => free_other_volumes_in_place(path, &archive, kept),
         result => result,
     }
 }
 
 /// Writes a new file with the members that stay, and replaces the old file with it.
-fn replace_with_copy(
+fn replace_with_trimmed_copy(
     path: &Path,
     archive: &Archive,
     kept: &BTreeSet<String>,
     thresholds: &Thresholds,
 ) -> io::Result<()> {
-    let mut members: Vec<(String, &Member)> = Vec::new();
+    let mut members: Vec<(String, &TarMember)> = Vec::new();
     for (volume, member) in &archive.volumes {
         if kept.contains(volume) {
-            members.push((member_name(volume), member));
+            members.push((volume_member_name(volume), member));
         }
     }
-    members.extend(archive.objects_member().map(|member| (OBJECTS.to_owned(), member)));
+    members.extend(archive.objects_member().map(|member| (OBJECTS_MEMBER.to_owned(), member)));
     let room = thresholds.room(path)?;
     room.check(members.iter().map(|(_, member)| member.length).sum())?;
 
@@ -80,14 +82,18 @@ fn replace_with_copy(
     part.as_file().set_modified(original.modified()?)?;
     part.as_file().sync_all()?;
     for member in Archive::open(readable(&part))?.volumes.values() {
-        member.verify(&|_| {})?;
+        member.verify_checksum(&|_| {})?;
     }
     output.publish(part)
 }
 
 /// Gives the disk space of the other volumes back without a copy. The file keeps its length, but
 /// becomes a sparse file. Some file systems, such as FAT, do not support that.
-fn free_in_place(path: &Path, archive: &Archive, kept: &BTreeSet<String>) -> io::Result<()> {
+fn free_other_volumes_in_place(
+    path: &Path,
+    archive: &Archive,
+    kept: &BTreeSet<String>,
+) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let original = file.metadata()?;
     if original.nlink() > 1 {
@@ -96,10 +102,10 @@ fn free_in_place(path: &Path, archive: &Archive, kept: &BTreeSet<String>) -> io:
 
     let free_members = || {
         // A hole behind the end changes nothing, but shows whether the file system supports holes.
-        punch_hole(&file, original.len(), BLOCK)?;
+        punch_hole(&file, original.len(), BLOCK_SIZE)?;
         for (volume, member) in &archive.volumes {
             if !kept.contains(volume) {
-                rename_member(&file, volume, member)?;
+                mark_member_as_removed(&file, volume, member)?;
             }
         }
         // A member loses its content only when it has a name that no restore reads.
@@ -113,17 +119,17 @@ fn free_in_place(path: &Path, archive: &Archive, kept: &BTreeSet<String>) -> io:
 }
 
 /// Gives the member of a volume the name [`REMOVED`].
-fn rename_member(file: &File, volume: &str, member: &Member) -> io::Result<()> {
-    let header_start = member.start - BLOCK;
+fn mark_member_as_removed(file: &File, volume: &str, member: &TarMember) -> io::Result<()> {
+    let header_start = member.start - BLOCK_SIZE;
     let mut header = tar::Header::new_gnu();
     file.read_exact_at(header.as_mut_bytes(), header_start)?;
     // A very long name is stored outside the header, where it cannot be changed in one write.
-    if *header.path_bytes() != *member_name(volume).as_bytes() {
+    if *header.path_bytes() != *volume_member_name(volume).as_bytes() {
         return Ok(());
     }
 
     header.as_old_mut().name.fill(0);
-    header.set_path(REMOVED)?;
+    header.set_path(REMOVED_MEMBER)?;
     header.set_cksum();
     file.write_all_at(header.as_bytes(), header_start)
 }
@@ -141,7 +147,7 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
-    use crate::testing::{Generation, volume_names};
+    use crate::testing::{TestBackup, volume_names};
 
     const MIB: usize = 1 << 20;
 
@@ -154,17 +160,18 @@ mod tests {
 
         for (name, thresholds) in [("roomy", Thresholds::default()), ("full", full_disk)] {
             let mut path = dir.path().join(name);
-            let generation = Generation::default().volume("db", 4 * MIB).volume("films", 2 * MIB);
+            let generation =
+                TestBackup::default().with_volume("db", 4 * MIB).with_volume("films", 2 * MIB);
             generation.write(&path).await;
             File::open(&path).unwrap().set_modified(written).unwrap();
 
             // The second time has nothing left to do.
             for _ in 0..2 {
-                trim(&mut path, &kept, &thresholds).unwrap();
+                trim_backup(&mut path, &kept, &thresholds).unwrap();
                 assert_eq!(path, dir.path().join(format!("{name}.incomplete")));
                 assert_eq!(volume_names(&path), ["films"], "{name}");
                 let catalog = crate::Catalog::open(&path).unwrap();
-                catalog.archive.volumes["films"].verify(&|_| {}).unwrap();
+                catalog.archive.volumes["films"].verify_checksum(&|_| {}).unwrap();
                 assert!(!catalog.archive.has_gap, "{name}");
 
                 let metadata = path.metadata().unwrap();
@@ -172,7 +179,7 @@ mod tests {
                 assert!(metadata.blocks() * 512 < 3 * MIB as u64, "{name}");
             }
 
-            trim(&mut path, &kept, &Thresholds::default()).unwrap();
+            trim_backup(&mut path, &kept, &Thresholds::default()).unwrap();
             assert!(path.metadata().unwrap().len() < 3 * MIB as u64, "{name}: there is room now");
         }
         assert_eq!(dir.path().read_dir().unwrap().count(), 2);

@@ -23,14 +23,14 @@ use skiff_files::progress::Progress;
 use skiff_files::room::{Guarded, Room};
 
 use crate::Messages;
-use crate::archive::{EMPTY_TAR, OBJECTS, member_name};
-use crate::selection::{excluded_claims, exclusion_command, smallest_first};
+use crate::archive::{EMPTY_TAR, OBJECTS_MEMBER, volume_member_name};
+use crate::selection::{excluded_claims, exclusion_command, sort_smallest_first};
 use crate::volumes::{self, Agent, argument, home_among, shown};
 
 /// Tries for a volume whose object changes during each of them.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 /// Time in which a restored master releases the volumes that have kept their files.
-const RELEASE: Duration = Duration::from_secs(20);
+const RESTORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whether a write has failed because of a full disk, a quota, or a limit on the size of a file.
 pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
@@ -41,14 +41,14 @@ pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
 }
 
 /// What a scheduled backup has to know in order to share its disk with later generations.
-pub(crate) struct Rotation {
+pub(crate) struct RotationBudget {
     /// The room on the backup disk.
     pub(crate) room: Room,
     /// The number of generations that will be written before pruning frees any room.
     pub(crate) missing_generations: u64,
 }
 
-pub(crate) struct Writer<'a> {
+pub(crate) struct BackupTarWriter<'a> {
     client: &'a Client,
     part: &'a File,
     tar: tar::Builder<Guarded<&'a File>>,
@@ -64,19 +64,19 @@ pub(crate) struct Writer<'a> {
     /// The failures of the volumes that did not fit.
     too_large: Vec<anyhow::Error>,
     /// Set for a scheduled backup. Any other backup fails as a whole if a volume does not fit.
-    rotation: Option<Rotation>,
+    rotation: Option<RotationBudget>,
     nodes: Vec<Node>,
     messages: Messages,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> BackupTarWriter<'a> {
     pub(crate) fn new(
         client: &'a Client,
         part: &'a File,
         room: Room,
         output: &'a Output,
         skipped: &'a [String],
-        rotation: Option<Rotation>,
+        rotation: Option<RotationBudget>,
         messages: Messages,
     ) -> Self {
         Self {
@@ -101,12 +101,12 @@ impl<'a> Writer<'a> {
         self.nodes = volumes::nodes(self.client).await?;
         let mut pending = self.pending_volumes().await?;
         if self.rotation.is_some() {
-            pending = smallest_first(self.client, pending, &self.nodes).await;
+            pending = sort_smallest_first(self.client, pending, &self.nodes).await;
         }
         let mut failures = Vec::new();
         for volume in pending {
             failures.extend(self.add_if_it_fits(volume).await?);
-            self.pass_on()?;
+            self.flush_volume_to_stream()?;
         }
         Ok(failures)
     }
@@ -115,19 +115,20 @@ impl<'a> Writer<'a> {
     async fn pending_volumes(&mut self) -> anyhow::Result<Vec<PersistentVolume>> {
         let excluded_claims = excluded_claims(self.client).await?;
         let api = Api::<PersistentVolume>::all(self.client.clone());
-        let all = api.list(&ListParams::default()).await?;
-        let names = |it: &PersistentVolume| [argument(it), format!("pv/{}", it.name_any())];
-        for name in
-            self.skipped.iter().filter(|name| !all.iter().any(|it| names(it).contains(name)))
-        {
-            if self.done.insert(format!("/{name}")) {
+        let all_volumes = api.list(&ListParams::default()).await?;
+        let names =
+            |volume: &PersistentVolume| [argument(volume), format!("pv/{}", volume.name_any())];
+        for name in self.skipped {
+            let exists = all_volumes.iter().any(|volume| names(volume).contains(name));
+            // Warn only once about an unknown name. No volume's name begins with a slash.
+            if !exists && self.done.insert(format!("/{name}")) {
                 (self.messages.warn)(&format!(
                     "cannot skip {name}: no such NAMESPACE/CLAIM or pv/NAME"
                 ));
             }
         }
         let mut pending = Vec::new();
-        for volume in all {
+        for volume in all_volumes {
             let name = volume.name_any();
             let shown = shown(&volume);
             if self.done.contains(&name) {
@@ -159,7 +160,7 @@ impl<'a> Writer<'a> {
         volume: PersistentVolume,
     ) -> anyhow::Result<Option<anyhow::Error>> {
         let start = self.part.stream_position()?;
-        let mut result = self.follow(volume.clone()).await;
+        let mut result = self.add_volume_with_retries(volume.clone()).await;
         let has_member = self.part.stream_position()? > start;
         if result.is_ok() && !has_member {
             return result;
@@ -170,7 +171,7 @@ impl<'a> Writer<'a> {
             result = Err(error.into());
         }
         self.saved.push((volume, start));
-        result.or_else(|error| self.make_room(error).map(|()| None))
+        result.or_else(|error| self.remove_last_volume_if_full(error).map(|()| None))
     }
 
     /// Fails if the volume whose member begins at `start` has taken the room that the smaller
@@ -187,7 +188,10 @@ impl<'a> Writer<'a> {
 
     /// Handles a failed write. If a scheduled backup has run out of room, this removes the volume
     /// that was added last, which is normally the largest one. In any other case, it returns the error.
-    pub(crate) fn make_room(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+    pub(crate) fn remove_last_volume_if_full(
+        &mut self,
+        error: anyhow::Error,
+    ) -> anyhow::Result<()> {
         let is_full = error.downcast_ref().is_some_and(is_out_of_room);
         if !is_full || self.rotation.is_none() {
             return Err(error);
@@ -211,22 +215,23 @@ impl<'a> Writer<'a> {
 
     /// Gives a restore that has just begun the time to release its volumes.
     pub(crate) async fn wait_for_restore(&self) -> anyhow::Result<()> {
-        let is_held = |it: &PersistentVolume| Transfer::of(it) == Some(Transfer::Restore);
+        let awaits_restore =
+            |volume: &PersistentVolume| Transfer::of(volume) == Some(Transfer::Restore);
         let released = async {
             let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(2));
-            while volumes::list(self.client).await?.iter().any(is_held) {
-                tokio::time::sleep(pauses.next().unwrap_or(RELEASE)).await;
+            while volumes::list(self.client).await?.iter().any(awaits_restore) {
+                tokio::time::sleep(pauses.next().unwrap_or(RESTORE_RELEASE_TIMEOUT)).await;
             }
             Ok(())
         };
-        tokio::time::timeout(RELEASE, released).await.unwrap_or(Ok(()))
+        tokio::time::timeout(RESTORE_RELEASE_TIMEOUT, released).await.unwrap_or(Ok(()))
     }
 
     /// Ends the file with the plain backup `objects`. Returns the bytes that a stream has already,
     /// and the failures of the volumes that did not fit.
     pub(crate) fn finish(mut self, mut objects: File) -> anyhow::Result<(u64, Vec<anyhow::Error>)> {
-        while let Err(error) = self.tar.append_file(OBJECTS, &mut objects) {
-            self.make_room(error.into())?;
+        while let Err(error) = self.tar.append_file(OBJECTS_MEMBER, &mut objects) {
+            self.remove_last_volume_if_full(error.into())?;
             objects.rewind()?;
         }
         self.tar.finish()?;
@@ -234,7 +239,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Gives a stream the finished volume, so that `$TMPDIR` needs room for only one.
-    fn pass_on(&mut self) -> io::Result<()> {
+    fn flush_volume_to_stream(&mut self) -> io::Result<()> {
         let Output::Stream(stream) = self.output else { return Ok(()) };
         self.part.rewind()?;
         // Spliced pages would change in the pipe when the file does.
@@ -243,7 +248,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds a volume that may be moved, replaced or deleted meanwhile. Returns its failure.
-    async fn follow(
+    async fn add_volume_with_retries(
         &mut self,
         mut volume: PersistentVolume,
     ) -> anyhow::Result<Option<anyhow::Error>> {
@@ -251,19 +256,19 @@ impl<'a> Writer<'a> {
         let start = self.part.stream_position()?;
         let mut attempts = 0_usize;
         let error = loop {
-            let Err(error) = self.add(&volume).await else { return Ok(None) };
+            let Err(error) = self.append_volume_archive(&volume).await else { return Ok(None) };
             // The backup's own disk has failed.
             if error.is::<io::Error>() {
                 return Err(error.context(format!("cannot write the files of {}", shown(&volume))));
             }
             self.truncate(start)?;
-            let Some(now) = api.get_opt(&volume.name_any()).await? else { return Ok(None) };
+            let Some(current) = api.get_opt(&volume.name_any()).await? else { return Ok(None) };
             self.nodes = volumes::nodes(self.client).await?;
             attempts += 1;
-            if now.resource_version() == volume.resource_version() || attempts == ATTEMPTS {
+            if current.resource_version() == volume.resource_version() || attempts == MAX_ATTEMPTS {
                 break error.context(format!("cannot save {}", shown(&volume)));
             }
-            volume = now;
+            volume = current;
         };
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
         let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
@@ -276,7 +281,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Appends the archive of a volume. An error leaves a part of it behind.
-    async fn add(&mut self, volume: &PersistentVolume) -> anyhow::Result<()> {
+    async fn append_volume_archive(&mut self, volume: &PersistentVolume) -> anyhow::Result<()> {
         let name = volume.name_any();
         let shown = shown(volume);
         match Transfer::of(volume) {
@@ -294,14 +299,16 @@ impl<'a> Writer<'a> {
         let agent = Agent::new(self.client, home, volume)?;
         let mut header = tar::Header::new_gnu();
         header.set_metadata(&self.part.metadata()?);
-        let member = self.tar.append_writer(&mut header, member_name(&name))?;
+        let member = self.tar.append_writer(&mut header, volume_member_name(&name))?;
         let mut member = GzEncoder::new(member, Compression::fast());
         let progress = match self.messages.shows_progress {
             true => Some(Progress::on_terminal(agent.usage().await.unwrap_or(0))),
             false => None,
         };
         let exported = agent
-            .export(&mut member, &move |bytes| progress.iter().for_each(|it| it.show(bytes)))
+            .export(&mut member, &move |bytes| {
+                progress.iter().for_each(|progress| progress.show(bytes))
+            })
             .await?;
         member.finish()?.finish()?;
         // An older agent takes a lost volume for one that was never used.

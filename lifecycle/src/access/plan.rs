@@ -31,21 +31,24 @@ impl Later {
     }
 
     /// The whole later state is known.
-    pub(crate) fn of_state(state: Snapshot) -> Self {
-        let secret = get(&state, &record_key());
+    pub(crate) fn from_state(state: Snapshot) -> Self {
+        let secret = read_object(&state, &record_secret_key());
         Self {
-            record: secret.as_ref().map(Record::of_secret).unwrap_or_default(),
+            record: secret.as_ref().map(Record::from_secret).unwrap_or_default(),
             state: Some(state),
         }
     }
 
-    fn get(&self, key: &str) -> Option<Value> {
-        get(self.state.as_ref()?, key)
+    fn get_object(&self, key: &str) -> Option<Value> {
+        read_object(self.state.as_ref()?, key)
     }
 
     /// Whether a command has recorded this revocation, but has ended before it deleted the object.
     fn is_unfinished(&self, revocation: &Revocation) -> bool {
-        let Some(object) = self.get(&Access::of(revocation).key()) else { return false };
+        let Some(object) = self.get_object(&Credential::from_revocation(revocation).store_key())
+        else {
+            return false;
+        };
         let is_deleted = !meta::text(&object, "deletionTimestamp").is_empty();
         meta::uid(&object) == revocation.uid
             && !is_deleted
@@ -53,26 +56,26 @@ impl Later {
     }
 
     /// Whether the binding with this key names `subject`.
-    fn binds(&self, key: &str, subject: &Subject) -> bool {
-        self.get(key).is_some_and(|object| Binding::of(&object).subjects.contains(subject))
+    fn binding_has_subject(&self, key: &str, subject: &Subject) -> bool {
+        self.get_object(key).is_some_and(|object| Binding::of(&object).subjects.contains(subject))
     }
 }
 
 /// A user's account or a join token.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Access {
+pub(super) enum Credential {
     User(String),
     Token(String),
 }
 
-impl Access {
-    fn of(revocation: &Revocation) -> Self {
+impl Credential {
+    fn from_revocation(revocation: &Revocation) -> Self {
         let name = revocation.name.clone();
-        if revocation.is_of_token() { Self::Token(name) } else { Self::User(name) }
+        if revocation.revokes_token() { Self::Token(name) } else { Self::User(name) }
     }
 
     /// The store's key of the ServiceAccount or Secret.
-    fn key(&self) -> String {
+    fn store_key(&self) -> String {
         match self {
             Self::User(name) => object_keys::object("", "serviceaccounts", ACCOUNTS, name),
             Self::Token(id) => secret_key(&format!("{TOKEN_PREFIX}{id}")),
@@ -82,8 +85,8 @@ impl Access {
 
 /// Access that the earlier state had, and that stays revoked.
 #[derive(Debug)]
-pub(super) struct Revoked {
-    pub(super) access: Access,
+pub(super) struct RevokedCredential {
+    pub(super) access: Credential,
     /// Whether an account or token that was created later under the same name takes its place.
     pub(super) has_successor: bool,
     /// Whether it is a token that lets masters join.
@@ -92,15 +95,15 @@ pub(super) struct Revoked {
 
 /// Access that works in the earlier state, and that no known revocation ends.
 #[derive(Debug)]
-pub(super) struct Valid {
-    pub(super) access: Access,
+pub(super) struct ValidCredential {
+    pub(super) access: Credential,
     /// Whether the later state has the same object.
     pub(super) exists_later: bool,
 }
 
 /// A subject that is taken out of a binding, in the words of a message.
 #[derive(Debug)]
-pub(super) struct Unbound {
+pub(super) struct RemovedSubject {
     pub(super) subject: String,
     pub(super) binding: String,
     pub(super) edit_command: Option<String>,
@@ -111,16 +114,16 @@ pub(super) struct Unbound {
 pub struct Plan {
     /// The new objects by their keys. `None` deletes the object.
     changes: BTreeMap<String, Option<Value>>,
-    pub(super) revoked: Vec<Revoked>,
-    pub(super) valid: Vec<Valid>,
-    pub(super) unbound: Vec<Unbound>,
+    pub(super) revoked: Vec<RevokedCredential>,
+    pub(super) valid: Vec<ValidCredential>,
+    pub(super) unbound: Vec<RemovedSubject>,
 }
 
 impl Plan {
     /// Compares an `earlier` state with what is known about the time after it.
     pub fn new(earlier: &Snapshot, later: &Later) -> Self {
-        let earlier_secret = get(earlier, &record_key());
-        let earlier_record = earlier_secret.as_ref().map(Record::of_secret).unwrap_or_default();
+        let earlier_secret = read_object(earlier, &record_secret_key());
+        let earlier_record = earlier_secret.as_ref().map(Record::from_secret).unwrap_or_default();
         let mut record = earlier_record.clone();
         record.add(&later.record.entries);
         record.entries.retain(|revocation| !later.is_unfinished(revocation));
@@ -128,15 +131,15 @@ impl Plan {
         // The new state gets the whole record, because the next restore will replace that state.
         let mut plan = Self::default();
         if record != earlier_record {
-            let secret = earlier_secret.or_else(|| later.get(&record_key()));
-            let secret = record.put_into(secret.unwrap_or_else(new_secret));
-            plan.changes.insert(record_key(), Some(secret));
+            let secret = earlier_secret.or_else(|| later.get_object(&record_secret_key()));
+            let secret = record.write_into_secret(secret.unwrap_or_else(new_record_secret));
+            plan.changes.insert(record_secret_key(), Some(secret));
         }
 
         let mut removed_users = Vec::new();
-        for (access, action) in applicable(earlier, &earlier_record, &record) {
-            let successor = successor(&access, earlier, later, &record);
-            if let Access::User(name) = &access
+        for (access, action) in applicable_revocations(earlier, &earlier_record, &record) {
+            let successor = find_successor(&access, earlier, later, &record);
+            if let Credential::User(name) = &access
                 && action >= Action::RemoveUser
             {
                 removed_users.push(RemovedUser {
@@ -147,12 +150,12 @@ impl Plan {
                 });
             }
             if successor.is_some() {
-                plan.valid.push(Valid { access: access.clone(), exists_later: true });
+                plan.valid.push(ValidCredential { access: access.clone(), exists_later: true });
             }
             plan.revoke(access, earlier, successor);
         }
-        plan.unbind(earlier, later, &removed_users);
-        plan.find_valid(earlier, later);
+        plan.remove_users_from_bindings(earlier, later, &removed_users);
+        plan.collect_valid_credentials(earlier, later);
         plan
     }
 
@@ -172,10 +175,10 @@ impl Plan {
     }
 
     /// Deletes an account or a token, or replaces it by its successor.
-    fn revoke(&mut self, access: Access, earlier: &Snapshot, successor: Option<Value>) {
-        let key = access.key();
-        let Some(object) = get(earlier, &key) else { return };
-        self.revoked.push(Revoked {
+    fn revoke(&mut self, access: Credential, earlier: &Snapshot, successor: Option<Value>) {
+        let key = access.store_key();
+        let Some(object) = read_object(earlier, &key) else { return };
+        self.revoked.push(RevokedCredential {
             access,
             has_successor: successor.is_some(),
             is_for_masters: !secret_field(&object, "auth-extra-groups").is_empty(),
@@ -184,19 +187,25 @@ impl Plan {
     }
 
     /// Repeats what `skiff user remove` has done to the bindings.
-    fn unbind(&mut self, earlier: &Snapshot, later: &Later, users: &[RemovedUser]) {
+    fn remove_users_from_bindings(
+        &mut self,
+        earlier: &Snapshot,
+        later: &Later,
+        users: &[RemovedUser],
+    ) {
         if users.is_empty() {
             return;
         }
         for resource in BINDINGS {
             let prefix = object_keys::prefix(RBAC_GROUP, resource, "");
-            for (key, mut object) in list(earlier, &prefix) {
+            for (key, mut object) in list_objects(earlier, &prefix) {
                 let binding = Binding::of(&object);
                 let is_lost = |subject: &&Subject| {
                     users.iter().any(|user| {
                         // A user who was added again may also have got this role again.
-                        let is_granted_again = user.has_successor && later.binds(&key, subject);
-                        user.unbinds(&binding, subject) && !is_granted_again
+                        let is_granted_again =
+                            user.has_successor && later.binding_has_subject(&key, subject);
+                        user.removes_subject(&binding, subject) && !is_granted_again
                     })
                 };
                 let (lost, kept): (Vec<&Subject>, Vec<&Subject>) =
@@ -205,8 +214,10 @@ impl Plan {
                     continue;
                 }
                 // `skiff user add` repairs the user's own binding, so that needs no line.
-                for subject in lost.iter().filter(|subject| !is_own_role(&binding, subject)) {
-                    self.unbound.push(Unbound {
+                for subject in
+                    lost.iter().filter(|subject| !is_user_in_own_binding(&binding, subject))
+                {
+                    self.unbound.push(RemovedSubject {
                         subject: binding.describe_subject(subject),
                         binding: binding.describe(),
                         edit_command: binding.edit_command(),
@@ -223,26 +234,29 @@ impl Plan {
     }
 
     /// Collects the accounts and the unexpired tokens that remain.
-    fn find_valid(&mut self, earlier: &Snapshot, later: &Later) {
-        let mut found = Vec::new();
-        for (_, account) in list(earlier, &object_keys::prefix("", "serviceaccounts", ACCOUNTS)) {
+    fn collect_valid_credentials(&mut self, earlier: &Snapshot, later: &Later) {
+        let mut credentials = Vec::new();
+        for (_, account) in
+            list_objects(earlier, &object_keys::prefix("", "serviceaccounts", ACCOUNTS))
+        {
             let name = meta::name(&account);
             if name != "default" && dns1123_label(name).is_empty() {
-                found.push((Access::User(name.to_owned()), account));
+                credentials.push((Credential::User(name.to_owned()), account));
             }
         }
-        for (_, secret) in list(earlier, &secret_key(TOKEN_PREFIX)) {
+        for (_, secret) in list_objects(earlier, &secret_key(TOKEN_PREFIX)) {
             let id = meta::name(&secret).trim_start_matches(TOKEN_PREFIX);
             let expiry = meta::parse_time(&secret_field(&secret, "expiration"));
             if dns1123_label(id).is_empty() && expiry.is_none_or(|time| time > skiff_clock::now()) {
-                found.push((Access::Token(id.to_owned()), secret));
+                credentials.push((Credential::Token(id.to_owned()), secret));
             }
         }
-        for (access, object) in found {
-            let key = access.key();
+        for (access, object) in credentials {
+            let key = access.store_key();
             if !self.changes.contains_key(&key) {
-                let exists_later = later.get(&key).is_some_and(|other| is_same(&other, &object));
-                self.valid.push(Valid { access, exists_later });
+                let exists_later =
+                    later.get_object(&key).is_some_and(|other| has_same_uid(&other, &object));
+                self.valid.push(ValidCredential { access, exists_later });
             }
         }
     }
@@ -259,9 +273,9 @@ struct RemovedUser {
 
 impl RemovedUser {
     /// Whether the removal of this user takes `subject` out of `binding`.
-    fn unbinds(&self, binding: &Binding, subject: &Subject) -> bool {
+    fn removes_subject(&self, binding: &Binding, subject: &Subject) -> bool {
         if self.has_namespace && binding.namespace == self.name {
-            return !(self.has_successor && is_own_role(binding, subject));
+            return !(self.has_successor && is_user_in_own_binding(binding, subject));
         }
         let is_of_namespace = self.has_namespace && binding.is_of_namespace(subject, &self.name);
         self.is_purged && (binding.is_account(subject, &self.name) || is_of_namespace)
@@ -269,24 +283,24 @@ impl RemovedUser {
 }
 
 /// Whether this is a user in the binding that `skiff user add` has made for that user.
-fn is_own_role(binding: &Binding, subject: &Subject) -> bool {
+fn is_user_in_own_binding(binding: &Binding, subject: &Subject) -> bool {
     binding.name == USER_BINDING && binding.is_account(subject, &binding.namespace)
 }
 
 /// The accounts and tokens of the earlier state that `record` revokes, with the strongest action.
-fn applicable(
+fn applicable_revocations(
     earlier: &Snapshot,
     earlier_record: &Record,
     record: &Record,
-) -> BTreeMap<Access, Action> {
+) -> BTreeMap<Credential, Action> {
     let known_earlier: HashSet<&Revocation> = earlier_record.entries.iter().collect();
-    let mut actions = BTreeMap::<Access, Action>::new();
+    let mut actions = BTreeMap::<Credential, Action>::new();
     for revocation in &record.entries {
-        let access = Access::of(revocation);
-        let object = get(earlier, &access.key()).or_else(|| match &access {
+        let access = Credential::from_revocation(revocation);
+        let object = read_object(earlier, &access.store_key()).or_else(|| match &access {
             // Even without an account, the user may hold tokens of the namespace's accounts.
-            Access::User(name) => user_namespace(earlier, name),
-            Access::Token(_) => None,
+            Credential::User(name) => user_namespace(earlier, name),
+            Credential::Token(_) => None,
         });
         let Some(object) = object else { continue };
 
@@ -304,16 +318,21 @@ fn applicable(
 }
 
 /// The account or token that the user has created on purpose, in place of a revoked one.
-fn successor(access: &Access, earlier: &Snapshot, later: &Later, record: &Record) -> Option<Value> {
-    get(earlier, &access.key())?;
-    let object = later.get(&access.key())?;
+fn find_successor(
+    access: &Credential,
+    earlier: &Snapshot,
+    later: &Later,
+    record: &Record,
+) -> Option<Value> {
+    read_object(earlier, &access.store_key())?;
+    let object = later.get_object(&access.store_key())?;
     if record.entries.iter().any(|revocation| revocation.uid == meta::uid(&object)) {
         return None;
     }
     // After a purge, a user of the same name is somebody else, who must not get the old namespace.
-    if let Access::User(name) = access {
-        let later_namespace = later.get(&namespace_key(name))?;
-        if !is_same(&later_namespace, &user_namespace(earlier, name)?) {
+    if let Credential::User(name) = access {
+        let later_namespace = later.get_object(&namespace_key(name))?;
+        if !has_same_uid(&later_namespace, &user_namespace(earlier, name)?) {
             return None;
         }
     }
@@ -321,7 +340,7 @@ fn successor(access: &Access, earlier: &Snapshot, later: &Later, record: &Record
 }
 
 /// A Secret for the record, with the metadata that the API server would give it.
-fn new_secret() -> Value {
+fn new_record_secret() -> Value {
     let mut secret = record::empty_secret();
     secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
     secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_clock::now()));
@@ -329,15 +348,15 @@ fn new_secret() -> Value {
 }
 
 fn user_namespace(state: &Snapshot, user: &str) -> Option<Value> {
-    let namespace = get(state, &namespace_key(user))?;
+    let namespace = read_object(state, &namespace_key(user))?;
     (meta::label(&namespace, USER_LABEL) == Some(user)).then_some(namespace)
 }
 
-fn is_same(object: &Value, other: &Value) -> bool {
+fn has_same_uid(object: &Value, other: &Value) -> bool {
     meta::uid(object) == meta::uid(other)
 }
 
-fn record_key() -> String {
+fn record_secret_key() -> String {
     secret_key(record::NAME)
 }
 
@@ -349,12 +368,12 @@ fn namespace_key(name: &str) -> String {
     object_keys::object("", "namespaces", "", name)
 }
 
-fn get(state: &Snapshot, key: &str) -> Option<Value> {
+fn read_object(state: &Snapshot, key: &str) -> Option<Value> {
     serde_json::from_slice(&state.get(key)?.value).ok()
 }
 
 /// The objects whose keys begin with `prefix`, each with its key.
-fn list(state: &Snapshot, prefix: &str) -> impl Iterator<Item = (String, Value)> {
+fn list_objects(state: &Snapshot, prefix: &str) -> impl Iterator<Item = (String, Value)> {
     state.range(&skiff_store::KeyRange::prefix(prefix)).filter_map(|entry| {
         let object = serde_json::from_slice(&entry.value).ok()?;
         Some((entry.key.to_string(), object))

@@ -50,7 +50,7 @@ impl Action {
     const ALL: [Self; 4] =
         [Self::RevokeKubeconfigs, Self::RemoveUser, Self::PurgeUser, Self::DeleteToken];
 
-    fn word(self) -> &'static str {
+    fn keyword(self) -> &'static str {
         match self {
             Self::RevokeKubeconfigs => "revoked",
             Self::RemoveUser => "removed",
@@ -84,7 +84,7 @@ impl Revocation {
         }
     }
 
-    pub(super) fn is_of_token(&self) -> bool {
+    pub(super) fn revokes_token(&self) -> bool {
         self.action == Action::DeleteToken
     }
 
@@ -96,7 +96,7 @@ impl Revocation {
             [name, action] => (None, NO_UID, name, action),
             _ => return None,
         };
-        let action = Action::ALL.into_iter().find(|known| known.word() == action)?;
+        let action = Action::ALL.into_iter().find(|known| known.keyword() == action)?;
         // The name will appear in commands that the user copies.
         let is_valid = dns1123_label(name).is_empty() && uid.len() <= 36;
         is_valid.then(|| Self { time, uid: uid.to_owned(), name: name.to_owned(), action })
@@ -122,10 +122,10 @@ impl Record {
         let missing = Vec::from_iter(missing.cloned());
         self.entries.extend(missing);
 
-        let mut tokens = self.entries.iter().filter(|entry| entry.is_of_token()).count();
+        let mut tokens = self.entries.iter().filter(|entry| entry.revokes_token()).count();
         let mut users = self.entries.len() - tokens;
         self.entries.retain(|entry| {
-            let remaining = if entry.is_of_token() { &mut tokens } else { &mut users };
+            let remaining = if entry.revokes_token() { &mut tokens } else { &mut users };
             *remaining -= 1;
             *remaining < MAX_ENTRIES
         });
@@ -138,11 +138,13 @@ impl Record {
         let mut attempts_left = WRITE_ATTEMPTS;
         loop {
             let observed = secrets.get_opt(NAME).await?;
-            let mut record = observed.as_ref().map(Self::of_secret).unwrap_or_default();
+            let mut record = observed.as_ref().map(Self::from_secret).unwrap_or_default();
             record.add(revocations);
             let written = match observed {
-                Some(secret) => secrets.replace(NAME, &params, &record.put_into(secret)).await,
-                None => secrets.create(&params, &record.put_into(empty_secret())).await,
+                Some(secret) => {
+                    secrets.replace(NAME, &params, &record.write_into_secret(secret)).await
+                }
+                None => secrets.create(&params, &record.write_into_secret(empty_secret())).await,
             };
             attempts_left -= 1;
             match written {
@@ -153,12 +155,12 @@ impl Record {
         }
     }
 
-    pub(super) fn of_secret(secret: &Value) -> Self {
+    pub(super) fn from_secret(secret: &Value) -> Self {
         Self::parse(&secret_field(secret, DATA_KEY))
     }
 
     /// Returns `secret` with this record as its data.
-    pub(super) fn put_into(&self, mut secret: Value) -> Value {
+    pub(super) fn write_into_secret(&self, mut secret: Value) -> Value {
         secret.put(&["data"], json!({DATA_KEY: BASE64_STANDARD.encode(self.to_string())}));
         secret
     }
@@ -170,7 +172,7 @@ impl fmt::Display for Record {
             if let Some(time) = time {
                 write!(f, "{time} ")?;
             }
-            writeln!(f, "{uid} {name} {}", action.word())?;
+            writeln!(f, "{uid} {name} {}", action.keyword())?;
         }
         Ok(())
     }

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use skiff_advice::quote;
 
-use super::plan::{Access, Plan, Revoked, Unbound};
+use super::plan::{Credential, Plan, RemovedSubject, RevokedCredential};
 
 impl Plan {
     /// Lists the access that stays revoked, with the commands that grant it again.
     pub fn report_revoked(&self, dir: &Path) -> Vec<String> {
-        let flag = dir_flag(dir);
+        let flag = data_dir_flag(dir);
         let mut lines = Vec::from_iter(self.revoked.iter().map(|entry| revoked_line(entry, &flag)));
-        for Unbound { subject, binding, edit_command } in &self.unbound {
+        for RemovedSubject { subject, binding, edit_command } in &self.unbound {
             let how = edit_command.as_ref().map(|command| format!(" with `{command}`"));
             lines.push(format!(
                 "{subject} stays out of {binding}, because the removal of a user took it out; to \
@@ -26,57 +26,61 @@ impl Plan {
     }
 
     /// Lists the valid accounts and tokens that the replaced state did not have any more.
-    pub(crate) fn report_returned(&self, dir: &Path) -> Vec<String> {
+    pub(crate) fn report_valid_again(&self, dir: &Path) -> Vec<String> {
         let returned = self.valid.iter().filter(|valid| !valid.exists_later);
         let heading = "the following access is valid again, because no revocation is recorded for \
                        it; you can revoke it once the master runs";
-        list(heading, returned.map(|valid| &valid.access), dir)
+        list_with_revoke_commands(heading, returned.map(|valid| &valid.access), dir)
     }
 
     /// Lists all valid accounts and tokens. `reason` says why their revocations are unknown.
-    pub(crate) fn report_valid(&self, dir: &Path, reason: &str) -> Vec<String> {
+    pub(crate) fn report_all_valid(&self, dir: &Path, reason: &str) -> Vec<String> {
         let heading = format!(
             "Skiff cannot know what was revoked since the backup, because {reason}. The following \
              access is valid; if you had revoked it, revoke it again once the master runs"
         );
-        list(&heading, self.valid.iter().map(|valid| &valid.access), dir)
+        list_with_revoke_commands(&heading, self.valid.iter().map(|valid| &valid.access), dir)
     }
 }
 
-fn revoked_line(revoked: &Revoked, flag: &str) -> String {
+fn revoked_line(revoked: &RevokedCredential, flag: &str) -> String {
     match (&revoked.access, revoked.has_successor) {
-        (Access::User(name), false) => format!(
+        (Credential::User(name), false) => format!(
             "user {name} stays revoked; to grant access again with a new kubeconfig, run \
              `skiff user add {name} {flag}` while the master runs"
         ),
-        (Access::User(name), true) => format!(
+        (Credential::User(name), true) => format!(
             "the revoked kubeconfigs of user {name} stay revoked, and the newer ones still work; \
              for another kubeconfig, run `skiff user add {name} {flag}` while the master runs"
         ),
-        (Access::Token(id), false) => {
+        (Credential::Token(id), false) => {
             let purpose = if revoked.is_for_masters { " --master" } else { "" };
             format!(
                 "join token {id} stays revoked; for a new token, run \
                  `skiff token create{purpose} {flag}` while the master runs"
             )
         }
-        (Access::Token(id), true) => {
+        (Credential::Token(id), true) => {
             format!("join token {id} was created again after its revocation; the newer one is kept")
         }
     }
 }
 
 /// A heading and one line for each account or token. Without any, the heading is left out too.
-fn list<'a>(heading: &str, valid: impl Iterator<Item = &'a Access>, dir: &Path) -> Vec<String> {
-    let flag = dir_flag(dir);
+fn list_with_revoke_commands<'a>(
+    heading: &str,
+    valid: impl Iterator<Item = &'a Credential>,
+    dir: &Path,
+) -> Vec<String> {
+    let flag = data_dir_flag(dir);
     let mut lines = Vec::new();
     for access in valid {
         lines.push(match access {
-            Access::User(name) => format!(
+            Credential::User(name) => format!(
                 "  user {name}: `skiff user add {name} --revoke {flag}` replaces the kubeconfigs, \
                  and `skiff user remove {name} {flag}` removes the user"
             ),
-            Access::Token(id) => format!("  join token {id}: `skiff token delete {id} {flag}`"),
+            Credential::Token(id) => format!("  join token {id}: `skiff token delete {id} {flag}`"),
         });
     }
     if !lines.is_empty() {
@@ -85,7 +89,7 @@ fn list<'a>(heading: &str, valid: impl Iterator<Item = &'a Access>, dir: &Path) 
     lines
 }
 
-fn dir_flag(dir: &Path) -> String {
+fn data_dir_flag(dir: &Path) -> String {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     format!("--data-dir {}", quote(dir))
 }

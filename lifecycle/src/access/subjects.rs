@@ -73,17 +73,21 @@ impl Binding {
         if subject.kind == "Group" {
             return subject.name.strip_prefix("system:serviceaccounts:") == Some(namespace);
         }
-        self.service_account(subject).is_some_and(|(home, _)| home == namespace)
+        self.service_account(subject)
+            .is_some_and(|(account_namespace, _)| account_namespace == namespace)
     }
 
     /// Names the binding and its role in a message.
     pub fn describe(&self) -> String {
-        let role = escaped(&self.role);
+        let role = quote_untrusted_name(&self.role);
         if self.namespace.is_empty() {
-            return format!("ClusterRoleBinding {} (role {role})", escaped(&self.name));
+            return format!(
+                "ClusterRoleBinding {} (role {role})",
+                quote_untrusted_name(&self.name)
+            );
         }
         let name = format!("{}/{}", self.namespace, self.name);
-        format!("RoleBinding {} (role {role})", escaped(&name))
+        format!("RoleBinding {} (role {role})", quote_untrusted_name(&name))
     }
 
     /// The command that opens the binding in an editor. A binding's name may be any text, so there
@@ -104,9 +108,9 @@ impl Binding {
     pub fn describe_subject(&self, subject: &Subject) -> String {
         match self.service_account(subject) {
             Some((namespace, name)) => {
-                format!("ServiceAccount {}", escaped(&format!("{namespace}:{name}")))
+                format!("ServiceAccount {}", quote_untrusted_name(&format!("{namespace}:{name}")))
             }
-            None => format!("{} {}", subject.kind, escaped(&subject.name)),
+            None => format!("{} {}", subject.kind, quote_untrusted_name(&subject.name)),
         }
     }
 
@@ -123,6 +127,6 @@ impl Binding {
 }
 
 /// Quotes a name that a user has chosen. Text in backticks would look like Skiff's own advice.
-fn escaped(name: &str) -> String {
+fn quote_untrusted_name(name: &str) -> String {
     format!("{name:?}").replace('`', r"\u{60}")
 }

@@ -18,9 +18,9 @@ const PASSED_ON: &str = "/rbac.authorization.k8s.io/rolebindings/ann/friends";
 const TUTORS: &str = "/rbac.authorization.k8s.io/clusterrolebindings/tutors";
 
 /// A cluster with the user `ann` and the token `abcdef`. Their UIDs are `1` and `t1`.
-struct Cluster(Store);
+struct TestCluster(Store);
 
-impl Cluster {
+impl TestCluster {
     async fn new() -> Self {
         let cluster = Self(Store::memory().await.unwrap());
         cluster.create(NAMESPACE, "n1", json!({"metadata": {"labels": {USER_LABEL: "ann"}}})).await;
@@ -65,9 +65,9 @@ impl Cluster {
     async fn revoke(&self, action: Action) {
         let (key, name) =
             if action == Action::DeleteToken { (TOKEN, "abcdef") } else { (ACCOUNT, "ann") };
-        let mut record = self.get(RECORD).as_ref().map(Record::of_secret).unwrap_or_default();
+        let mut record = self.get(RECORD).as_ref().map(Record::from_secret).unwrap_or_default();
         record.add(&[Revocation::new(action, name, self.uid(key))]);
-        let secret = write_of(RECORD, &record.put_into(empty_secret())).unwrap();
+        let secret = write_of(RECORD, &record.write_into_secret(empty_secret())).unwrap();
         self.commit(vec![secret, Write::Delete(key.into())]).await;
     }
 
@@ -77,10 +77,10 @@ impl Cluster {
 
     /// Replaces this cluster by a backup.
     async fn restore(&mut self, backup: &Snapshot) -> Plan {
-        self.go_back(backup, &Later::of_state(self.backup())).await
+        self.restore_knowing(backup, &Later::from_state(self.backup())).await
     }
 
-    async fn go_back(&mut self, backup: &Snapshot, later: &Later) -> Plan {
+    async fn restore_knowing(&mut self, backup: &Snapshot, later: &Later) -> Plan {
         let plan = Plan::new(backup, later);
         self.0 = Store::memory().await.unwrap();
         let copies = backup.range(&skiff_store::KeyRange::all()).map(|entry| {
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// The numbers of subjects in the three bindings.
-    fn subjects(&self) -> [usize; 3] {
+    fn subject_counts(&self) -> [usize; 3] {
         let count = |key| skiff_api::untyped::items(&self.get(key).unwrap()["subjects"]).len();
         [OWN_ROLE, PASSED_ON, TUTORS].map(count)
     }
@@ -114,34 +114,34 @@ async fn each_revocation_outlasts_several_restores() {
         (Action::PurgeUser, ACCOUNT, [0, 0, 2]),
         (Action::DeleteToken, TOKEN, [1, 1, 6]),
     ] {
-        let mut cluster = Cluster::new().await;
+        let mut cluster = TestCluster::new().await;
         let backup = cluster.backup();
         cluster.revoke(action).await;
         for _ in 0..2 {
             let plan = cluster.restore(&backup).await;
             let remaining = [ACCOUNT, TOKEN].map(|other| cluster.get(other).is_some());
             assert_eq!(remaining, [key != ACCOUNT, key != TOKEN], "{action:?}");
-            assert_eq!(cluster.subjects(), subjects, "{action:?}");
+            assert_eq!(cluster.subject_counts(), subjects, "{action:?}");
             assert!(plan.report_revoked(Path::new("/d"))[0].contains("stays revoked"));
-            assert_eq!(plan.report_returned(Path::new("/d")), [""; 0]);
+            assert_eq!(plan.report_valid_again(Path::new("/d")), [""; 0]);
         }
     }
 }
 
 #[tokio::test]
 async fn deleted_objects_come_back_and_are_listed() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     let backup = cluster.backup();
     cluster.commit([ACCOUNT, NAMESPACE].map(|key| Write::Delete(key.into())).into()).await;
     let plan = cluster.restore(&backup).await;
     assert_eq!(plan.writes().unwrap(), []);
-    let said = plan.report_returned(Path::new("/d")).join("\n");
-    assert!(said.contains("`skiff user remove ann --data-dir /d`") && !said.contains("abcdef"));
+    let report = plan.report_valid_again(Path::new("/d")).join("\n");
+    assert!(report.contains("`skiff user remove ann --data-dir /d`") && !report.contains("abcdef"));
 }
 
 #[tokio::test]
 async fn a_removal_also_ends_an_account_that_was_deleted_before() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     let backup = cluster.backup();
     cluster.commit(vec![Write::Delete(ACCOUNT.into())]).await;
     cluster.revoke(Action::RemoveUser).await;
@@ -151,7 +151,7 @@ async fn a_removal_also_ends_an_account_that_was_deleted_before() {
 
 #[tokio::test]
 async fn access_that_was_granted_again_is_kept() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     let old_backup = cluster.backup();
     cluster.revoke(Action::RemoveUser).await;
     cluster.revoke(Action::DeleteToken).await;
@@ -159,42 +159,42 @@ async fn access_that_was_granted_again_is_kept() {
     cluster.create(TOKEN, "t2", json!({})).await;
     let new_backup = cluster.backup();
 
-    let new_state = Later::of_state(new_backup.clone());
+    let new_state = Later::from_state(new_backup.clone());
     // The removal has emptied this binding, unless the user has filled it again.
     cluster.create(PASSED_ON, "b2", json!({})).await;
-    let state_without_role = Later::of_state(cluster.backup());
+    let state_without_role = Later::from_state(cluster.backup());
 
     for (backup, later, subjects) in [
         (&old_backup, &state_without_role, [1, 0, 6]),
         (&old_backup, &new_state, [1, 1, 6]),
         (&new_backup, &new_state, [1, 1, 6]),
     ] {
-        let plan = cluster.go_back(backup, later).await;
-        let valid = plan.report_valid(Path::new("/d"), "the store may be old").join("\n");
+        let plan = cluster.restore_knowing(backup, later).await;
+        let valid = plan.report_all_valid(Path::new("/d"), "the store may be old").join("\n");
         assert!(valid.contains("user ann") && valid.contains("token abcdef"), "{valid}");
         assert_eq!([ACCOUNT, TOKEN].map(|key| cluster.uid(key).unwrap()), ["2", "t2"]);
-        assert_eq!(cluster.subjects(), subjects);
+        assert_eq!(cluster.subject_counts(), subjects);
     }
 }
 
 #[tokio::test]
 async fn a_removal_that_was_interrupted_before_the_deletion_revokes_nothing() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     let backup_before = cluster.backup();
     cluster.revoke(Action::PurgeUser).await;
     cluster.create(ACCOUNT, "1", json!({})).await;
     let backup_after = cluster.backup();
 
     for backup in [&backup_before, &backup_after] {
-        cluster.go_back(backup, &Later::of_state(backup_after.clone())).await;
+        cluster.restore_knowing(backup, &Later::from_state(backup_after.clone())).await;
         assert_eq!(cluster.uid(ACCOUNT).as_deref(), Some("1"));
-        assert_eq!(cluster.subjects(), [1, 1, 6]);
+        assert_eq!(cluster.subject_counts(), [1, 1, 6]);
     }
 }
 
 #[tokio::test]
 async fn the_next_user_of_a_name_does_not_get_the_restored_namespace() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     let backup = cluster.backup();
     cluster.revoke(Action::PurgeUser).await;
     cluster.create(NAMESPACE, "n2", json!({"metadata": {"labels": {USER_LABEL: "ann"}}})).await;
@@ -205,12 +205,12 @@ async fn the_next_user_of_a_name_does_not_get_the_restored_namespace() {
 
 #[tokio::test]
 async fn without_a_later_state_all_valid_access_is_listed() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = TestCluster::new().await;
     let expired = json!({"data": {"expiration": BASE64_STANDARD.encode("2020-01-01T00:00:00Z")}});
     cluster.create("/core/secrets/kube-system/bootstrap-token-gone00", "t0", expired).await;
     cluster.create("/core/serviceaccounts/skiff-users/default", "0", json!({})).await;
-    let plan = cluster.go_back(&cluster.backup(), &Later::default()).await;
-    let lines = plan.report_valid(Path::new("/my dir"), "it is new");
+    let plan = cluster.restore_knowing(&cluster.backup(), &Later::default()).await;
+    let lines = plan.report_all_valid(Path::new("/my dir"), "it is new");
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert!(lines[1].contains("`skiff user remove ann --data-dir '/my dir'`"));
     assert!(lines[2].contains("`skiff token delete abcdef --data-dir '/my dir'`"));
@@ -223,10 +223,10 @@ async fn the_file_of_an_older_lab_revokes_by_uid() {
         ("1 ann revoked\n ann removed\n", true, [0, 0, 6]),
         ("0 ann removed\nnonsense\n", false, [1, 1, 6]),
     ] {
-        let mut cluster = Cluster::new().await;
-        cluster.go_back(&cluster.backup(), &Later::of_record(Record::parse(text))).await;
+        let mut cluster = TestCluster::new().await;
+        cluster.restore_knowing(&cluster.backup(), &Later::of_record(Record::parse(text))).await;
         assert_eq!(cluster.get(ACCOUNT).is_none(), is_revoked, "{text}");
-        assert_eq!(cluster.subjects(), subjects, "{text}");
+        assert_eq!(cluster.subject_counts(), subjects, "{text}");
     }
 }
 
@@ -242,6 +242,6 @@ fn a_full_record_fits_a_secret_and_tokens_push_no_user_out() {
     assert_eq!(record.entries.len(), 2 * MAX_ENTRIES);
     assert_eq!(record.entries[0].name, entry(Action::RemoveUser, 1).name);
     assert!(record.to_string().len() < 1 << 20);
-    write_of(RECORD, &record.put_into(empty_secret())).unwrap();
+    write_of(RECORD, &record.write_into_secret(empty_secret())).unwrap();
     assert_eq!(Record::parse(&record.to_string()), record);
 }

@@ -10,7 +10,7 @@ mod refusal;
 mod tests;
 
 pub use facts::{Facts, Flags, Intent, Join, Peers, Recorded, Store};
-pub(crate) use refusal::Names;
+pub(crate) use refusal::MessageContext;
 pub use refusal::{Advice, Problem, Refusal, Refused};
 
 /// The action of a start or a repair.
@@ -31,15 +31,15 @@ pub enum Plan {
 /// Chooses the plan, or explains the refusal.
 pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
     let plan = match intent {
-        Intent::Start(flags) => start(flags, facts),
-        Intent::Rejoin => rejoin(facts),
-        Intent::Recover => recover(facts),
-        Intent::Restore { replaces } => restore(replaces, facts),
+        Intent::Start(flags) => plan_start(flags, facts),
+        Intent::Rejoin => plan_rejoin(facts),
+        Intent::Recover => plan_recover(facts),
+        Intent::Restore { replaces } => plan_restore(replaces, facts),
     };
-    plan.map_err(|problem| Refusal { problem, advice: advise(problem, intent, facts) })
+    plan.map_err(|problem| Refusal { problem, advice: choose_advice(problem, intent, facts) })
 }
 
-fn start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
+fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
     let Facts { recorded, store, peers, .. } = facts;
     // A first join needs no former store, and replaces none.
     if flags.join != Join::No && !facts.has_joined {
@@ -66,18 +66,18 @@ fn start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
         }
         // Two masters with one id vote twice, and the leader stops the one that lags.
         _ if facts.is_copy => return Err(Problem::Copy),
-        _ => need_store(facts)?,
+        _ => require_usable_store(facts)?,
     }
     match (store, peers) {
         (Store::Outdated, _) | (_, Peers::Successor) => Err(Problem::Outdated),
         (_, Peers::Foreign) if flags.join == Join::New => Err(Problem::OtherGroup),
-        _ if flags.forces && !flags.uses_etcd => force(peers),
+        _ if flags.forces && !flags.uses_etcd => plan_new_group(peers),
         (Store::Older, _) => Err(Problem::Older),
         _ => Ok(Plan::Resume),
     }
 }
 
-fn rejoin(facts: Facts) -> Result<Plan, Problem> {
+fn plan_rejoin(facts: Facts) -> Result<Plan, Problem> {
     match (facts.store, facts.peers) {
         _ if facts.recorded == Recorded::Etcd => Err(Problem::JoinOnEtcd),
         _ if facts.is_copy => Err(Problem::Copy),
@@ -89,20 +89,20 @@ fn rejoin(facts: Facts) -> Result<Plan, Problem> {
     }
 }
 
-fn recover(facts: Facts) -> Result<Plan, Problem> {
+fn plan_recover(facts: Facts) -> Result<Plan, Problem> {
     if facts.recorded == Recorded::Etcd {
         return Err(Problem::JoinOnEtcd);
     }
-    need_store(facts)?;
+    require_usable_store(facts)?;
     match (facts.store, facts.peers) {
         (_, Peers::Successor) => Err(Problem::Outdated),
         (Store::Serving | Store::Member, Peers::Waiting) => Err(Problem::LivingQuorum),
         (Store::Serving | Store::Alone, peers) if peers < Peers::Quorum => Ok(Plan::Resume),
-        (_, peers) => force(peers),
+        (_, peers) => plan_new_group(peers),
     }
 }
 
-fn restore(replaces: bool, facts: Facts) -> Result<Plan, Problem> {
+fn plan_restore(replaces: bool, facts: Facts) -> Result<Plan, Problem> {
     match facts.store {
         _ if facts.peers >= Peers::Quorum => Err(Problem::LivingQuorum),
         Store::Absent | Store::Unfinished => Ok(Plan::Restore),
@@ -112,7 +112,7 @@ fn restore(replaces: bool, facts: Facts) -> Result<Plan, Problem> {
 }
 
 /// A new group stops the old one, so it must have the latest state that is left.
-fn force(peers: Peers) -> Result<Plan, Problem> {
+fn plan_new_group(peers: Peers) -> Result<Plan, Problem> {
     match peers {
         Peers::Quorum | Peers::Foreign | Peers::Successor => Err(Problem::LivingQuorum),
         Peers::Ahead => Err(Problem::PeerAhead),
@@ -121,7 +121,7 @@ fn force(peers: Peers) -> Result<Plan, Problem> {
 }
 
 /// Requires a store with a state of this master's cluster.
-fn need_store(facts: Facts) -> Result<(), Problem> {
+fn require_usable_store(facts: Facts) -> Result<(), Problem> {
     match facts.store {
         Store::Unfinished => Err(Problem::Unfinished),
         Store::Absent | Store::Joining => Err(Problem::Missing),
@@ -134,9 +134,9 @@ fn need_store(facts: Facts) -> Result<(), Problem> {
     }
 }
 
-fn advise(problem: Problem, intent: Intent, facts: Facts) -> Advice {
-    let has_state = need_store(facts).is_ok();
-    let is_sound = matches!(facts.store, Store::Member | Store::Serving);
+fn choose_advice(problem: Problem, intent: Intent, facts: Facts) -> Advice {
+    let has_state = require_usable_store(facts).is_ok();
+    let is_healthy_member = matches!(facts.store, Store::Member | Store::Serving);
     // Other masters have later data than any backup.
     let replace_store = match facts.peers {
         _ if facts.recorded == Recorded::Etcd => Advice::RepairEtcd,
@@ -156,9 +156,9 @@ fn advise(problem: Problem, intent: Intent, facts: Facts) -> Advice {
         Problem::Older | Problem::Removed | Problem::Outdated => Advice::Rejoin,
         Problem::OwnCluster | Problem::OtherGroup => Advice::RejoinWithToken,
         Problem::LivingQuorum if matches!(intent, Intent::Restore { .. }) => Advice::StopOthers,
-        Problem::LivingQuorum if is_sound => Advice::Start,
+        Problem::LivingQuorum if is_healthy_member => Advice::Start,
         Problem::LivingQuorum => Advice::Rejoin,
-        Problem::NoQuorum if is_sound && facts.peers == Peers::Waiting => Advice::Start,
+        Problem::NoQuorum if is_healthy_member && facts.peers == Peers::Waiting => Advice::Start,
         Problem::NoQuorum if has_state && facts.peers != Peers::Ahead => Advice::Recover,
         Problem::NoQuorum | Problem::PeerAhead => Advice::RecoverThere,
         Problem::NoAnswer if has_state => Advice::RejoinOrRecover,

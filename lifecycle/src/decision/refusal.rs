@@ -71,7 +71,7 @@ pub struct Refused {
 }
 
 /// The objects that a message names.
-pub(crate) struct Names<'a> {
+pub(crate) struct MessageContext<'a> {
     pub(crate) data_dir: &'a Path,
     pub(crate) uses_etcd: bool,
     pub(crate) has_keys: bool,
@@ -91,18 +91,18 @@ impl Refused {
 }
 
 impl Refusal {
-    pub(crate) fn explain(self, names: &Names) -> Refused {
-        let problem = self.problem.text(names);
-        let advice = self.advice.text(names);
+    pub(crate) fn into_error(self, context: &MessageContext) -> Refused {
+        let problem = self.problem.text(context);
+        let advice = self.advice.text(context);
         let text = if advice.is_empty() { problem } else { format!("{problem}. {advice}") };
         Refused { problem: self.problem, text }
     }
 }
 
 impl Problem {
-    fn text(self, names: &Names) -> String {
-        let Names { detail, peer, uses_etcd, .. } = *names;
-        let dir = names.data_dir.display();
+    fn text(self, context: &MessageContext) -> String {
+        let MessageContext { detail, peer, uses_etcd, .. } = *context;
+        let dir = context.data_dir.display();
         let store = if uses_etcd { "etcd".to_owned() } else { format!("{dir}/store") };
         let record = format!("{dir}/store.json");
         match self {
@@ -177,16 +177,18 @@ impl Problem {
 }
 
 impl Advice {
-    fn text(self, names: &Names) -> String {
-        let Names { peer, backup, .. } = *names;
-        let here = |command: &str| format!("`skiff {command}{}`", DATA_DIR.with(names.data_dir));
-        let rejoin = here("member rejoin");
-        let recover = here("member recover");
-        let restore = here(&format!("restore {backup} --replace"));
-        let rejoin_at = format!("If another master runs, run {}", here("member rejoin URL"));
+    fn text(self, context: &MessageContext) -> String {
+        let MessageContext { peer, backup, .. } = *context;
+        let local_command =
+            |command: &str| format!("`skiff {command}{}`", DATA_DIR.with(context.data_dir));
+        let rejoin = local_command("member rejoin");
+        let recover = local_command("member recover");
+        let restore = local_command(&format!("restore {backup} --replace"));
+        let rejoin_at =
+            format!("If another master runs, run {}", local_command("member rejoin URL"));
         let with_token = format!(
             "{} with a token from `skiff token create --master` there",
-            here("member rejoin URL --token TOKEN")
+            local_command("member rejoin URL --token TOKEN")
         );
         match self {
             Self::CorrectFlags => String::new(),
@@ -206,11 +208,15 @@ impl Advice {
             Self::StopOthers => format!(
                 "To repair only this master, run {}. To set the whole cluster back, stop the other \
                  masters with `systemctl stop 'skiff*'`, and repeat this command",
-                if names.has_keys { rejoin } else { here("install up --join URL --token TOKEN") }
+                if context.has_keys {
+                    rejoin
+                } else {
+                    local_command("install up --join URL --token TOKEN")
+                }
             ),
             Self::GetKeys => format!(
                 "If another master runs, run {with_token}. If none is left, run {}",
-                here("restore BACKUP --recovery-key KEY --replace")
+                local_command("restore BACKUP --recovery-key KEY --replace")
             ),
             Self::RepairEtcd => {
                 "Correct --store, or restore etcd's data and this master's keys".into()

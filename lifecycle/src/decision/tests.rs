@@ -82,7 +82,7 @@ fn no_plan_breaks_an_invariant() {
 }
 
 /// Whether release 0.1.4 starts, with its checks in their order.
-fn released_starts(flags: Flags, facts: Facts) -> bool {
+fn old_release_starts(flags: Flags, facts: Facts) -> bool {
     let Facts { recorded, store, peers, .. } = facts;
     if flags.join != Join::No && !facts.has_joined {
         let has_etcd = flags.uses_etcd || recorded == Recorded::Etcd;
@@ -104,7 +104,7 @@ fn released_starts(flags: Flags, facts: Facts) -> bool {
 fn only_starts_that_destroy_data_differ_from_the_release() {
     for (intent, facts) in all_inputs() {
         let Intent::Start(flags) = intent else { continue };
-        let is_same = match (decide(intent, facts), released_starts(flags, facts)) {
+        let is_same = match (decide(intent, facts), old_release_starts(flags, facts)) {
             (Ok(plan), starts) => starts || (plan, facts.store) == (Plan::Join, Store::Unfinished),
             (Err(_), false) => true,
             (Err(refusal), true) => {
@@ -118,7 +118,7 @@ fn only_starts_that_destroy_data_differ_from_the_release() {
 
 /// The next command of a user who follows advice, and the facts that it meets. `None` if the advice
 /// names something that only the user can supply.
-fn follow(advice: Advice, intent: Intent, facts: Facts) -> Option<(Intent, Facts)> {
+fn follow_advice(advice: Advice, intent: Intent, facts: Facts) -> Option<(Intent, Facts)> {
     let restore = Intent::Restore { replaces: true };
     let with = |peers| Facts { peers, ..facts };
     Some(match advice {
@@ -138,7 +138,7 @@ fn follow(advice: Advice, intent: Intent, facts: Facts) -> Option<(Intent, Facts
 fn advice_leads_to_a_plan_within_three_commands() {
     for first in all_inputs() {
         let next = |&(intent, facts): &(Intent, Facts)| {
-            follow(decide(intent, facts).err()?.advice, intent, facts)
+            follow_advice(decide(intent, facts).err()?.advice, intent, facts)
         };
         let commands = Vec::from_iter(std::iter::successors(Some(first), next).take(5));
         assert!(commands.len() < 5, "{commands:#?}");
@@ -171,10 +171,11 @@ fn messages_have_one_line_and_move_or_erase_nothing() {
         let detail = "";
         let peer = "10.0.0.2:6443";
         let backup = "BACKUP";
-        let names = Names { data_dir, uses_etcd: false, has_keys: true, detail, peer, backup };
-        let text = refusal.explain(&names).to_string();
+        let names =
+            MessageContext { data_dir, uses_etcd: false, has_keys: true, detail, peer, backup };
+        let text = refusal.into_error(&names).to_string();
         assert!(
-            !["\n", "move ", "purge", "uninstall"].iter().any(|it| text.contains(it)),
+            !["\n", "move ", "purge", "uninstall"].iter().any(|word| text.contains(word)),
             "{text}"
         );
         let is_here = |command: &&str| command.contains("rejoin") || command.contains("restore");

@@ -15,18 +15,18 @@ use skiff_files::room::Thresholds;
 
 use super::{PRIMARY_IPV6, RESTORING, membership, record, store_dir};
 
-const DIR: &str = "former";
+const FORMER_DIR: &str = "former";
 
 /// The files of a store from which it can be opened.
-const STATE: [&str; 4] = ["FORMAT", "MEMBER", "log", "snapshot"];
+const ESSENTIAL_FILES: [&str; 4] = ["FORMAT", "MEMBER", "log", "snapshot"];
 /// Its other files.
-const REST: &str =
+const OTHER_FILES: &str =
     "state state.sums state.busy state.tmp volumes volumes.new FORCED REPLACED API-ONLY";
 
 /// The states that are set aside, oldest first.
 pub fn list(data_dir: &Path) -> Vec<PathBuf> {
-    let all = fs::read_dir(data_dir.join(DIR)).into_iter().flatten().flatten();
-    let complete = all.map(|entry| entry.path()).filter(|path| path.extension().is_none());
+    let entries = fs::read_dir(data_dir.join(FORMER_DIR)).into_iter().flatten().flatten();
+    let complete = entries.map(|entry| entry.path()).filter(|path| path.extension().is_none());
     Vec::from_iter(std::collections::BTreeSet::from_iter(complete))
 }
 
@@ -34,7 +34,7 @@ pub fn list(data_dir: &Path) -> Vec<PathBuf> {
 pub fn describe(dir: &Path) -> String {
     match record::Record::read(dir).filter(|_| super::has_store(dir)) {
         None => "keys only".into(),
-        Some(record) if record.is_of_restore() => "a restore that never ran".into(),
+        Some(record) if record.is_unstarted_restore() => "a restore that never ran".into(),
         Some(record) => format!("master {}, revision {} or later", record.member, record.revision),
     }
 }
@@ -43,67 +43,76 @@ pub fn describe(dir: &Path) -> String {
 /// there was a store or the caller `replaces_keys`.
 pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<Option<PathBuf>> {
     let store = store_dir(data_dir);
-    let mark = data_dir.join(RESTORING);
-    if let Some(former) = finish(data_dir)? {
+    let marker = data_dir.join(RESTORING);
+    if let Some(former) = finish_store_move(data_dir)? {
         return Ok(Some(former));
     }
     // The files beside the mark are those of an interrupted restore.
-    let has_store = !mark.exists() && STATE.iter().any(|name| super::may_exist(&store.join(name)));
-    let former = (has_store || replaces_keys).then(|| create(data_dir, false)).transpose()?;
-    make_dir(&store).with_context(|| format!("cannot create {}", store.display()))?;
+    let has_store =
+        !marker.exists() && ESSENTIAL_FILES.iter().any(|name| super::may_exist(&store.join(name)));
+    let former =
+        (has_store || replaces_keys).then(|| create_former_state(data_dir, false)).transpose()?;
+    create_private_dir(&store).with_context(|| format!("cannot create {}", store.display()))?;
     let name = former.as_ref().filter(|_| has_store).and_then(|dir| dir.file_name());
-    super::write(&mark, name.unwrap_or_default().as_encoded_bytes())?;
-    finish(data_dir)?;
-    store_files().try_for_each(|name| super::remove(&store.join(name)))?;
+    super::write_atomically(&marker, name.unwrap_or_default().as_encoded_bytes())?;
+    finish_store_move(data_dir)?;
+    store_files().try_for_each(|name| super::remove_durably(&store.join(name)))?;
     Ok(former)
 }
 
 /// Keeps a copy of keys and records that are about to change.
 pub fn keep_keys(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    create(data_dir, false)
+    create_former_state(data_dir, false)
 }
 
 /// The same with the closed store, if there is room for it.
-pub(crate) fn keep_copy(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    let files =
-        STATE.iter().flat_map(|name| fs::read_dir(store_dir(data_dir).join(name))).flatten();
+pub(crate) fn keep_keys_and_store(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let files = ESSENTIAL_FILES
+        .iter()
+        .flat_map(|name| fs::read_dir(store_dir(data_dir).join(name)))
+        .flatten();
     let bytes = files.flat_map(|file| file?.metadata()).map(|file| file.len()).sum();
-    create(data_dir, Thresholds::around(data_dir).room_for_objects(data_dir)?.check(bytes).is_ok())
+    let room = Thresholds::around(data_dir).room_for_objects(data_dir)?;
+    let has_room_for_store = room.check(bytes).is_ok();
+    create_former_state(data_dir, has_room_for_store)
 }
 
 /// Finishes the move of a store, if one is under way, and returns its new place.
-pub(crate) fn finish(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
-    let mark = data_dir.join(RESTORING);
-    let Some(name) = super::read(&mark)?.filter(|name| !name.is_empty()) else { return Ok(None) };
+pub(crate) fn finish_store_move(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
+    let marker = data_dir.join(RESTORING);
+    let Some(name) = super::read_trimmed(&marker)?.filter(|name| !name.is_empty()) else {
+        return Ok(None);
+    };
     let store = store_dir(data_dir);
-    let former = data_dir.join(DIR).join(&name);
+    let former = data_dir.join(FORMER_DIR).join(&name);
     move_store(&store, &store_dir(&former), &name)
         .with_context(|| format!("cannot move {} to {}", store.display(), former.display()))?;
-    super::write(&mark, b"")?;
+    super::write_atomically(&marker, b"")?;
     Ok(Some(former))
 }
 
 /// The place for a temporary copy of a store. [`list`] leaves it out, and a purge removes it.
 pub(crate) fn scratch_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(DIR).join("copy.part")
+    data_dir.join(FORMER_DIR).join("copy.part")
 }
 
 /// Copies the files from which a closed store can be opened.
 pub(crate) fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
-    copy(from, to, &STATE)
+    copy_files(from, to, &ESSENTIAL_FILES)
 }
 
-fn create(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
-    let all = data_dir.join(DIR);
+fn create_former_state(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
+    let parent_dir = data_dir.join(FORMER_DIR);
     let now = skiff_clock::now().strftime("%Y%m%dT%H%M%SZ");
     let names = std::iter::once(now.to_string()).chain((2..).map(|count| format!("{now}-{count}")));
-    let former = names.map(|name| all.join(name)).find(|dir| !dir.exists()).unwrap_or_default();
+    let former =
+        names.map(|name| parent_dir.join(name)).find(|dir| !dir.exists()).unwrap_or_default();
     let fill = || {
-        let part = all.join("next.part");
+        let part = parent_dir.join("next.part");
         skiff_files::remove_tree(&part)?;
-        make_dir(&all)?;
+        create_private_dir(&parent_dir)?;
         let files = ["pki", record::FILE, membership::FILE, PRIMARY_IPV6, recovery::KEY_FILE];
-        copy(data_dir, &part, &files)?;
+        copy_files(data_dir, &part, &files)?;
         if with_store {
             copy_store(&store_dir(data_dir), &store_dir(&part))?;
         }
@@ -114,18 +123,18 @@ fn create(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
 }
 
 fn store_files() -> impl Iterator<Item = &'static str> {
-    STATE.into_iter().chain(REST.split(' '))
+    ESSENTIAL_FILES.into_iter().chain(OTHER_FILES.split(' '))
 }
 
 fn move_store(from: &Path, to: &Path, time: &str) -> io::Result<()> {
-    make_dir(to)?;
+    create_private_dir(to)?;
     for name in store_files().filter(|name| from.join(name).symlink_metadata().is_ok()) {
         let rename = || skiff_files::rename(&from.join(name), &to.join(name));
         match rename() {
             Err(error) if error.kind() == ErrorKind::CrossesDevices => {
-                make_dir(&from.join(DIR).join(time))?;
+                create_private_dir(&from.join(FORMER_DIR).join(time))?;
                 fs::remove_dir(to)?;
-                symlink(Path::new("../../store").join(DIR).join(time), to)?;
+                symlink(Path::new("../../store").join(FORMER_DIR).join(time), to)?;
                 skiff_files::sync_parent(to)?;
                 rename()?;
             }
@@ -136,15 +145,15 @@ fn move_store(from: &Path, to: &Path, time: &str) -> io::Result<()> {
 }
 
 /// Copies those of the named files and flat directories that exist, durably and with their modes.
-fn copy(from: &Path, to: &Path, names: &[impl AsRef<Path>]) -> io::Result<()> {
-    make_dir(to)?;
+fn copy_files(from: &Path, to: &Path, names: &[impl AsRef<Path>]) -> io::Result<()> {
+    create_private_dir(to)?;
     for name in names {
         let from = from.join(name);
         let to = to.join(name);
         if from.is_dir() {
             let entries = fs::read_dir(&from)?.collect::<io::Result<Vec<_>>>()?;
             let files = entries.iter().filter(|entry| !entry.path().is_dir());
-            copy(&from, &to, &Vec::from_iter(files.map(fs::DirEntry::file_name)))?;
+            copy_files(&from, &to, &Vec::from_iter(files.map(fs::DirEntry::file_name)))?;
         } else if from.try_exists()? {
             fs::copy(&from, &to)?;
             File::open(to)?.sync_all()?;
@@ -153,7 +162,7 @@ fn copy(from: &Path, to: &Path, names: &[impl AsRef<Path>]) -> io::Result<()> {
     File::open(to)?.sync_all()
 }
 
-fn make_dir(dir: &Path) -> io::Result<()> {
+fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     skiff_files::sync_parent(dir)
 }

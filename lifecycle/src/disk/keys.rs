@@ -9,20 +9,20 @@ use skiff_files::Access;
 use skiff_store::{Store, StoreConfig, StoreError};
 
 /// The files without which a cluster or its backups are lost.
-const SECRETS: [&str; 4] = ["sealing.key", "sealing.history", "ca.key", "sa.key"];
+const SECRET_FILES: [&str; 4] = ["sealing.key", "sealing.history", "ca.key", "sa.key"];
 
-pub(crate) type Files = BTreeMap<String, Vec<u8>>;
+pub(crate) type KeyFiles = BTreeMap<String, Vec<u8>>;
 
 #[derive(Clone)]
-pub(crate) struct Keys {
-    pub(crate) files: Files,
+pub(crate) struct ClusterKeys {
+    pub(crate) files: KeyFiles,
     /// The key that encrypts Secrets.
     pub(crate) current: [u8; 32],
     /// The keys of its rotations.
     pub(crate) others: Vec<[u8; 32]>,
 }
 
-impl Keys {
+impl ClusterKeys {
     /// `None` if the directory lacks the key that encrypts Secrets.
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(current) = pki::read_encryption_key(dir)? else { return Ok(None) };
@@ -30,17 +30,17 @@ impl Keys {
     }
 
     /// All keys that encrypt Secrets.
-    pub(crate) fn sealing(&self) -> Vec<[u8; 32]> {
+    pub(crate) fn all_sealing_keys(&self) -> Vec<[u8; 32]> {
         [&[self.current], &self.others[..]].concat()
     }
 
-    pub(crate) fn authority(&self) -> Option<CertificateAuthority> {
+    pub(crate) fn certificate_authority(&self) -> Option<CertificateAuthority> {
         let text = |name: &str| std::str::from_utf8(self.files.get(name)?).ok();
         CertificateAuthority::from_pem(text("ca.crt")?, text("ca.key")?).ok()
     }
 
     /// Opens a store without a connection to its peers.
-    pub(crate) async fn open(
+    pub(crate) async fn open_store(
         &self,
         dir: &Path,
         force_new_group: bool,
@@ -51,21 +51,22 @@ impl Keys {
 }
 
 /// Whether `files` would replace a secret in `dir` by another one.
-pub(crate) fn would_replace(dir: &Path, files: &Files) -> bool {
-    SECRETS.iter().any(|name| {
+pub(crate) fn would_replace_secrets(dir: &Path, files: &KeyFiles) -> bool {
+    SECRET_FILES.iter().any(|name| {
         let path = dir.join(name);
         super::may_exist(&path) && std::fs::read(path).ok().as_ref() != files.get(*name)
     })
 }
 
 /// Gives `dir` these keys. It may be a link or a mount, and the caller keeps masters from starting.
-pub(crate) fn install(dir: &Path, files: &Files) -> anyhow::Result<()> {
+pub(crate) fn install_keys(dir: &Path, files: &KeyFiles) -> anyhow::Result<()> {
     pki::files::ensure_dir(dir)?;
     // The keys count as present only with `sealing.key`, so that comes last, and goes first if
     // they change to another cluster's. Keys of the same cluster stay usable for a repetition.
-    let is_foreign = std::fs::read(dir.join("ca.key")).ok().as_ref() != files.get("ca.key");
-    let mut stale = SECRETS.iter().filter(|name| is_foreign || !files.contains_key(**name));
-    stale.try_for_each(|name| super::remove(&dir.join(name)))?;
+    let is_other_cluster = std::fs::read(dir.join("ca.key")).ok().as_ref() != files.get("ca.key");
+    let mut stale =
+        SECRET_FILES.iter().filter(|name| is_other_cluster || !files.contains_key(**name));
+    stale.try_for_each(|name| super::remove_durably(&dir.join(name)))?;
     let (last, first): (Vec<_>, Vec<_>) =
         files.iter().partition(|(name, _)| *name == "sealing.key");
     for (name, content) in first.into_iter().chain(last) {
@@ -76,8 +77,8 @@ pub(crate) fn install(dir: &Path, files: &Files) -> anyhow::Result<()> {
 }
 
 /// A key may be a link, as in a mounted Secret.
-fn read_files(dir: &Path) -> anyhow::Result<Files> {
-    let mut files = Files::new();
+fn read_files(dir: &Path) -> anyhow::Result<KeyFiles> {
+    let mut files = KeyFiles::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
         let path = entry?.path();
         if let Some(name) = path.file_name().filter(|_| path.is_file()) {

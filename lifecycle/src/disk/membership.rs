@@ -9,7 +9,7 @@ use skiff_ip::Cidrs;
 pub(crate) const FILE: &str = "master.json";
 
 /// Id of a cluster's first master, and of a restored one.
-pub(crate) const FIRST: u64 = 1;
+pub(crate) const FIRST_MEMBER_ID: u64 = 1;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -27,15 +27,16 @@ pub(crate) struct Membership {
 impl Membership {
     pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let file = data_dir.join(FILE);
-        let parsed = super::read(&file)?.map(|text| serde_json::from_str(&text)).transpose();
+        let parsed =
+            super::read_trimmed(&file)?.map(|text| serde_json::from_str(&text)).transpose();
         parsed.with_context(|| format!("cannot read {}", file.display()))
     }
 
     pub(crate) fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
-        super::write(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
+        super::write_atomically(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 }
 
-pub(crate) fn hash(token: &str) -> String {
+pub(crate) fn hash_token(token: &str) -> String {
     skiff_apiserver::pki::pin(token.trim().as_bytes())
 }

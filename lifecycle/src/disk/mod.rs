@@ -44,7 +44,7 @@ pub fn has_cluster(data_dir: &Path) -> bool {
 /// Whether the store has an id, and has never received its cluster.
 pub(crate) fn is_joining(data_dir: &Path) -> bool {
     skiff_store::awaits_group(&store_dir(data_dir))
-        && record::Record::read(data_dir).is_none_or(|it| it.cluster.is_none())
+        && record::Record::read(data_dir).is_none_or(|record| record.cluster.is_none())
 }
 
 /// Whether this master has an id from a join.
@@ -59,9 +59,10 @@ pub fn has_real_cluster(data_dir: &Path) -> bool {
 }
 
 /// Whether two directories record the same member of one group, as a copy and its original do.
-pub fn is_same_member(one: &Path, other: &Path) -> bool {
-    let member = |dir| record::Record::read(dir).map(|it| (it.cluster, it.group, it.member));
-    member(one) == member(other)
+pub fn is_same_member(data_dir: &Path, other_dir: &Path) -> bool {
+    let member =
+        |dir| record::Record::read(dir).map(|record| (record.cluster, record.group, record.member));
+    member(data_dir) == member(other_dir)
 }
 
 /// The primary IP family of the master's cluster.
@@ -71,20 +72,21 @@ pub fn family(data_dir: &Path) -> Family {
 
 pub(crate) fn set_family(data_dir: &Path, family: Family) -> anyhow::Result<()> {
     match family {
-        Family::V4 => remove(&data_dir.join(PRIMARY_IPV6)),
-        Family::V6 => write(&data_dir.join(PRIMARY_IPV6), b""),
+        Family::V4 => remove_durably(&data_dir.join(PRIMARY_IPV6)),
+        Family::V6 => write_atomically(&data_dir.join(PRIMARY_IPV6), b""),
     }
 }
 
 /// The name of the directory's node, if it has one.
 pub(crate) fn node_name(data_dir: &Path) -> anyhow::Result<Option<String>> {
-    Ok(read(&data_dir.join("agent/node-name"))?.filter(|name| !name.is_empty()))
+    Ok(read_trimmed(&data_dir.join("agent/node-name"))?.filter(|name| !name.is_empty()))
 }
 
 /// Whether the directory's node has the files of pods.
 pub(crate) fn has_pods(data_dir: &Path) -> bool {
-    let mut all = std::fs::read_dir(data_dir.join("pods")).into_iter().flatten().flatten();
-    all.any(|pod| skiff_files::data_dir::is_ours(&format!("pods/{}", pod.file_name().display())))
+    let mut entries = std::fs::read_dir(data_dir.join("pods")).into_iter().flatten().flatten();
+    entries
+        .any(|pod| skiff_files::data_dir::is_ours(&format!("pods/{}", pod.file_name().display())))
 }
 
 /// Unreadable never means absent.
@@ -93,7 +95,7 @@ pub(crate) fn may_exist(path: &Path) -> bool {
 }
 
 /// The trimmed text of a file; `None` if it is missing.
-pub(crate) fn read(path: &Path) -> anyhow::Result<Option<String>> {
+pub(crate) fn read_trimmed(path: &Path) -> anyhow::Result<Option<String>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -102,13 +104,13 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Option<String>> {
 }
 
 /// Writes a file atomically, unless it has that content.
-pub(crate) fn write(path: &Path, content: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let written = skiff_files::ensure(path, content, Access::Public);
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Removes a file or a tree durably, if it exists.
-pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn remove_durably(path: &Path) -> anyhow::Result<()> {
     if path.symlink_metadata().is_err() {
         return Ok(());
     }

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use skiff_apiserver::cluster_id::Stamp;
 use skiff_store::Store;
 
-use super::membership::FIRST;
-use super::{has_cluster, has_joined, write};
+use super::membership::FIRST_MEMBER_ID;
+use super::{has_cluster, has_joined, write_atomically};
 
 pub(crate) const FILE: &str = "store.json";
 
 /// File that tells a record that was removed on purpose from one that never existed.
-pub(crate) const KNOWN: &str = "store.known";
+pub(crate) const KNOWN_MARKER: &str = "store.known";
 
 /// Place of a cluster's state.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -57,23 +57,23 @@ impl Record {
         }
         // Early releases wrote no record for etcd. Such a master has served without a store.
         let has = |name| data_dir.join(name).symlink_metadata().is_ok();
-        (has("admin.kubeconfig")
+        let has_used_etcd = has("admin.kubeconfig")
             && has("pki")
-            && !has(KNOWN)
+            && !has(KNOWN_MARKER)
             && !has("store")
-            && !has_joined(data_dir))
-        .then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
+            && !has_joined(data_dir);
+        has_used_etcd.then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
     }
 
     /// The record of a restored store, until its first start.
-    pub(crate) fn of_restore(revision: u64, address: Option<SocketAddr>) -> Self {
+    pub(crate) fn for_restored_store(revision: u64, address: Option<SocketAddr>) -> Self {
         let backend = Some(Backend::BuiltIn);
-        let members = [(FIRST, String::new())].into();
-        Self { member: FIRST, backend, revision, address, members, ..Self::default() }
+        let members = [(FIRST_MEMBER_ID, String::new())].into();
+        Self { member: FIRST_MEMBER_ID, backend, revision, address, members, ..Self::default() }
     }
 
-    pub(crate) fn is_of_restore(&self) -> bool {
-        self.member == FIRST && self.group.is_empty()
+    pub(crate) fn is_unstarted_restore(&self) -> bool {
+        self.member == FIRST_MEMBER_ID && self.group.is_empty()
     }
 
     /// Whether the group has no other member.
@@ -82,32 +82,32 @@ impl Record {
     }
 
     /// Takes over the identity and the members of an open store.
-    pub(crate) fn follow(&mut self, store: &Store) {
+    pub(crate) fn update_from_store(&mut self, store: &Store) {
         self.member = store.stats().member;
         self.group = format!("{:016x}", store.group());
         self.backend = Some(if store.is_etcd() { Backend::Etcd } else { Backend::BuiltIn });
         self.cluster = Stamp::of(store).map(|stamp| stamp.cluster).or(self.cluster.take());
         self.revision = self.revision.max(store.revision().0);
-        let members = store.members().into_iter().map(|one| (one.id, one.contact.address));
+        let members = store.members().into_iter().map(|member| (member.id, member.contact.address));
         let members = BTreeMap::from_iter(members);
         self.moved.retain(|id, _| members.get(id) == self.members.get(id));
         self.members = members;
     }
 
     /// Records the store of a running master, and its address at a start.
-    pub(crate) fn update(
+    pub(crate) fn update_on_disk(
         data_dir: &Path,
         store: &Store,
         address: Option<SocketAddr>,
     ) -> anyhow::Result<()> {
-        let known = Self::read(data_dir);
-        let mut record = known.clone().unwrap_or_default();
-        record.follow(store);
+        let old_record = Self::read(data_dir);
+        let mut record = old_record.clone().unwrap_or_default();
+        record.update_from_store(store);
         record.address = address.or(record.address);
         record.path = data_dir.canonicalize().ok().map(|path| path.display().to_string());
         match record.save(data_dir) {
             // The old record still guards, and a master must start on a nearly full disk.
-            Err(error) if known.is_some() => {
+            Err(error) if old_record.is_some() => {
                 tracing::warn!(error = format!("{error:#}"), "the store's marker is outdated");
                 Ok(())
             }
@@ -116,18 +116,18 @@ impl Record {
     }
 
     pub(crate) fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
-        write(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?)?;
-        write(&data_dir.join(KNOWN), b"")
+        write_atomically(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?)?;
+        write_atomically(&data_dir.join(KNOWN_MARKER), b"")
     }
 
     /// Whether a master with this stamp is of the recorded group.
-    pub(crate) fn has_group_of(&self, stamp: &Stamp) -> bool {
-        self.group == format!("{:016x}", stamp.group()) && self.has_cluster_of(stamp)
+    pub(crate) fn matches_group(&self, stamp: &Stamp) -> bool {
+        self.group == format!("{:016x}", stamp.group()) && self.matches_cluster(stamp)
     }
 
     /// Whether a master with this stamp may be of the recorded cluster.
-    pub(crate) fn has_cluster_of(&self, stamp: &Stamp) -> bool {
-        self.cluster.as_ref().is_none_or(|own| *own == stamp.cluster)
+    pub(crate) fn matches_cluster(&self, stamp: &Stamp) -> bool {
+        self.cluster.as_ref().is_none_or(|recorded| *recorded == stamp.cluster)
     }
 
     /// The address of this master.
@@ -136,14 +136,16 @@ impl Record {
     }
 
     /// The addresses at which the other masters may be.
-    pub(crate) fn others(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn peer_addresses(&self) -> impl Iterator<Item = String> {
         let others = self.members.iter().filter(|(id, _)| **id != self.member);
         others.chain(&self.moved).map(|(_, address)| address.clone())
     }
 
     /// Whether the recorded directory is another one, and still has a cluster.
     pub(crate) fn is_copy(&self, data_dir: &Path) -> bool {
-        let home = self.path.as_ref().map(PathBuf::from);
-        home.is_some_and(|home| has_cluster(&home) && !skiff_files::is_same_place(&home, data_dir))
+        let original = self.path.as_ref().map(PathBuf::from);
+        original.is_some_and(|original| {
+            has_cluster(&original) && !skiff_files::is_same_place(&original, data_dir)
+        })
     }
 }

@@ -8,9 +8,9 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 
-use super::{Master, Outcome, is_local};
+use super::{Master, Outcome, is_local_address};
 use crate::disk::record::Record;
-use crate::survey::Survey;
+use crate::survey::MasterSurvey;
 use crate::{join, peers};
 
 /// The id of the master in `data_dir`.
@@ -24,21 +24,23 @@ pub async fn set_addresses(
     given: &[(u64, IpAddr, Option<u16>)],
 ) -> anyhow::Result<Outcome> {
     let Master { data_dir, is_running } = master;
-    let Some(Survey { own, keys, .. }) = Survey::of_master(data_dir, is_running).await else {
+    let Some(MasterSurvey { own_record, keys, .. }) =
+        MasterSurvey::for_repair(data_dir, is_running).await
+    else {
         return Ok(Outcome::NeedsStop);
     };
     let mut moved = BTreeMap::new();
     let mut lines = Vec::new();
     for &(id, ip, port) in given {
-        let old = own.members.get(&id).with_context(|| {
-            let known = own.members.iter().map(|(id, address)| format!("{id}={address}"));
-            format!("there is no master {id}; the group has {}", Vec::from_iter(known).join(" "))
+        let old = own_record.members.get(&id).with_context(|| {
+            let members = own_record.members.iter().map(|(id, address)| format!("{id}={address}"));
+            format!("there is no master {id}; the group has {}", Vec::from_iter(members).join(" "))
         })?;
-        let old_port = old.parse().map_or(join::PORT, |old: SocketAddr| old.port());
+        let old_port = old.parse().map_or(join::DEFAULT_PORT, |old: SocketAddr| old.port());
         let new = SocketAddr::new(ip, port.unwrap_or(old_port)).to_string();
-        if id == own.member {
+        if id == own_record.member {
             ensure!(
-                is_local(ip),
+                is_local_address(ip),
                 "this machine is master {id}, and does not have the address {ip}"
             );
         } else {
@@ -46,21 +48,25 @@ pub async fn set_addresses(
         }
     }
     let keys = keys.context("the keys are missing")?;
-    let answers = peers::ask_all(&keys, &moved.values().cloned().collect(), true).await;
+    let responses = peers::query_masters(&keys, &moved.values().cloned().collect(), true).await;
     for (id, new) in &moved {
-        let Some(answer) = answers.iter().find(|answer| answer.address() == new) else {
+        let Some(response) = responses.iter().find(|response| response.address() == new) else {
             lines.push(format!("master {id} does not answer at {new} yet; if its settings name its old address, run this command there too, with its own id"));
             continue;
         };
-        ensure!(answer.is_in(&own), "the master at {new} is of another cluster or group");
-        let found = answer.member().unwrap_or(*id);
-        ensure!(found == *id, "the master at {new} has the id {found}, not {id}");
+        ensure!(
+            response.is_in_group_of(&own_record),
+            "the master at {new} is of another cluster or group"
+        );
+        let actual_id = response.member_id().unwrap_or(*id);
+        ensure!(actual_id == *id, "the master at {new} has the id {actual_id}, not {id}");
         lines.push(format!("master {id} is at {new}"));
     }
     if is_running {
         return Ok(Outcome::NeedsStop);
     }
-    let mut record = Record { members: own.members, ..Record::read(data_dir).unwrap_or_default() };
+    let mut record =
+        Record { members: own_record.members, ..Record::read(data_dir).unwrap_or_default() };
     record.moved.append(&mut moved);
     record.save(data_dir)?;
 

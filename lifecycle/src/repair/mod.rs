@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 
 use crate::decision::Recorded;
-use crate::survey::{Survey, is_local};
+use crate::survey::{MasterSurvey, is_local_address};
 pub use addresses::{own_id, set_addresses};
 pub use leave::{leave, undo_join};
 pub use recover::recover;
@@ -40,12 +40,12 @@ pub enum Outcome {
 }
 
 /// Advice for the masters that a new group leaves behind.
-const REJOIN_OTHERS: &str =
+const REJOIN_OTHERS_ADVICE: &str =
     "if the cluster has other masters, run `skiff member rejoin` on each once this one serves";
 
 /// Refuses a directory that has never had a master.
 pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
-    let facts = Survey::of_files(data_dir, false).facts;
+    let facts = MasterSurvey::from_files(data_dir, false).facts;
     ensure!(
         facts.recorded != Recorded::Nothing || facts.has_keys,
         "{} holds no master; run this on a master, or give its --data-dir. A new machine becomes \
@@ -55,7 +55,7 @@ pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn told_aside(former: Option<PathBuf>) -> Option<String> {
+fn set_aside_message(former: Option<PathBuf>) -> Option<String> {
     former.map(|dir| {
         let kept = if crate::disk::has_store(&dir) { "state is" } else { "keys are" };
         format!("the former {kept} set aside in {}", dir.display())

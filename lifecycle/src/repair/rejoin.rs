@@ -10,11 +10,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use anyhow::Context;
 
-use super::{Master, Outcome, is_local, leave, told_aside};
+use super::{Master, Outcome, is_local_address, leave, set_aside_message};
 use crate::decision::{Intent, Plan, Store};
 use crate::disk::membership::Membership;
-use crate::peers::{self, Answer};
-use crate::survey::Survey;
+use crate::peers::{self, PeerResponse};
+use crate::survey::MasterSurvey;
 use crate::{disk, join};
 
 /// The arguments of a rejoin, and the master's installed settings.
@@ -37,19 +37,21 @@ impl Rejoin {
     /// Checks, and with a stopped master joins.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let Master { data_dir, is_running } = master;
-        let Some(mut survey) = Survey::of_master(data_dir, is_running).await else {
+        let Some(mut survey) = MasterSurvey::for_repair(data_dir, is_running).await else {
             return Ok(Outcome::NeedsStop);
         };
         match &self.urls {
             Some(urls) => {
-                let (_, named) =
-                    join::try_each(urls, async |url| self.ask_named(&survey, url).await).await?;
-                survey.places.clear();
-                survey.add(vec![named]);
+                let (_, named) = join::try_each_master(urls, async |url| {
+                    self.query_given_master(&survey, url).await
+                })
+                .await?;
+                survey.peer_addresses.clear();
+                survey.add_responses(vec![named]);
             }
-            None => survey.recall_former_masters(),
+            None => survey.add_former_peer_addresses(),
         }
-        survey.ask_peers(true).await;
+        survey.query_peers(true).await;
         if survey.decide(Intent::Rejoin)? == Plan::Resume {
             let done = "this master serves with a quorum; nothing to repair. To join another cluster, give its URL and --token";
             return Ok(Outcome::Done(vec![done.into()]));
@@ -58,69 +60,94 @@ impl Rejoin {
             return Ok(Outcome::NeedsStop);
         }
 
-        let target = survey.decisive.as_ref().context("no master answers")?;
-        let address = self.address(&survey, target)?;
+        let target = survey.decisive_response.as_ref().context("no master answers")?;
+        let address = self.choose_free_address(&survey, target)?;
         let node = disk::node_name(data_dir)?;
-        let failed = || format!("{} does not let us join", target.url);
+        let join_error = || format!("{} does not let us join", target.url);
         // A restore uses ids again, so the old id counts only within its group.
-        let old = survey.own.member;
-        let is_same_group = target.is_in(&survey.own);
-        if is_same_group && target.lists(old) {
-            peers::members(&target.client, "DELETE", &format!("/{old}"))
+        let old_id = survey.own_record.member;
+        let is_same_group = target.is_in_group_of(&survey.own_record);
+        if is_same_group && target.lists_member(old_id) {
+            peers::members(&target.client, "DELETE", &format!("/{old_id}"))
                 .await
-                .with_context(failed)?;
+                .with_context(join_error)?;
         }
-        let unfinished = Membership::read(data_dir)
-            .ok()
-            .flatten()
-            .filter(|it| survey.own.members.is_empty() && it.url.as_ref() == Some(&target.url));
+        let unfinished = Membership::read(data_dir).ok().flatten().filter(|saved| {
+            survey.own_record.members.is_empty() && saved.url.as_ref() == Some(&target.url)
+        });
         let name = node.as_ref().unwrap_or(&self.name);
-        let request = join::request(name, address, node.is_some(), unfinished.map(|it| it.id));
-        let answer =
-            join::ask(&target.client, &request.taking_address()).await.with_context(failed)?;
+        let request = join::build_join_request(
+            name,
+            address,
+            node.is_some(),
+            unfinished.map(|saved| saved.id),
+        );
+        let answer = join::send_join_request(&target.client, &request.taking_address())
+            .await
+            .with_context(join_error)?;
 
         let mut lines = vec![format!(
             "this machine has joined {} as master {} at {address}",
             target.url, answer.id
         )];
         let changes_cluster =
-            target.stamp.as_ref().is_some_and(|it| !survey.own.has_cluster_of(it));
+            target.stamp.as_ref().is_some_and(|stamp| !survey.own_record.matches_cluster(stamp));
         if changes_cluster && survey.facts.store != Store::Unfinished {
             lines.extend(leave(master).await.err().map(|error| format!("{error:#}")));
         }
-        lines.extend(told_aside(join::save(data_dir, &target.url, self.token.as_deref(), answer)?));
+        lines.extend(set_aside_message(join::save_join_answer(
+            data_dir,
+            &target.url,
+            self.token.as_deref(),
+            answer,
+        )?));
         Ok(Outcome::Done(lines))
     }
 
     /// Asks a master with this one's keys, which learn more than a token, or else with the token.
-    async fn ask_named(&self, survey: &Survey<'_>, url: &str) -> anyhow::Result<Answer> {
+    async fn query_given_master(
+        &self,
+        survey: &MasterSurvey<'_>,
+        url: &str,
+    ) -> anyhow::Result<PeerResponse> {
         if let Some(keys) = &survey.keys
-            && let Some(answer) = peers::ask_all(keys, &[url.to_owned()].into(), true).await.pop()
+            && let Some(response) =
+                peers::query_masters(keys, &[url.to_owned()].into(), true).await.pop()
         {
-            return Ok(Answer { is_named: true, ..answer });
+            return Ok(PeerResponse { is_given_by_user: true, ..response });
         }
         let token = self.token.as_ref().context(
             "it does not answer, or has other keys; for another cluster add --token, from \
              `skiff token create --master` there",
         )?;
-        peers::ask_with_token(url, token, true).await
+        peers::query_master_with_token(url, token, true).await
     }
 
     /// The address of the next start. A member that the group has there cannot be running.
-    fn address(&self, survey: &Survey, target: &Answer) -> anyhow::Result<SocketAddr> {
+    fn choose_free_address(
+        &self,
+        survey: &MasterSurvey,
+        target: &PeerResponse,
+    ) -> anyhow::Result<SocketAddr> {
         let last = survey.listening_address();
-        let id = Membership::read(survey.data_dir).ok().flatten().map(|it| it.id);
-        let mut members = target.status.iter().flat_map(|it| &it.group.members);
-        let listed = members.find(|it| it.id == id.unwrap_or(survey.own.member));
-        let listed = listed
-            .and_then(|it| it.address.parse::<SocketAddr>().ok())
-            .filter(|_| target.is_in(&survey.own));
-        let mut known = [last].into_iter().chain(listed).map(|it| it.ip());
-        let ip = match (self.ip.or(known.find(|ip| is_local(*ip))), target.address().parse()) {
-            (Some(ip), _) => ip,
-            (None, Ok(other)) => skiff_agent::address::towards(other)?,
-            (None, Err(_)) => skiff_agent::address::own_in(disk::family(survey.data_dir))?,
-        };
+
+        // Find the address at which the Raft group lists this master.
+        let joined_id = Membership::read(survey.data_dir).ok().flatten().map(|saved| saved.id);
+        let id = joined_id.unwrap_or(survey.own_record.member);
+        let mut members = target.status.iter().flat_map(|status| &status.group.members);
+        let listed = members
+            .find(|member| member.id == id)
+            .and_then(|member| member.address.parse::<SocketAddr>().ok())
+            .filter(|_| target.is_in_group_of(&survey.own_record));
+
+        // Prefer the configured IP address, and then an earlier address that this machine still has.
+        let mut known = [last].into_iter().chain(listed).map(|address| address.ip());
+        let ip =
+            match (self.ip.or(known.find(|ip| is_local_address(*ip))), target.address().parse()) {
+                (Some(ip), _) => ip,
+                (None, Ok(other)) => skiff_agent::address::towards(other)?,
+                (None, Err(_)) => skiff_agent::address::own_in(disk::family(survey.data_dir))?,
+            };
         let address = SocketAddr::new(ip, self.port.unwrap_or(last.port()));
         TcpListener::bind(address)
             .with_context(|| format!("this master could not listen on {address}"))?;

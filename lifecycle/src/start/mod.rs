@@ -16,37 +16,37 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::decision::{Flags, Intent, Join, Peers, Plan, Recorded};
-use crate::disk::membership::{Membership, hash};
+use crate::disk::membership::{Membership, hash_token};
 use crate::disk::record::Record;
 use crate::disk::{self, FORCED, store_dir};
-use crate::survey::Survey;
+use crate::survey::MasterSurvey;
 use crate::{join, peers};
 pub use settings::{Opened, Settings};
 
 /// Founds, joins or resumes a cluster. A directory that is refused gets no new keys.
 pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     let data_dir = &settings.api.data_dir;
-    let flags = flags(settings);
+    let flags = flags_for_decision(settings);
 
     // The open store can reach no quorum yet, because peers answer through the API server.
-    let mut survey = Survey::of_files(data_dir, flags.uses_etcd);
+    let mut survey = MasterSurvey::from_files(data_dir, flags.uses_etcd);
     if survey.facts.recorded == Recorded::Etcd && !disk::has_cluster(data_dir) {
         // An early release has left the record out. After a failure, the next start tries again.
-        let _ = survey.own.save(data_dir);
+        let _ = survey.own_record.save(data_dir);
     }
     survey.facts.has_pods = settings.runs_node && disk::has_pods(data_dir);
     // A copy may take the place of an original that is stopped.
-    survey.facts.is_copy = survey.has_twin(settings.address()).await;
+    survey.facts.is_copy = survey.is_clone_of_running_master(settings.address()).await;
     let mut examined = None;
-    if survey.can_open && !survey.facts.is_copy {
+    if survey.can_open_store && !survey.facts.is_copy {
         match settings.open_store(settings.forces && !flags.forces).await {
             Ok((pki, store)) => {
-                survey.examine(Ok(&store));
+                survey.examine_store(Ok(&store));
                 examined = Some((pki, store));
-                ask_peers(&mut survey, settings, flags).await;
+                query_peers_at_start(&mut survey, settings, flags).await;
             }
             Err(error) if flags.uses_etcd => return Err(error),
-            Err(error) => survey.examine(Err(&repairable(error, data_dir)?)),
+            Err(error) => survey.examine_store(Err(&to_repairable_error(error, data_dir)?)),
         }
     }
 
@@ -56,7 +56,7 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
         let _ = store.close().await;
     }
     match plan? {
-        Plan::Join => join(settings).await?,
+        Plan::Join => join_cluster(settings).await?,
         Plan::Found if settings.token.is_some() => {
             warn!("creating a new cluster: --token has no effect without --join");
         }
@@ -64,16 +64,17 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     }
     let (pki, store) = match examined {
         Some(opened) => opened,
-        None => {
-            settings.open_store(settings.forces).await.map_err(|error| explain(error, data_dir))?
-        }
+        None => settings
+            .open_store(settings.forces)
+            .await
+            .map_err(|error| add_repair_advice(error, data_dir))?,
     };
-    settings.accept(pki, store)
+    settings.record_and_complete(pki, store)
 }
 
 /// Records the store of a master that has reached its cluster, or stops.
 pub fn record(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
-    Record::update(data_dir, store, None)
+    Record::update_on_disk(data_dir, store, None)
 }
 
 /// Records each change of the members. Returns the error that ends the master: a failure of its
@@ -86,20 +87,20 @@ pub async fn watch(
     let mut members_rx = store.members_changed();
     members_rx.mark_changed();
     successor_rx.mark_changed();
-    let known = Record::read(&data_dir).unwrap_or_default();
-    let mut publishing = std::pin::pin!(publish_addresses(&known, &store).fuse());
+    let record = Record::read(&data_dir).unwrap_or_default();
+    let mut publishing = std::pin::pin!(publish_moved_addresses(&record, &store).fuse());
     loop {
         tokio::select! {
             () = &mut publishing => {}
-            error = store.failed() => return explain(error.into(), &data_dir),
+            error = store.failed() => return add_repair_advice(error.into(), &data_dir),
             Ok(()) = members_rx.changed(), if !store.is_etcd() => {
                 // It warns by itself.
-                let _ = Record::update(&data_dir, &store, None);
+                let _ = Record::update_on_disk(&data_dir, &store, None);
             }
             Ok(()) = successor_rx.changed() => {
                 let Some(successor) = *successor_rx.borrow() else { continue };
-                let mut survey = Survey::of_files(&data_dir, false);
-                survey.note_successor(&successor.to_string());
+                let mut survey = MasterSurvey::from_files(&data_dir, false);
+                survey.record_successor(&successor.to_string());
                 if let Err(refused) = survey.decide(Intent::Start(Flags::default())) {
                     return refused.into();
                 }
@@ -110,14 +111,16 @@ pub async fn watch(
 
 /// Gives the group the addresses of `skiff member set-address` once it has a quorum: its leader may
 /// be a master that does not know them. A member corrects a wrong one itself.
-async fn publish_addresses(known: &Record, store: &Store) {
-    for (&id, address) in known.moved.iter().filter(|(id, new)| known.members.get(id) != Some(new))
+async fn publish_moved_addresses(record: &Record, store: &Store) {
+    for (&id, address) in
+        record.moved.iter().filter(|(id, new)| record.members.get(id) != Some(new))
     {
         let publish = async || {
             store.snapshot_latest().await?;
-            let mut all = store.members().into_iter();
+            let has_old_address = |address: &String| record.members.get(&id) == Some(address);
+            let mut members = store.members().into_iter();
             let old =
-                all.find(|it| it.id == id && known.members.get(&id) == Some(&it.contact.address));
+                members.find(|member| member.id == id && has_old_address(&member.contact.address));
             let Some(old) = old else { return Ok(id) };
             let contact = Contact { address: address.clone(), ..old.contact };
             store.change_members(Change::Contact { id, contact }).await
@@ -131,14 +134,17 @@ async fn publish_addresses(known: &Record, store: &Store) {
     }
 }
 
-fn flags(settings: &Settings) -> Flags {
+fn flags_for_decision(settings: &Settings) -> Flags {
     let data_dir = &settings.api.data_dir;
     let saved = Membership::read(data_dir).ok().flatten();
     let join = match (&settings.join, &settings.token, saved) {
         (None, ..) => Join::No,
         (_, None, _) => Join::WithoutToken,
         (_, Some(token), Some(saved))
-            if saved.token_hash.as_ref().is_none_or(|it| *it == hash(token)) =>
+            if saved
+                .token_hash
+                .as_ref()
+                .is_none_or(|saved_hash| *saved_hash == hash_token(token)) =>
         {
             Join::Leftover
         }
@@ -149,40 +155,54 @@ fn flags(settings: &Settings) -> Flags {
 }
 
 /// Asks the store's peers and the masters of `--join`.
-async fn ask_peers(survey: &mut Survey<'_>, settings: &Settings, flags: Flags) {
+async fn query_peers_at_start(survey: &mut MasterSurvey<'_>, settings: &Settings, flags: Flags) {
     if flags.uses_etcd {
         return;
     }
-    survey.places.extend(settings.moved.iter().map(|(_, address)| address.clone()));
+    survey.peer_addresses.extend(settings.moved.iter().map(|(_, address)| address.clone()));
     // The answer to a token does not tell of a quorum.
-    let asks_named = survey.facts.has_joined && !flags.forces;
-    let urls = settings.join.as_deref().filter(|_| asks_named).map(join::urls).unwrap_or_default();
+    let queries_join_urls = survey.facts.has_joined && !flags.forces;
+    let urls = settings
+        .join
+        .as_deref()
+        .filter(|_| queries_join_urls)
+        .map(join::expand_url_list)
+        .unwrap_or_default();
     let named = settings
         .token
         .iter()
-        .flat_map(|token| urls.iter().map(|url| peers::ask_with_token(url, token, false)));
-    let ((), named) = tokio::join!(survey.ask_peers(flags.forces), join_all(named));
-    survey.add(named.into_iter().flatten().collect());
+        .flat_map(|token| urls.iter().map(|url| peers::query_master_with_token(url, token, false)));
+    let ((), named) = tokio::join!(survey.query_peers(flags.forces), join_all(named));
+    survey.add_responses(named.into_iter().flatten().collect());
     if let Some(successor) =
-        survey.decisive.clone().filter(|_| survey.facts.peers == Peers::Successor)
+        survey.decisive_response.clone().filter(|_| survey.facts.peers == Peers::Successor)
     {
-        return survey.note_successor(successor.address());
+        return survey.record_successor(successor.address());
     }
-    for other in survey.answers.iter().filter(|answer| !answer.is_in(&survey.own)) {
+    for other in
+        survey.responses.iter().filter(|response| !response.is_in_group_of(&survey.own_record))
+    {
         warn!("the master at {} serves another cluster or group than this one", other.address());
     }
 }
 
-async fn join(settings: &Settings) -> anyhow::Result<()> {
-    let (Some(urls), Some(token)) = (&settings.join, &settings.token) else { return Ok(()) };
+async fn join_cluster(settings: &Settings) -> anyhow::Result<()> {
+    let Some(urls) = &settings.join else { return Ok(()) };
+    let Some(token) = &settings.token else { return Ok(()) };
     let data_dir = &settings.api.data_dir;
     let unfinished = Membership::read(data_dir)?.map(|saved| saved.id);
-    let request = join::request(&settings.name, settings.address(), settings.runs_node, unfinished);
-    let ask =
-        async |url: &str| join::ask(&skiff_agent::token_client(url, token).await?, &request).await;
-    match (join::try_each(urls, ask).await, unfinished) {
+    let request = join::build_join_request(
+        &settings.name,
+        settings.address(),
+        settings.runs_node,
+        unfinished,
+    );
+    let send_request = async |url: &str| {
+        join::send_join_request(&skiff_agent::token_client(url, token).await?, &request).await
+    };
+    match (join::try_each_master(urls, send_request).await, unfinished) {
         (Ok((url, answer)), _) => {
-            if let Some(former) = join::save(data_dir, &url, Some(token), answer)? {
+            if let Some(former) = join::save_join_answer(data_dir, &url, Some(token), answer)? {
                 warn!("the former keys of this machine are in {}", former.display());
             }
         }
@@ -193,20 +213,21 @@ async fn join(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Adds the decision's advice to an error of the store.
-fn explain(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
-    let mut survey = Survey::of_files(data_dir, false);
-    match repairable(error, data_dir) {
-        Ok(error) => {
-            survey.examine(Err(&error));
-            let refused = survey.decide(Intent::Start(Flags::default())).err();
-            refused.filter(|_| disk::has_store(data_dir)).map_or(error.into(), Into::into)
-        }
-        Err(error) => error,
+fn add_repair_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
+    let mut survey = MasterSurvey::from_files(data_dir, false);
+    let store_error = match to_repairable_error(error, data_dir) {
+        Ok(store_error) => store_error,
+        Err(other_error) => return other_error,
+    };
+    survey.examine_store(Err(&store_error));
+    match survey.decide(Intent::Start(Flags::default())) {
+        Err(refused) if disk::has_store(data_dir) => refused.into(),
+        _ => store_error.into(),
     }
 }
 
 /// The error of a store that another store would cure. Other errors are passed on.
-fn repairable(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<StoreError> {
+fn to_repairable_error(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<StoreError> {
     let is_disk_full = |cause: &(dyn std::error::Error + 'static)| {
         cause.downcast_ref().map(std::io::Error::kind) == Some(std::io::ErrorKind::StorageFull)
             || cause.downcast_ref().is_some_and(StoreError::is_disk_full)
@@ -218,9 +239,9 @@ fn repairable(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<StoreErro
         store_dir(data_dir).display()
     );
     match error.downcast_ref() {
-        Some(found @ (StoreError::Damaged(_) | StoreError::Disk(_) | StoreError::Removed)) => {
-            Ok(found.clone())
-        }
+        Some(
+            store_error @ (StoreError::Damaged(_) | StoreError::Disk(_) | StoreError::Removed),
+        ) => Ok(store_error.clone()),
         _ => Err(error),
     }
 }

@@ -18,7 +18,7 @@ use crate::disk::{self, API_ONLY, store_dir};
 use crate::ranges::{Ranges, Wanted};
 
 /// Part of the machine's memory that the store's watch history may take.
-const HISTORY_PART: u64 = 32;
+const HISTORY_MEMORY_DIVISOR: u64 = 32;
 
 /// The settings of a master's start.
 #[non_exhaustive]
@@ -97,7 +97,7 @@ impl Settings {
         force_new_group: bool,
     ) -> anyhow::Result<(Arc<Pki>, Store)> {
         let data_dir = &self.api.data_dir;
-        let api = self.api_with(None)?;
+        let api = self.api_config_with_ranges(None)?;
         api.validate()?;
         let record = Record::read(data_dir);
         let key =
@@ -127,26 +127,32 @@ impl Settings {
             ..StoreConfig::new(store_dir(data_dir), key)
         };
         if let Some(memory) = self.memory_bytes {
-            config.history_bytes = config.history_bytes.min((memory / HISTORY_PART) as usize);
+            config.history_bytes =
+                config.history_bytes.min((memory / HISTORY_MEMORY_DIVISOR) as usize);
         }
         Ok((pki, Store::open_with_timeout(config, &others, self.election_timeout).await?))
     }
 
     /// Records an accepted store, and takes over the ranges of its cluster.
-    pub(super) fn accept(&self, mut pki: Arc<Pki>, store: Store) -> anyhow::Result<Opened> {
+    pub(super) fn record_and_complete(
+        &self,
+        mut pki: Arc<Pki>,
+        store: Store,
+    ) -> anyhow::Result<Opened> {
         let data_dir = &self.api.data_dir;
-        match self.is_api_only {
-            true => disk::write(&data_dir.join(API_ONLY), b"")?,
-            false => disk::remove(&data_dir.join(API_ONLY))?,
+        if self.is_api_only {
+            disk::write_atomically(&data_dir.join(API_ONLY), b"")?;
+        } else {
+            disk::remove_durably(&data_dir.join(API_ONLY))?;
         }
         // A member votes before it has a cluster; etcd is recorded once it holds one.
         if !store.is_etcd() {
-            Record::update(data_dir, &store, Some(self.address()))?;
+            Record::update_on_disk(data_dir, &store, Some(self.address()))?;
         } else if Record::read(data_dir).is_none() {
-            disk::write(&data_dir.join(disk::record::KNOWN), b"")?;
+            disk::write_atomically(&data_dir.join(disk::record::KNOWN_MARKER), b"")?;
         }
-        let kept = skiff_apiserver::cluster_settings::stored(&store);
-        let api = self.api_with(kept.as_ref().map(Ranges::of))?;
+        let stored_settings = skiff_apiserver::cluster_settings::stored(&store);
+        let api = self.api_config_with_ranges(stored_settings.as_ref().map(Ranges::of))?;
         tracing::info!(pods = %api.cluster_cidr, services = %api.service_cidr, "address ranges");
         if api.service_cidr.family() == Family::V6 {
             // The endpoints of the Service `kubernetes` are the masters' addresses.
@@ -157,7 +163,7 @@ impl Settings {
             );
             disk::set_family(data_dir, Family::V6)?;
         }
-        if api.api_service_ip() != self.api_with(None)?.api_service_ip() {
+        if api.api_service_ip() != self.api_config_with_ranges(None)?.api_service_ip() {
             // The certificate includes that address.
             pki = skiff_apiserver::open_pki_with(&api, self.addresses.clone())?;
         }
@@ -171,17 +177,18 @@ impl Settings {
         Ok(Opened { api, pki, store, info })
     }
 
-    /// The API server's settings in a cluster that has `kept`, or in a new one.
-    fn api_with(&self, kept: Option<Ranges>) -> anyhow::Result<Config> {
+    /// The API server's settings in a cluster that has `stored`, or in a new one.
+    fn api_config_with_ranges(&self, stored: Option<Ranges>) -> anyhow::Result<Config> {
         let mut wanted = self.ranges;
         // All masters have the same ranges. The flags of a joined one can only add an IP family.
         if let Some(saved) = Membership::read(&self.api.data_dir)? {
-            let extend =
-                |own: Cidrs, flag: Option<Cidrs>| own.with(flag.and_then(Cidrs::secondary));
+            let extend = |saved_ranges: Cidrs, flag: Option<Cidrs>| {
+                saved_ranges.with(flag.and_then(Cidrs::secondary))
+            };
             wanted.cluster_cidr = Some(extend(saved.cluster_cidr, wanted.cluster_cidr));
             wanted.service_cidr = Some(extend(saved.service_cidr, wanted.service_cidr));
         }
-        let Ranges { cluster, service } = Ranges::plan(wanted, kept, &self.used)?;
+        let Ranges { cluster, service } = Ranges::plan(wanted, stored, &self.used)?;
         Ok(Config { cluster_cidr: cluster, service_cidr: service, ..self.api.clone() })
     }
 }

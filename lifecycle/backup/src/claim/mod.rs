@@ -23,15 +23,15 @@ use skiff_client::{Api, Change, Delays, Reflector};
 use skiff_files::progress::{Progress, size};
 
 use crate::Messages;
-use crate::archive::Member;
+use crate::archive::TarMember;
 use crate::catalog::Catalog;
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{Agent, Endangered, argument, attempt, relocate, unmark, update};
-use objects::Objects;
-use place::Place;
+use objects::ClaimObjects;
+use place::VolumePlacement;
 
 /// Time for a controller or a node to react.
-const REACTION: Duration = Duration::from_secs(60);
+const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Restores `NAMESPACE/CLAIM` or `pv/NAME`: on `node`, else on its own node if that is ready.
 pub async fn restore(
@@ -60,88 +60,97 @@ pub async fn restore(
     }
 
     // Check the backup, the objects, the nodes and the pods.
-    let (saved, archive) = find(backup, name)?;
+    let (saved_volume, archive) = find_in_backup(backup, name)?;
     let progress = Progress::on_terminal(archive.length);
-    let bytes = archive.verify(&move |bytes| progress.show(bytes));
+    let bytes = archive.verify_checksum(&move |bytes| progress.show(bytes));
     let bytes =
         bytes.map_err(|error| anyhow!("its files are damaged ({error}): use another backup"))?;
-    let mut objects =
-        Objects::read(client, backup, saved, name == format!("pv/{}", saved.name_any())).await?;
+    let mut objects = ClaimObjects::read(
+        client,
+        backup,
+        saved_volume,
+        name == format!("pv/{}", saved_volume.name_any()),
+    )
+    .await?;
     facts.archive_has_files = archive.has_files()?;
     objects.check_not_being_deleted(name)?;
     objects.check_no_newer_files(facts, messages)?;
     let limit = size_limit(&objects.volume);
-    let needed = bytes.min(size_limit(saved).unwrap_or(bytes));
+    let needed = bytes.min(size_limit(saved_volume).unwrap_or(bytes));
     ensure!(
         limit.is_none_or(|limit| limit >= needed),
         "its files need {}; expand the claim first",
         size(needed)
     );
-    let place = Place::find(client, &objects, node, facts, bytes).await?;
+    let place = VolumePlacement::choose_and_check(client, &objects, node, facts, bytes).await?;
     crate::volumes::wait_for_removed_pods(client, &objects.volume).await?;
-    pods::in_the_way(client, &objects.volume, &place).await?;
+    pods::find_blocking_pods(client, &objects.volume, &place).await?;
     if place.former.is_some() && !is_shared(&objects.volume) {
-        place.warn(client, &objects.volume, messages).await?;
+        place.warn_if_pods_cannot_follow(client, &objects.volume, messages).await?;
     }
     place.plan.warn_if_empty(name, messages).await;
 
     // With this prefix, the agent widens a file system for files that had fitted their limit.
-    let prefix = if size_limit(saved).is_some() { "backup-" } else { "" };
+    let prefix = if size_limit(saved_volume).is_some() { "backup-" } else { "" };
     let transfer = Transfer::Import { attempt: format!("{prefix}{}", attempt()) };
-    objects.ensure_marked(client, &place.node, &transfer, messages).await?;
+    objects.ensure_marked_and_bound(client, &place.node, &transfer, messages).await?;
     let volume = objects.volume.name_any();
-    let to = place.node.name_any();
+    let target_name = place.node.name_any();
     let is_filled = async {
         if place.keeps_files {
             return Ok(false);
         }
-        pods::replace(client, &objects.volume, &place, messages).await?;
-        let switch = |now: &mut PersistentVolume| {
-            unmark(&mut now.clone(), &transfer)?;
+        pods::replace_blocking_pods(client, &objects.volume, &place, messages).await?;
+        let switch_to_target_node = |current: &mut PersistentVolume| {
+            unmark(&mut current.clone(), &transfer)?;
             // Even without the mark, no pod may take it for a new volume.
-            now.annotations_mut().entry(CREATED.into()).or_insert("true".into());
-            now.annotations_mut().remove(COPIES);
+            current.annotations_mut().entry(CREATED.into()).or_insert("true".into());
+            current.annotations_mut().remove(COPIES);
             // After a kill, `volume cancel` names this copy. Beside other files it would delete it.
             let copy = place.former_node().ok().filter(|_| place.is_empty);
-            now.annotations_mut().extend(copy.map(|node| (COPIES.into(), node.name_any())));
-            relocate(now, &place.node)
+            current.annotations_mut().extend(copy.map(|node| (COPIES.into(), node.name_any())));
+            relocate(current, &place.node)
         };
-        let agent = Agent::new(client, &place.node, &update(client, &volume, switch).await?)?;
-        send(&agent, &transfer, overwrite, archive)
+        let agent = Agent::new(
+            client,
+            &place.node,
+            &update(client, &volume, switch_to_target_node).await?,
+        )?;
+        import_with_retries(&agent, &transfer, overwrite, archive)
             .await?
-            .with_context(|| has_files_message(&to, facts))?;
+            .with_context(|| node_has_files_message(&target_name, facts))?;
         anyhow::Ok(true)
     };
     let is_filled = is_filled.await;
     if let (Err(_), Ok(former)) = (&is_filled, place.former_node()) {
-        let back = |now: &mut PersistentVolume| {
-            now.annotations_mut().remove(COPIES);
-            unmark(&mut now.clone(), &transfer).and_then(|()| relocate(now, former))
+        let switch_back = |current: &mut PersistentVolume| {
+            current.annotations_mut().remove(COPIES);
+            unmark(&mut current.clone(), &transfer).and_then(|()| relocate(current, former))
         };
-        let _ = update(client, &volume, back).await;
+        let _ = update(client, &volume, switch_back).await;
     }
     let is_filled = is_filled.map_err(|error| {
         anyhow!("{error:#}; its pods wait until you repeat the command or run `skiffctl volume cancel pv/{volume}`")
     })?;
-    let release = |now: &mut PersistentVolume| {
+    let release = |current: &mut PersistentVolume| {
         // No earlier pod has the new directory.
         if is_filled {
-            now.annotations_mut().remove(HELD_BY);
+            current.annotations_mut().remove(HELD_BY);
         }
-        unmark(now, &transfer)
+        unmark(current, &transfer)
     };
     update(client, &volume, release).await?;
     let result = if !is_filled {
         let advice = facts.advice_about_kept_files("--overwrite");
-        format!("{name} is back with the files that node {to} has; {advice}")
+        format!("{name} is back with the files that node {target_name} has; {advice}")
     } else if facts.archive_has_files {
-        format!("restored {name} on node {to}")
+        format!("restored {name} on node {target_name}")
     } else {
-        format!("restored {name} on node {to} with no files, because its archive is empty")
+        format!("restored {name} on node {target_name} with no files, because its archive is empty")
     };
     (messages.say)(&result);
     if let Some(former) = place.former.as_ref().filter(|_| objects.existed)
-        && place.remove_former(client, &objects.volume).await.is_err()
+        && place.remove_copy_on_former_node(client, &objects.volume).await.is_err()
     {
         (messages.warn)(&format!(
             "files that node {former} may still have stay there unused; if it returns, \
@@ -156,21 +165,26 @@ async fn find_present_volume(
     client: &Client,
     name: &str,
 ) -> anyhow::Result<Option<PersistentVolume>> {
-    let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
+    let all_volumes =
+        Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
     let is_named = |volume: &PersistentVolume| {
         argument(volume) == name || format!("pv/{}", volume.name_any()) == name
     };
-    Ok(all.into_iter().find(is_named))
+    Ok(all_volumes.into_iter().find(is_named))
 }
 
 /// Explains that the restore does not replace the files that a node has.
-fn has_files_message(node: &str, facts: Facts) -> String {
+fn node_has_files_message(node: &str, facts: Facts) -> String {
     format!("node {node} has files of it; {}", facts.advice_about_kept_files("--overwrite"))
 }
 
-fn find<'a>(backup: &'a Catalog, name: &str) -> anyhow::Result<(&'a PersistentVolume, &'a Member)> {
-    let of_claim = backup.rows().into_iter().find(|row| row.name == name).map(|row| row.volume);
-    let volume = match (&of_claim, name.strip_prefix("pv/")) {
+fn find_in_backup<'a>(
+    backup: &'a Catalog,
+    name: &str,
+) -> anyhow::Result<(&'a PersistentVolume, &'a TarMember)> {
+    let volume_of_row =
+        backup.rows().into_iter().find(|row| row.name == name).map(|row| row.volume);
+    let volume = match (&volume_of_row, name.strip_prefix("pv/")) {
         (Some(volume), _) => volume.as_deref().unwrap_or_default(),
         (None, Some(volume)) => volume,
         (None, None) => bail!("the backup has no such claim; --list shows its NAMESPACE/CLAIM"),
@@ -180,15 +194,15 @@ fn find<'a>(backup: &'a Catalog, name: &str) -> anyhow::Result<(&'a PersistentVo
         !archives.is_empty(),
         "the backup has only objects; use one made with --volumes, or a scheduled .volumes.tar"
     );
-    let found = backup.volume(volume).zip(archives.get(volume));
+    let found = backup.volume_named(volume).zip(archives.get(volume));
     found.context("the backup lacks its files; use another one, whose --list shows their size")
 }
 
-async fn send(
+async fn import_with_retries(
     agent: &Agent,
     transfer: &Transfer,
     overwrite: bool,
-    archive: &Member,
+    archive: &TarMember,
 ) -> anyhow::Result<Option<u64>> {
     // An agent refuses an archive without `./` for a volume that has existed.
     let mut empty = tar::Builder::new(Vec::new());
@@ -200,19 +214,21 @@ async fn send(
     root.set_size(0);
     empty.append_data(&mut root, "./", std::io::empty())?;
     let empty = empty.into_inner()?;
-    let was_unused = archive.lacks_files()? && archive.verify(&|_| {})? < empty.len() as u64;
+    let was_unused =
+        archive.has_nothing_below_root()? && archive.verify_checksum(&|_| {})? < empty.len() as u64;
 
     let mut pauses = Delays::new(Duration::from_millis(250), Duration::from_secs(4)).take(8);
-    let widens = transfer.to_string().contains("backup-");
+    let may_enlarge = transfer.to_string().contains("backup-");
     // A pod's mounts outlast its object for a moment.
-    let passes = |text: String| text.contains("still uses") || widens && text.contains("No space");
+    let is_temporary =
+        |text: String| text.contains("still uses") || may_enlarge && text.contains("No space");
     loop {
         let progress = Progress::on_terminal(archive.length);
         let content: Box<dyn tokio::io::AsyncRead + Unpin> =
-            if was_unused { Box::new(&empty[..]) } else { Box::new(archive.content()?) };
+            if was_unused { Box::new(&empty[..]) } else { Box::new(archive.open_for_import()?) };
         let sent = agent.import(transfer, overwrite, content, &|bytes| progress.show(bytes)).await;
         match (sent, pauses.next()) {
-            (Err(error), Some(pause)) if passes(error.to_string()) => {
+            (Err(error), Some(pause)) if is_temporary(error.to_string()) => {
                 tokio::time::sleep(pause).await;
             }
             (sent, _) => return sent,
@@ -221,19 +237,29 @@ async fn send(
 }
 
 /// Waits until an object is done or gone. Returns whether that happened in time.
-async fn wait<K>(api: Api<K>, name: &str, limit: Duration, is_done: &dyn Fn(&K) -> bool) -> bool
+async fn wait_until_done_or_deleted<K>(
+    api: Api<K>,
+    name: &str,
+    limit: Duration,
+    is_done: &dyn Fn(&K) -> bool,
+) -> bool
 where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
     let mut changes =
         Reflector::new(api, Config::default().fields(&format!("metadata.name={name}")));
     let done = async {
-        while !match changes.next().await {
-            Change::Listing => false,
-            Change::Put(object) => is_done(&object),
-            Change::Delete(_) => true,
-            Change::Listed(keys) => keys.is_empty(),
-        } {}
+        loop {
+            let is_finished = match changes.next().await {
+                Change::Listing => false,
+                Change::Put(object) => is_done(&object),
+                Change::Delete(_) => true,
+                Change::Listed(keys) => keys.is_empty(),
+            };
+            if is_finished {
+                break;
+            }
+        }
     };
     tokio::time::timeout(limit, done).await.is_ok()
 }

@@ -17,18 +17,18 @@ use skiff_api::volume::{
 use skiff_api::volume_transfer::{COPIES, RESTORE_ON, TRANSFER, Transfer, blocked};
 use skiff_client::Api;
 
-use super::{REACTION, wait};
+use super::{REACTION_TIMEOUT, wait_until_done_or_deleted};
 use crate::Messages;
-use crate::catalog::{Catalog, name_of, volume_of};
+use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
 use crate::volumes::replacement::Facts;
 use crate::volumes::{is_rescued, reclaim_policy, relocate, update};
 
-const FOREIGN: &str = "Skiff does not keep the claim's present volume on a node, so it cannot \
+const UNSUPPORTED_VOLUME_ERROR: &str = "Skiff does not keep the claim's present volume on a node, so it cannot \
                        fill that volume. Without that claim, this command would create the claim \
                        of the backup, but deleting a claim can erase its files, so save them first";
 
 /// The objects of a claim. Those without a uid have to be created.
-pub(super) struct Objects {
+pub(super) struct ClaimObjects {
     namespace: Option<Namespace>,
     claim: Option<PersistentVolumeClaim>,
     pub(super) volume: PersistentVolume,
@@ -38,7 +38,7 @@ pub(super) struct Objects {
     rescued: Option<String>,
 }
 
-impl Objects {
+impl ClaimObjects {
     /// With `is_named`, the user means this very volume, and no other one of its claim.
     pub(super) async fn read(
         client: &Client,
@@ -46,26 +46,40 @@ impl Objects {
         saved: &PersistentVolume,
         is_named: bool,
     ) -> anyhow::Result<Self> {
-        let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
-        let named = |name: &str| all.iter().find(|volume| volume.name_any() == name);
+        let all_volumes =
+            Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
+        let find_volume = |name: &str| all_volumes.iter().find(|volume| volume.name_any() == name);
         let mut name = saved.name_any();
         let mut namespace = None;
         let mut claim = None;
         let mut rescued = None;
-        if let Some(former) = backup.claims.iter().find(|claim| volume_of(claim) == Some(&name)) {
-            let space = former.namespace().unwrap_or_default();
-            namespace =
-                Api::<Namespace>::all(client.clone()).get_opt(&space).await?.or_else(|| {
-                    let saved = backup.namespaces.iter().find(|it| it.name_any() == space)?;
-                    Some(Namespace { metadata: anew(&saved.metadata), ..Namespace::default() })
+        if let Some(saved_claim) =
+            backup.claims.iter().find(|claim| volume_name_of_claim(claim) == Some(&name))
+        {
+            let namespace_name = saved_claim.namespace().unwrap_or_default();
+            namespace = Api::<Namespace>::all(client.clone())
+                .get_opt(&namespace_name)
+                .await?
+                .or_else(|| {
+                    let saved_namespace = backup
+                        .namespaces
+                        .iter()
+                        .find(|namespace| namespace.name_any() == namespace_name)?;
+                    Some(Namespace {
+                        metadata: metadata_for_recreation(&saved_namespace.metadata),
+                        ..Namespace::default()
+                    })
                 });
-            let present = claims(client, former).get_opt(&former.name_any()).await?;
-            if is_named && present.as_ref().is_some_and(|it| volume_of(it) != Some(&name)) {
-                let gone = format!(
+            let present =
+                claims_api_for(client, saved_claim).get_opt(&saved_claim.name_any()).await?;
+            if is_named
+                && present.as_ref().is_some_and(|claim| volume_name_of_claim(claim) != Some(&name))
+            {
+                let deleted_message = format!(
                     "it is gone, and {0} is a new claim; --volume {0} fills that",
-                    name_of(former)
+                    namespaced_claim_name(saved_claim)
                 );
-                let volume = named(&name).context(gone)?.clone();
+                let volume = find_volume(&name).context(deleted_message)?.clone();
                 return Ok(Self {
                     namespace: None,
                     claim: None,
@@ -75,27 +89,28 @@ impl Objects {
                 });
             }
             if !is_named {
-                rescued = find_rescued(former, &all, backup);
+                rescued = find_rescued_volume(saved_claim, &all_volumes, backup);
             }
-            let claim = claim.insert(present.unwrap_or_else(|| new_claim(former)));
-            name = match (claim.uid(), volume_of(claim)) {
+            let claim = claim.insert(present.unwrap_or_else(|| claim_for_recreation(saved_claim)));
+            name = match (claim.uid(), volume_name_of_claim(claim)) {
                 (Some(_), Some(bound)) => bound.to_owned(),
-                (Some(uid), None) => {
-                    check_class(client, claim).await.map(|()| format!("pvc-{uid}"))?
-                }
+                (Some(uid), None) => check_provisioner_is_built_in(client, claim)
+                    .await
+                    .map(|()| format!("pvc-{uid}"))?,
                 (None, _) => {
-                    let name = plan_name(claim, rescued.clone().unwrap_or(name), &all);
+                    let name =
+                        plan_volume_name(claim, rescued.clone().unwrap_or(name), &all_volumes);
                     claim.spec.get_or_insert_default().volume_name.insert(name).clone()
                 }
             };
         }
-        let existed = named(&name).is_some();
-        let mut volume = named(&name).cloned().unwrap_or_else(|| PersistentVolume {
-            metadata: ObjectMeta { name: Some(name), ..anew(&saved.metadata) },
+        let existed = find_volume(&name).is_some();
+        let mut volume = find_volume(&name).cloned().unwrap_or_else(|| PersistentVolume {
+            metadata: ObjectMeta { name: Some(name), ..metadata_for_recreation(&saved.metadata) },
             spec: saved.spec.clone(),
             status: saved.status.clone(),
         });
-        ensure!(home(&volume).is_some(), FOREIGN);
+        ensure!(home(&volume).is_some(), UNSUPPORTED_VOLUME_ERROR);
         match &claim {
             Some(claim) if existed && claim.uid().is_some() => {
                 ensure!(
@@ -144,16 +159,16 @@ impl Objects {
             );
         }
         let Some(rescued) = &self.rescued else { return Ok(()) };
-        let found = format!(
+        let finding = format!(
             "the claim was deleted and created again, and volume {rescued} still has the files of \
              the deleted claim, which are newer than the backup"
         );
         if facts.overwrite {
-            (messages.warn)(&found);
+            (messages.warn)(&finding);
             return Ok(());
         }
         bail!(
-            "{found}. To copy those files into the new claim, stop its pods, and run `skiffctl \
+            "{finding}. To copy those files into the new claim, stop its pods, and run `skiffctl \
              volume export pv/{rescued} {rescued}.tar.gz` and then `skiffctl volume import {} \
              {rescued}.tar.gz -n {}`. With --overwrite, this command uses the backup instead, and \
              deletes any files of the new claim",
@@ -163,14 +178,14 @@ impl Objects {
     }
 
     /// Whether the volume would be usable without this command, if it has files.
-    pub(super) fn are_in_order(&self) -> bool {
+    pub(super) fn need_no_repair(&self) -> bool {
         self.existed
             && blocked(&self.volume).is_none()
             && self.claim.as_ref().is_none_or(|claim| claim.uid().is_some())
     }
 
     /// Leaves a bound claim whose volume is marked. A new volume is on `node`.
-    pub(super) async fn ensure_marked(
+    pub(super) async fn ensure_marked_and_bound(
         &mut self,
         client: &Client,
         node: &Node,
@@ -179,58 +194,70 @@ impl Objects {
     ) -> anyhow::Result<()> {
         let volumes = Api::<PersistentVolume>::all(client.clone());
         let post = PostParams::default();
-        if let Some(namespace) = self.namespace.as_ref().filter(|it| it.uid().is_none()) {
+        if let Some(namespace) =
+            self.namespace.as_ref().filter(|namespace| namespace.uid().is_none())
+        {
             Api::<Namespace>::all(client.clone()).create(&post, namespace).await?;
             (messages.say)(&format!("created namespace {}", namespace.name_any()));
         }
         if let Some(claim) = self.claim.as_ref().filter(|claim| claim.uid().is_none()) {
-            let trial = PostParams { dry_run: true, ..PostParams::default() };
-            claims(client, claim).create(&trial, claim).await.context("cannot create the claim")?;
+            let dry_run_params = PostParams { dry_run: true, ..PostParams::default() };
+            claims_api_for(client, claim)
+                .create(&dry_run_params, claim)
+                .await
+                .context("cannot create the claim")?;
         }
         // Only the provisioner can make a volume of another class or size.
-        if let Some(pending) = self.claim.as_ref().filter(|claim| volume_of(claim).is_none())
+        if let Some(pending) =
+            self.claim.as_ref().filter(|claim| volume_name_of_claim(claim).is_none())
             && mismatch(&self.volume, pending).is_err()
         {
             let choice = json!({"metadata": {"annotations": {SELECTED_NODE: node.name_any()}}});
             let name = pending.name_any();
             let choice = Patch::Merge(choice);
-            claims(client, pending).patch(&name, &PatchParams::default(), &choice).await?;
-            self.volume = volumes.get(&bound(client, pending).await?).await?;
-            ensure!(home(&self.volume).is_some(), FOREIGN);
+            claims_api_for(client, pending).patch(&name, &PatchParams::default(), &choice).await?;
+            self.volume = volumes.get(&wait_until_bound(client, pending).await?).await?;
+            ensure!(home(&self.volume).is_some(), UNSUPPORTED_VOLUME_ERROR);
         }
-        let seen = self.volume.clone();
+        let observed = self.volume.clone();
         let has_claim = self.claim.is_some();
-        let mark = |now: &mut PersistentVolume| {
-            ensure!(home(now) == home(&seen), "another command has moved the volume meanwhile");
-            if matches!(Transfer::of(now), Some(Transfer::Clone { .. })) {
-                bail!(blocked(now).unwrap_or_default());
+        let mark = |current: &mut PersistentVolume| {
+            ensure!(
+                home(current) == home(&observed),
+                "another command has moved the volume meanwhile"
+            );
+            if matches!(Transfer::of(current), Some(Transfer::Clone { .. })) {
+                bail!(blocked(current).unwrap_or_default());
             }
-            now.annotations_mut().insert(TRANSFER.into(), transfer.to_string());
+            current.annotations_mut().insert(TRANSFER.into(), transfer.to_string());
             if has_claim {
-                now.annotations_mut().remove(RESCUED);
+                current.annotations_mut().remove(RESCUED);
             }
-            now.spec.get_or_insert_default().claim_ref =
-                seen.spec.clone().and_then(|it| it.claim_ref);
+            current.spec.get_or_insert_default().claim_ref =
+                observed.spec.clone().and_then(|spec| spec.claim_ref);
             Ok(())
         };
-        if seen.uid().is_some() {
-            update(client, &seen.name_any(), mark).await?;
+        if observed.uid().is_some() {
+            update(client, &observed.name_any(), mark).await?;
         } else {
             mark(&mut self.volume).and_then(|()| relocate(&mut self.volume, node))?;
             volumes.create(&post, &self.volume).await?;
         }
         let Some(claim) = &self.claim else { return Ok(()) };
         if claim.uid().is_none() {
-            claims(client, claim).create(&post, claim).await.context("cannot create the claim")?;
-            (messages.say)(&format!("created claim {}", name_of(claim)));
+            claims_api_for(client, claim)
+                .create(&post, claim)
+                .await
+                .context("cannot create the claim")?;
+            (messages.say)(&format!("created claim {}", namespaced_claim_name(claim)));
         }
-        bound(client, claim).await.map(drop)
+        wait_until_bound(client, claim).await.map(drop)
     }
 }
 
 /// The volume that was rescued when the backup's `claim`, or a later one of its name, was deleted.
 /// The volume of an even earlier claim does not count, because the backup has the newer files.
-fn find_rescued(
+fn find_rescued_volume(
     claim: &PersistentVolumeClaim,
     all: &[PersistentVolume],
     backup: &Catalog,
@@ -241,8 +268,8 @@ fn find_rescued(
             reference.name == claim.metadata.name && reference.namespace == claim.metadata.namespace
         });
         let name = volume.name_any();
-        let is_of_earlier_claim =
-            volume_of(claim) != Some(&name) && backup.volume(&name).is_some_and(is_rescued);
+        let is_of_earlier_claim = volume_name_of_claim(claim) != Some(&name)
+            && backup.volume_named(&name).is_some_and(is_rescued);
         is_rescued(volume) && was_of_this_claim && !is_of_earlier_claim && home(volume).is_some()
     };
     let candidates = all.iter().filter(is_candidate);
@@ -251,61 +278,87 @@ fn find_rescued(
 }
 
 /// The volume for a deleted claim: that of an interrupted attempt, the retained one, or a new one.
-fn plan_name(claim: &PersistentVolumeClaim, saved: String, all: &[PersistentVolume]) -> String {
-    if let Some(begun) = all.iter().find(|it| is_bound_to(it, claim) && blocked(it).is_some()) {
-        return begun.name_any();
+fn plan_volume_name(
+    claim: &PersistentVolumeClaim,
+    saved: String,
+    all: &[PersistentVolume],
+) -> String {
+    let is_interrupted =
+        |volume: &&PersistentVolume| is_bound_to(volume, claim) && blocked(volume).is_some();
+    if let Some(interrupted) = all.iter().find(is_interrupted) {
+        return interrupted.name_any();
     }
     let is_retained = |volume: &PersistentVolume| {
         let spec = volume.spec.clone().unwrap_or_default();
         volume.metadata.deletion_timestamp.is_none()
             && reclaim_policy(volume) == Some("Retain")
-            && spec.claim_ref.is_none_or(|it| {
-                it.name == claim.metadata.name && it.namespace == claim.namespace()
+            && spec.claim_ref.is_none_or(|reference| {
+                reference.name == claim.metadata.name && reference.namespace == claim.namespace()
             })
     };
-    match all.iter().find(|volume| volume.name_any() == saved).is_none_or(is_retained) {
-        true => saved,
-        false => format!("pvc-{}", uuid::Uuid::new_v4()),
+    let existing = all.iter().find(|volume| volume.name_any() == saved);
+    if existing.is_none_or(is_retained) { saved } else { format!("pvc-{}", uuid::Uuid::new_v4()) }
+}
+
+fn claim_for_recreation(saved: &PersistentVolumeClaim) -> PersistentVolumeClaim {
+    let mut spec = saved.spec.clone().unwrap_or_default();
+    spec.data_source = None;
+    spec.data_source_ref = None;
+    PersistentVolumeClaim {
+        metadata: metadata_for_recreation(&saved.metadata),
+        spec: Some(spec),
+        status: None,
     }
 }
 
-fn new_claim(saved: &PersistentVolumeClaim) -> PersistentVolumeClaim {
-    let mut spec = saved.spec.clone().unwrap_or_default();
-    (spec.data_source, spec.data_source_ref) = (None, None);
-    PersistentVolumeClaim { metadata: anew(&saved.metadata), spec: Some(spec), status: None }
-}
-
 /// Metadata without passing state, and without owners, whose absence would delete the object.
-fn anew(saved: &ObjectMeta) -> ObjectMeta {
+fn metadata_for_recreation(saved: &ObjectMeta) -> ObjectMeta {
     let ObjectMeta { name, namespace, labels, mut annotations, .. } = saved.clone();
-    let of_binding = [BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE];
-    for key in of_binding.into_iter().chain([TRANSFER, COPIES, RESTORE_ON, HELD_BY, RESCUED]) {
+    let binding_annotations = [BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE];
+    for key in
+        binding_annotations.into_iter().chain([TRANSFER, COPIES, RESTORE_ON, HELD_BY, RESCUED])
+    {
         annotations.get_or_insert_default().remove(key);
     }
     ObjectMeta { name, namespace, labels, annotations, ..ObjectMeta::default() }
 }
 
-async fn check_class(client: &Client, claim: &PersistentVolumeClaim) -> anyhow::Result<()> {
-    let name = class_of_claim(claim).filter(|name| !name.is_empty()).context(FOREIGN)?;
+async fn check_provisioner_is_built_in(
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+) -> anyhow::Result<()> {
+    let name =
+        class_of_claim(claim).filter(|name| !name.is_empty()).context(UNSUPPORTED_VOLUME_ERROR)?;
     let class = Api::<StorageClass>::all(client.clone()).get(name).await?;
-    ensure!(is_built_in(&class.provisioner), FOREIGN);
+    ensure!(is_built_in(&class.provisioner), UNSUPPORTED_VOLUME_ERROR);
     Ok(())
 }
 
 /// Waits for the claim's volume.
-async fn bound(client: &Client, claim: &PersistentVolumeClaim) -> anyhow::Result<String> {
-    let space = claim.namespace().unwrap_or_default();
+async fn wait_until_bound(
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+) -> anyhow::Result<String> {
+    let namespace = claim.namespace().unwrap_or_default();
     let name = claim.name_any();
     let is_bound = |claim: &PersistentVolumeClaim| {
         claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"))
     };
     ensure!(
-        wait(claims(client, claim), &name, REACTION, &is_bound).await,
-        "the claim gets no volume; `skiffctl describe pvc {name} -n {space}` says why"
+        wait_until_done_or_deleted(
+            claims_api_for(client, claim),
+            &name,
+            REACTION_TIMEOUT,
+            &is_bound
+        )
+        .await,
+        "the claim gets no volume; `skiffctl describe pvc {name} -n {namespace}` says why"
     );
-    Ok(volume_of(&claims(client, claim).get(&name).await?).unwrap_or_default().to_owned())
+    Ok(volume_name_of_claim(&claims_api_for(client, claim).get(&name).await?)
+        .unwrap_or_default()
+        .to_owned())
 }
 
-fn claims(client: &Client, claim: &PersistentVolumeClaim) -> Api<PersistentVolumeClaim> {
+fn claims_api_for(client: &Client, claim: &PersistentVolumeClaim) -> Api<PersistentVolumeClaim> {
     Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default())
 }

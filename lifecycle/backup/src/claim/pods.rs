@@ -9,60 +9,63 @@ use kube::{Client, ResourceExt};
 use skiff_api::pod::spec;
 use skiff_client::Api;
 
-use super::place::Place;
-use super::{REACTION, wait};
+use super::place::VolumePlacement;
+use super::{REACTION_TIMEOUT, wait_until_done_or_deleted};
 use crate::Messages;
 use crate::volumes::{self, is_running, pods_of};
 
 /// The pods that have to go, and whether each has containers that need their grace period.
 /// Refuses to stop a pod that nothing would create again.
-pub(super) async fn in_the_way(
+pub(super) async fn find_blocking_pods(
     client: &Client,
     volume: &PersistentVolume,
-    place: &Place,
+    place: &VolumePlacement,
 ) -> anyhow::Result<Vec<(Pod, bool)>> {
     let on_disk = volumes::names(client, &place.node).await;
     let is_lost = on_disk.is_some_and(|names| !names.contains(&volume.name_any()));
-    let mut found = Vec::new();
+    let mut blocking = Vec::new();
     for pod in pods_of(client, volume).await?.into_iter().filter(|_| !place.keeps_files) {
-        let Some(node) = spec(&pod).node_name.clone().filter(|it| !it.is_empty()) else { continue };
+        let Some(node) = spec(&pod).node_name.clone().filter(|name| !name.is_empty()) else {
+            continue;
+        };
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let has_started = is_running(&pod) || phase != Some("Pending");
-        let is_alive = has_started && place.ready.iter().any(|it| it.name_any() == node);
+        let is_alive =
+            has_started && place.ready.iter().any(|ready_node| ready_node.name_any() == node);
         let name = pod.name_any();
-        let space = pod.namespace().unwrap_or_default();
+        let namespace = pod.namespace().unwrap_or_default();
         ensure!(
             !(is_alive && is_unmanaged(&pod)),
             "pod {name} uses it, and no controller would create that pod again; end it with \
-             `skiffctl delete pod {name} -n {space}`, and repeat this"
+             `skiffctl delete pod {name} -n {namespace}`, and repeat this"
         );
         // A pod that waits for the lost volume starts when it is back.
         if has_started || !is_lost || node != place.node.name_any() {
-            found.push((pod, is_alive));
+            blocking.push((pod, is_alive));
         }
     }
-    Ok(found)
+    Ok(blocking)
 }
 
 /// Deletes those pods and waits for their end. The volume's mark keeps their successors waiting.
-pub(super) async fn replace(
+pub(super) async fn replace_blocking_pods(
     client: &Client,
     volume: &PersistentVolume,
-    place: &Place,
+    place: &VolumePlacement,
     messages: Messages,
 ) -> anyhow::Result<()> {
-    let replace = async |(pod, is_alive): (Pod, bool)| {
+    let replace_pod = async |(pod, is_alive): (Pod, bool)| {
         let name = pod.name_any();
-        let space = pod.namespace().unwrap_or_default();
-        (messages.say)(&format!("replacing pod {space}/{name}"));
+        let namespace = pod.namespace().unwrap_or_default();
+        (messages.say)(&format!("replacing pod {namespace}/{name}"));
         let mut manifest = None;
         if is_unmanaged(&pod) {
             let (file, path) = tempfile::NamedTempFile::with_suffix(".json")?.keep()?;
-            serde_json::to_writer(file, &successor(pod.clone()))?;
+            serde_json::to_writer(file, &pod_for_recreation(pod.clone()))?;
             (messages.say)(&format!("until it is back, its manifest is in {}", path.display()));
             manifest = Some(path);
         }
-        let api = || Api::<Pod>::namespaced(client.clone(), &space);
+        let api = || Api::<Pod>::namespaced(client.clone(), &namespace);
         let params = DeleteParams {
             grace_period_seconds: (!is_alive).then_some(0),
             preconditions: Some(Preconditions { uid: pod.uid(), resource_version: None }),
@@ -73,18 +76,20 @@ pub(super) async fn replace(
             deleted => deleted?,
         }
         let grace = spec(&pod).termination_grace_period_seconds.unwrap_or(0).unsigned_abs();
-        let limit = REACTION.saturating_add(Duration::from_secs(grace));
-        let has_ended = wait(api(), &name, limit, &|now| now.uid() != pod.uid()).await;
+        let limit = REACTION_TIMEOUT.saturating_add(Duration::from_secs(grace));
+        let has_ended =
+            wait_until_done_or_deleted(api(), &name, limit, &|current| current.uid() != pod.uid())
+                .await;
         ensure!(has_ended, "pod {name} does not end");
         if let Some(manifest) = manifest {
-            let created = api().create(&PostParams::default(), &successor(pod)).await;
+            let created = api().create(&PostParams::default(), &pod_for_recreation(pod)).await;
             created.with_context(|| format!("cannot create pod {name} again"))?;
             std::fs::remove_file(manifest)?;
         }
         Ok(())
     };
-    let pods = in_the_way(client, volume, place).await?;
-    futures::future::join_all(pods.into_iter().map(replace)).await.into_iter().collect()
+    let pods = find_blocking_pods(client, volume, place).await?;
+    futures::future::join_all(pods.into_iter().map(replace_pod)).await.into_iter().collect()
 }
 
 fn is_unmanaged(pod: &Pod) -> bool {
@@ -92,9 +97,10 @@ fn is_unmanaged(pod: &Pod) -> bool {
         && pod.owner_references().iter().all(|owner| owner.controller != Some(true))
 }
 
-fn successor(pod: Pod) -> Pod {
+fn pod_for_recreation(pod: Pod) -> Pod {
     let mut spec = pod.spec.unwrap_or_default();
-    (spec.node_name, spec.ephemeral_containers) = (None, None);
+    spec.node_name = None;
+    spec.ephemeral_containers = None;
     let metadata = ObjectMeta { uid: None, resource_version: None, ..pod.metadata };
     Pod { metadata, spec: Some(spec), status: None }
 }

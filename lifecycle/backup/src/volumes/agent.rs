@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
 /// Silence after which an agent counts as gone. One that works reports twice a second.
-const SILENCE: Duration = Duration::from_secs(60);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Receives the number of bytes so far.
-type Progress<'a> = &'a (dyn Fn(u64) + Sync);
+type ProgressCallback<'a> = &'a (dyn Fn(u64) + Sync);
 
 /// The result of an export.
 pub struct Exported {
@@ -47,49 +47,62 @@ impl Agent {
 
     /// The approximate size of the data; zero only without any file.
     pub async fn usage(&self) -> anyhow::Result<u64> {
-        self.run(Request::get(self.url("/usage", None)), &|_| {}).await
+        self.request_and_await_report(Request::get(self.action_url("/usage", None)), &|_| {}).await
     }
 
     /// Whether there is any file. Unlike [`Self::usage`], this does not visit them all.
     pub async fn has_files(&self) -> anyhow::Result<bool> {
-        Ok(self.run(Request::get(self.url("/hasFiles", None)), &|_| {}).await? > 0)
+        Ok(self
+            .request_and_await_report(Request::get(self.action_url("/hasFiles", None)), &|_| {})
+            .await?
+            > 0)
     }
 
     /// Lets the node copy the volume from its present one, durably. Returns the bytes.
-    pub async fn fetch(&self, transfer: &Transfer, progress: Progress<'_>) -> anyhow::Result<u64> {
-        self.run(Request::put(self.url("/fetch", Some(transfer))), progress).await
+    pub async fn fetch(
+        &self,
+        transfer: &Transfer,
+        progress: ProgressCallback<'_>,
+    ) -> anyhow::Result<u64> {
+        self.request_and_await_report(
+            Request::put(self.action_url("/fetch", Some(transfer))),
+            progress,
+        )
+        .await
     }
 
     /// Deletes the copy that a move has left on the node.
     pub async fn remove_copy(&self) -> anyhow::Result<()> {
-        self.run(Request::delete(self.url("/copy", None)), &|_| {}).await.map(drop)
+        self.request_and_await_report(Request::delete(self.action_url("/copy", None)), &|_| {})
+            .await
+            .map(drop)
     }
 
     /// Writes the volume as a tar. Only a failure of `out` is an [`std::io::Error`].
     pub async fn export(
         &self,
         out: &mut dyn Write,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> anyhow::Result<Exported> {
-        let response = self.send(Request::get(self.url("/tar", None))).await?;
+        let response = self.send_request(Request::get(self.action_url("/tar", None))).await?;
         let mut pieces = response.into_body().into_data_stream();
-        let mut held = Vec::<u8>::new();
+        let mut unwritten = Vec::<u8>::new();
         let mut written = 0;
-        while let Ok(Ok(Some(piece))) = timeout(SILENCE, pieces.try_next()).await {
-            held.extend_from_slice(&piece);
+        while let Ok(Ok(Some(piece))) = timeout(SILENCE_TIMEOUT, pieces.try_next()).await {
+            unwritten.extend_from_slice(&piece);
             // A list of changes may precede the report.
-            let ready = held.len().saturating_sub(2 * TRAILER_BYTES);
-            out.write_all(&held[..ready])?;
-            held.drain(..ready);
+            let ready = unwritten.len().saturating_sub(2 * TRAILER_BYTES);
+            out.write_all(&unwritten[..ready])?;
+            unwritten.drain(..ready);
             written += ready as u64;
             progress(written);
         }
-        let (last, report) = held.split_at(held.len().saturating_sub(TRAILER_BYTES));
+        let (last, report) = unwritten.split_at(unwritten.len().saturating_sub(TRAILER_BYTES));
         let bytes = written + last.len() as u64;
         match serde_json::from_slice(report) {
             Ok(Report::Done(sent)) if sent == bytes => {}
             Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
-            _ => return Err(self.lost()),
+            _ => return Err(self.connection_lost_error()),
         }
         // The list ends with spaces, a tar with zeros.
         if last.ends_with(b" ") {
@@ -107,11 +120,11 @@ impl Agent {
         transfer: &Transfer,
         overwrite: bool,
         mut archive: impl AsyncRead + Unpin,
-        progress: Progress<'_>,
+        progress: ProgressCallback<'_>,
     ) -> anyhow::Result<Option<u64>> {
-        let url = format!("{}&overwrite={overwrite}", self.url("/import", Some(transfer)));
+        let url = format!("{}&overwrite={overwrite}", self.action_url("/import", Some(transfer)));
         let request = Request::post(url).header(header::CONNECTION, "Upgrade");
-        let response = self.send(request.header(header::UPGRADE, "tcp")).await?;
+        let response = self.send_request(request.header(header::UPGRADE, "tcp")).await?;
         let (input, mut output) =
             tokio::io::split(TokioIo::new(hyper::upgrade::on(response).await?));
         let send = async {
@@ -127,24 +140,28 @@ impl Agent {
         };
         tokio::select! {
             Err(error) = send => Err(anyhow!("cannot read the archive: {error}")),
-            result = self.follow(input, progress) => result,
+            result = self.read_reports(input, progress) => result,
         }
     }
 
-    async fn run(&self, request: request::Builder, progress: Progress<'_>) -> anyhow::Result<u64> {
-        let answer = self.send(request).await?.into_body().into_data_stream();
-        let answer = StreamReader::new(TryStreamExt::map_err(answer, std::io::Error::other));
-        self.follow(answer, progress).await?.context("the volume has data already")
+    async fn request_and_await_report(
+        &self,
+        request: request::Builder,
+        progress: ProgressCallback<'_>,
+    ) -> anyhow::Result<u64> {
+        let body = self.send_request(request).await?.into_body().into_data_stream();
+        let reports = StreamReader::new(TryStreamExt::map_err(body, std::io::Error::other));
+        self.read_reports(reports, progress).await?.context("the volume has data already")
     }
 
     /// Reads reports up to the last one.
-    async fn follow(
+    async fn read_reports(
         &self,
-        answer: impl AsyncRead + Unpin,
-        progress: Progress<'_>,
+        reports: impl AsyncRead + Unpin,
+        progress: ProgressCallback<'_>,
     ) -> anyhow::Result<Option<u64>> {
-        let mut lines = BufReader::new(answer).lines();
-        while let Ok(Ok(Some(line))) = timeout(SILENCE, lines.next_line()).await {
+        let mut lines = BufReader::new(reports).lines();
+        while let Ok(Ok(Some(line))) = timeout(SILENCE_TIMEOUT, lines.next_line()).await {
             match serde_json::from_str(&line) {
                 Ok(Report::Progress(bytes)) => progress(bytes),
                 Ok(Report::Done(bytes)) => return Ok(Some(bytes)),
@@ -153,13 +170,14 @@ impl Agent {
                 _ => break,
             }
         }
-        Err(self.lost())
+        Err(self.connection_lost_error())
     }
 
-    async fn send(&self, request: request::Builder) -> anyhow::Result<Response<Body>> {
+    async fn send_request(&self, request: request::Builder) -> anyhow::Result<Response<Body>> {
         let request = request.body(Body::empty())?;
-        let response =
-            timeout(SILENCE, self.client.send(request)).await.map_err(|_| self.lost())??;
+        let response = timeout(SILENCE_TIMEOUT, self.client.send(request))
+            .await
+            .map_err(|_| self.connection_lost_error())??;
         match response.status().as_u16() {
             101 | 200 => return Ok(response),
             404 => bail!("node {} cannot transfer volumes; upgrade Skiff there", self.node),
@@ -172,11 +190,11 @@ impl Agent {
         bail!("node {}: {}", self.node, status["message"].as_str().unwrap_or(&text))
     }
 
-    fn url(&self, action: &str, transfer: Option<&Transfer>) -> String {
+    fn action_url(&self, action: &str, transfer: Option<&Transfer>) -> String {
         url(&self.node, &self.volume, action, transfer)
     }
 
-    fn lost(&self) -> anyhow::Error {
+    fn connection_lost_error(&self) -> anyhow::Error {
         anyhow!("the connection to node {} broke", self.node)
     }
 }

@@ -31,7 +31,7 @@ pub struct Endangered(Vec<PersistentVolume>);
 impl Endangered {
     /// Finds the volumes that are in danger if a restore or an import into `volume` goes on.
     pub async fn find(client: &Client, volume: &PersistentVolume) -> anyhow::Result<Self> {
-        Self::find_with(client, volume, false).await
+        Self::find_volumes_in_danger(client, volume, false).await
     }
 
     /// Finds the volumes that are in danger if the user scales the workload of `volume` to 0.
@@ -39,10 +39,10 @@ impl Endangered {
         client: &Client,
         volume: &PersistentVolume,
     ) -> anyhow::Result<Self> {
-        Self::find_with(client, volume, true).await
+        Self::find_volumes_in_danger(client, volume, true).await
     }
 
-    async fn find_with(
+    async fn find_volumes_in_danger(
         client: &Client,
         volume: &PersistentVolume,
         scales_down: bool,
@@ -54,7 +54,7 @@ impl Endangered {
         };
         let claims_api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace);
         let listed = claims_api.list(&ListParams::default()).await;
-        let mut claims = unless_forbidden(listed).context("cannot list the claims")?;
+        let mut claims = default_if_forbidden(listed).context("cannot list the claims")?;
         let pods = pods_of(client, volume).await?;
 
         // If the volume's own claim is being deleted, the user has to scale its workload to 0, and
@@ -63,14 +63,16 @@ impl Endangered {
         let is_own_claim_deleted =
             claims.iter().any(|claim| claim.name_any() == own_claim && is_deleted(claim));
         let stops_whole_workload = scales_down || is_own_claim_deleted;
-        let mut sets = Vec::new();
+        let mut stateful_sets = Vec::new();
         if stops_whole_workload {
-            sets = sets_that_delete_claims(client, namespace, &pods).await?;
+            stateful_sets = stateful_sets_that_delete_claims(client, namespace, &pods).await?;
         }
         claims.retain(|claim| {
-            let loses_its_pods = stops_whole_workload || pods.iter().any(|pod| uses(pod, claim));
-            let goes_with_its_replica = sets.iter().any(|set| is_claim_of_replica(claim, set));
-            (is_deleted(claim) && loses_its_pods) || goes_with_its_replica
+            let loses_its_pods =
+                stops_whole_workload || pods.iter().any(|pod| pod_uses_claim(pod, claim));
+            let is_deleted_by_scale_down =
+                stateful_sets.iter().any(|set| is_claim_of_replica(claim, set));
+            (is_deleted(claim) && loses_its_pods) || is_deleted_by_scale_down
         });
         if claims.is_empty() {
             return Ok(Self(Vec::new()));
@@ -151,28 +153,28 @@ pub(crate) fn reclaim_policy(volume: &PersistentVolume) -> Option<&str> {
 
 async fn is_namespace_deleted(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await;
-    let found = unless_forbidden(found).context("cannot read the claim's namespace")?;
+    let found = default_if_forbidden(found).context("cannot read the claim's namespace")?;
     Ok(found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()))
 }
 
 /// The StatefulSets that own one of these pods, and delete their claims when they are scaled down.
-async fn sets_that_delete_claims(
+async fn stateful_sets_that_delete_claims(
     client: &Client,
     namespace: &str,
     pods: &[Pod],
 ) -> anyhow::Result<Vec<StatefulSet>> {
     let api = Api::<StatefulSet>::namespaced(client.clone(), namespace);
     let listed = api.list(&ListParams::default()).await;
-    let mut sets = unless_forbidden(listed).context("cannot list the StatefulSets")?;
+    let mut sets = default_if_forbidden(listed).context("cannot list the StatefulSets")?;
     sets.retain(|set| {
         let mut owners = pods.iter().flat_map(|pod| pod.owner_references());
         let owns_a_pod = owners.any(|owner| set.metadata.uid.as_ref() == Some(&owner.uid));
-        owns_a_pod && policy_when_scaled(set) == Some("Delete")
+        owns_a_pod && claim_policy_when_scaled(set) == Some("Delete")
     });
     Ok(sets)
 }
 
-fn policy_when_scaled(set: &StatefulSet) -> Option<&str> {
+fn claim_policy_when_scaled(set: &StatefulSet) -> Option<&str> {
     let policy = set.spec.as_ref()?.persistent_volume_claim_retention_policy.as_ref()?;
     policy.when_scaled.as_deref()
 }
@@ -187,14 +189,14 @@ fn is_claim_of_replica(claim: &PersistentVolumeClaim, set: &StatefulSet) -> bool
 }
 
 /// An import needs no permission for these look-ups, so a refusal counts as an empty answer.
-fn unless_forbidden<T: Default>(answer: kube::Result<T>) -> kube::Result<T> {
-    match answer {
+fn default_if_forbidden<T: Default>(result: kube::Result<T>) -> kube::Result<T> {
+    match result {
         Err(kube::Error::Api(status)) if status.code == 403 => Ok(T::default()),
-        answer => answer,
+        result => result,
     }
 }
 
-fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+fn pod_uses_claim(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let mut volumes = spec(pod).volumes.iter().flatten();
     volumes.any(|volume| claim_name(&pod.name_any(), volume) == claim.metadata.name)
 }

@@ -10,7 +10,7 @@ use skiff_api::volume::home;
 use skiff_client::{Api, Delays};
 
 /// Enough for the nodes' answers, and for the usual grace period.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REMOVED_PODS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits for the end of such pods. A silent home is no obstacle: the volume may have to leave it.
 pub async fn wait_for_removed_pods(
@@ -19,20 +19,20 @@ pub async fn wait_for_removed_pods(
 ) -> anyhow::Result<()> {
     let api = Api::<PersistentVolume>::all(client.clone());
     let name = volume.name_any();
-    let is_used = |all: &Holders| {
-        all.0.is_empty()
-            || all.0.iter().any(|(node, pod)| pod.is_some() || home(volume) != Some(node))
+    let may_be_in_use = |holders: &Holders| {
+        holders.0.is_empty()
+            || holders.0.iter().any(|(node, pod)| pod.is_some() || home(volume) != Some(node))
     };
     let mut holders = Holders::of(volume);
     let ended = async {
         let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(2));
-        while holders.as_ref().is_some_and(is_used) {
-            tokio::time::sleep(pauses.next().unwrap_or(PATIENCE)).await;
+        while holders.as_ref().is_some_and(may_be_in_use) {
+            tokio::time::sleep(pauses.next().unwrap_or(REMOVED_PODS_TIMEOUT)).await;
             holders = api.get_opt(&name).await?.as_ref().and_then(Holders::of);
         }
         Ok(())
     };
-    let ended = tokio::time::timeout(PATIENCE, ended).await;
+    let ended = tokio::time::timeout(REMOVED_PODS_TIMEOUT, ended).await;
     ended
         .map_err(|_| anyhow!("{}; then repeat this", holders.unwrap_or_default().explain(&name)))?
 }

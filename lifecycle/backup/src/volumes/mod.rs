@@ -21,12 +21,12 @@ pub use agent::{Agent, Exported};
 pub use endangered::Endangered;
 pub(crate) use endangered::{is_rescued, reclaim_policy};
 pub use holds::wait_for_removed_pods;
-pub(crate) use nodes::elsewhere;
+pub(crate) use nodes::query_other_nodes_for_files;
 pub use nodes::{names, node_named};
 pub use target::{check_room, targets};
 pub use users::{attempt, is_running, pods_of};
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// The volumes whose data Skiff keeps on a node.
 pub async fn list(client: &Client) -> anyhow::Result<Vec<PersistentVolume>> {
@@ -115,8 +115,8 @@ pub fn relocate(volume: &mut PersistentVolume, node: &Node) -> anyhow::Result<()
     let required = spec.node_affinity.iter_mut().flat_map(|affinity| &mut affinity.required);
     let terms = required.flat_map(|required| &mut required.node_selector_terms);
     let rules = terms.flat_map(|term| &mut term.match_expressions).flatten();
-    for rule in rules.filter(|rule| rule.key == HOSTNAME) {
-        rule.values = Some(vec![node.labels().get(HOSTNAME).unwrap_or(&name).clone()]);
+    for rule in rules.filter(|rule| rule.key == HOSTNAME_LABEL) {
+        rule.values = Some(vec![node.labels().get(HOSTNAME_LABEL).unwrap_or(&name).clone()]);
     }
     Ok(())
 }

@@ -13,10 +13,10 @@ use skiff_api::volume::{LOCAL_VOLUMES_DIR, is_home};
 use super::Agent;
 
 /// Time for a node to list one directory.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the node keeps volumes, takes new pods, and suits all `pods`.
-pub(super) fn is_open(node: &Node, pods: &[Pod]) -> bool {
+pub(super) fn accepts_volumes_and_pods(node: &Node, pods: &[Pod]) -> bool {
     let view = NodeView { name: &node.name_any(), labels: node.labels() };
     is_ready(node)
         && !is_hollow(node)
@@ -38,27 +38,27 @@ pub async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
         return None;
     }
     let path = format!("/api/v1/nodes/{}/proxy/localVolumes", node.name_any());
-    serde_json::from_str(&ask(client, path).await?).ok()
+    serde_json::from_str(&get_text_with_timeout(client, path).await?).ok()
 }
 
 /// Asks each ready node but the volume's own whether it has files of it.
-pub(crate) async fn elsewhere(
+pub(crate) async fn query_other_nodes_for_files(
     client: &Client,
     volume: &PersistentVolume,
     nodes: &[Node],
 ) -> Vec<(String, anyhow::Result<bool>)> {
-    let mut questions = Vec::new();
+    let mut requests = Vec::new();
     for node in nodes.iter().filter(|node| !is_hollow(node) && !is_home(volume, node)) {
         if node.annotations().contains_key(LOCAL_VOLUMES_DIR)
             && let Ok(agent) = Agent::new(client, node, volume)
         {
-            questions.push(async move { (node.name_any(), agent.has_files().await) });
+            requests.push(async move { (node.name_any(), agent.has_files().await) });
         }
     }
-    futures::future::join_all(questions).await
+    futures::future::join_all(requests).await
 }
 
-pub(super) async fn ask(client: &Client, path: String) -> Option<String> {
-    let answer = client.request_text(http::Request::get(path).body(Vec::new()).ok()?);
-    tokio::time::timeout(TIMEOUT, answer).await.ok()?.ok()
+pub(super) async fn get_text_with_timeout(client: &Client, path: String) -> Option<String> {
+    let response = client.request_text(http::Request::get(path).body(Vec::new()).ok()?);
+    tokio::time::timeout(NODE_REQUEST_TIMEOUT, response).await.ok()?.ok()
 }

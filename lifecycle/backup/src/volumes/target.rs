@@ -12,7 +12,7 @@ use skiff_api::volume_transfer::url;
 use skiff_client::Api;
 use skiff_files::progress::size;
 
-use super::nodes::{ask, is_open};
+use super::nodes::{accepts_volumes_and_pods, get_text_with_timeout};
 
 /// The nodes that are open to `pods` and that the named `classes` allow, the roomiest first.
 /// An older agent does not tell its room, so its whole disk counts.
@@ -22,19 +22,20 @@ pub async fn targets<'a>(
     classes: &[&str],
     pods: &[Pod],
 ) -> anyhow::Result<Vec<&'a Node>> {
-    let mut open = Vec::from_iter(nodes.iter().filter(|node| is_open(node, pods)));
+    let mut candidates =
+        Vec::from_iter(nodes.iter().filter(|node| accepts_volumes_and_pods(node, pods)));
     for name in classes.iter().filter(|name| !name.is_empty()) {
         match Api::<StorageClass>::all(client.clone()).get(name).await {
-            Ok(class) => open.retain(|node| allows(&class, node)),
+            Ok(class) => candidates.retain(|node| class_allows_node(&class, node)),
             // A volume outlives its class, and a move needs no right to read that.
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let rooms = join_all(open.iter().map(|node| room(client, node, "new"))).await;
+    let rooms = join_all(candidates.iter().map(|node| query_free_bytes(client, node, "new"))).await;
     let mut ranked = std::collections::BTreeMap::new();
-    for (node, room) in open.into_iter().zip(rooms) {
-        let room = room.or_else(|| capacity(node));
+    for (node, room) in candidates.into_iter().zip(rooms) {
+        let room = room.or_else(|| disk_capacity(node));
         // Nodes on one disk, as in a lab, differ by the writes between their answers.
         ranked.insert((Reverse(room.map(|bytes| bytes >> 22)), node.name_any()), node);
     }
@@ -48,7 +49,7 @@ pub async fn check_room(
     volume: &str,
     bytes: u64,
 ) -> anyhow::Result<()> {
-    let left = room(client, node, volume).await.unwrap_or(u64::MAX);
+    let left = query_free_bytes(client, node, volume).await.unwrap_or(u64::MAX);
     ensure!(
         // The agent lets a tiny archive in, which may replace large files.
         bytes <= left.max(1 << 20),
@@ -61,21 +62,22 @@ pub async fn check_room(
     Ok(())
 }
 
-async fn room(client: &Client, node: &Node, volume: &str) -> Option<u64> {
-    ask(client, url(&node.name_any(), volume, "/room", None)).await?.parse().ok()
+async fn query_free_bytes(client: &Client, node: &Node, volume: &str) -> Option<u64> {
+    get_text_with_timeout(client, url(&node.name_any(), volume, "/room", None)).await?.parse().ok()
 }
 
-fn capacity(node: &Node) -> Option<u64> {
+fn disk_capacity(node: &Node) -> Option<u64> {
     let disk = node.status.as_ref()?.capacity.as_ref()?.get("ephemeral-storage")?;
     disk.0.parse::<Quantity>().ok()?.bytes().try_into().ok()
 }
 
-fn allows(class: &StorageClass, node: &Node) -> bool {
+fn class_allows_node(class: &StorageClass, node: &Node) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     terms.is_empty()
         || terms.iter().any(|term| {
             let mut rules = term.match_label_expressions.iter().flatten();
-            rules
-                .all(|rule| node.labels().get(&rule.key).is_some_and(|it| rule.values.contains(it)))
+            rules.all(|rule| {
+                node.labels().get(&rule.key).is_some_and(|value| rule.values.contains(value))
+            })
         })
 }

@@ -22,7 +22,8 @@ pub async fn pods_of(client: &Client, volume: &PersistentVolume) -> anyhow::Resu
     pods.retain(|pod| {
         let mut volumes = spec(pod).volumes.iter().flatten();
         !is_terminal(pod)
-            && volumes.any(|one| claim_name(&pod.name_any(), one).as_deref() == Some(name))
+            && volumes
+                .any(|pod_volume| claim_name(&pod.name_any(), pod_volume).as_deref() == Some(name))
     });
     Ok(pods)
 }
@@ -30,6 +31,7 @@ pub async fn pods_of(client: &Client, volume: &PersistentVolume) -> anyhow::Resu
 /// Whether a container of the pod runs.
 pub fn is_running(pod: &Pod) -> bool {
     let Some(status) = &pod.status else { return false };
-    let all = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    all.filter_map(|one| one.state.as_ref()).any(|state| state.running.is_some())
+    let containers =
+        status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    containers.filter_map(|container| container.state.as_ref()).any(|state| state.running.is_some())
 }

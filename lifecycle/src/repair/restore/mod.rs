@@ -16,17 +16,17 @@ use skiff_files::room::Thresholds;
 use skiff_ip::Family;
 use skiff_store::{Contents, Revision, StoreConfig};
 
-use super::{Master, Outcome, REJOIN_OTHERS, leave, told_aside};
+use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, leave, set_aside_message};
 use crate::access::Plan;
 use crate::decision::{Intent, Recorded, Store};
-use crate::disk::membership::{self, FIRST, Membership};
+use crate::disk::membership::{self, FIRST_MEMBER_ID, Membership};
 use crate::disk::record::Record;
 use crate::disk::{self, former, keys, store_dir};
-use crate::survey::Survey;
-use replaced::Replaced;
+use crate::survey::MasterSurvey;
+use replaced::ReplacedState;
 pub use settings::ETCD_FLAGS;
 pub use source::KeySource;
-use source::Source;
+use source::RestoreSource;
 
 /// A restore whose input is verified.
 pub struct Restore {
@@ -36,7 +36,7 @@ pub struct Restore {
     pub starts: bool,
     /// The command's arguments, for advice.
     pub arguments: String,
-    source: Source,
+    source: RestoreSource,
 }
 
 impl Restore {
@@ -49,21 +49,24 @@ impl Restore {
             KeySource::Pki(dir) => format!(" --pki {}", quote(dir)),
             KeySource::RecoveryKey(key) => format!(" --recovery-key {}", quote(key)),
         };
-        let source = Source::open(file, keys, data_dir).await?;
+        let source = RestoreSource::open(file, keys, data_dir).await?;
         Ok(Self { replaces: false, starts: false, arguments: quote(file) + &flag, source })
     }
 
     /// Checks, and with a stopped master restores.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let data_dir = master.data_dir;
-        let Source { backup, keys, cluster_id, .. } = &self.source;
+        let RestoreSource { backup, keys, cluster_id, .. } = &self.source;
         let own_keys = pki::dir(data_dir);
         let thresholds = Thresholds::around(data_dir);
-        let replaces_keys = keys::would_replace(&own_keys, &keys.files);
+        let replaces_keys = keys::would_replace_secrets(&own_keys, &keys.files);
         let before = Record::read(data_dir).unwrap_or_default();
         let changes_cluster = before.cluster.is_some() && before.cluster != *cluster_id;
-        let survey = self.survey(master, changes_cluster).await;
-        survey.decide_about(Intent::Restore { replaces: self.replaces }, &self.arguments)?;
+        let survey = self.gather_facts(master, changes_cluster).await;
+        survey.decide_with_backup_arguments(
+            Intent::Restore { replaces: self.replaces },
+            &self.arguments,
+        )?;
         ensure!(
             self.replaces || !replaces_keys || survey.facts.store == Store::Unfinished,
             "{} exists already, with other keys. To set them aside, run `skiff restore {} --replace`",
@@ -84,88 +87,95 @@ impl Restore {
         let former =
             former::set_aside(data_dir, replaces_keys || survey.facts.recorded == Recorded::Etcd)?;
         notes.extend(self.restore_recovery_key(data_dir, changes_cluster && former.is_some())?);
-        let used = before.revision.max(survey.own.revision);
-        Record::of_restore(used, survey.own.address()).save(data_dir)?;
-        if survey.keys.as_ref().is_none_or(|own| own.files != keys.files) {
-            keys::install(&own_keys, &keys.files)?;
+        let highest_used_revision = before.revision.max(survey.own_record.revision);
+        Record::for_restored_store(highest_used_revision, survey.own_record.address())
+            .save(data_dir)?;
+        if survey.keys.as_ref().is_none_or(|present_keys| present_keys.files != keys.files) {
+            keys::install_keys(&own_keys, &keys.files)?;
         }
-        notes.extend(self.restore_role(data_dir)?);
+        notes.extend(self.restore_identity_files(data_dir)?);
         notes.extend(backup.stage(data_dir, &thresholds)?);
         let replaced =
-            Replaced::find(data_dir, &self.source, former.as_ref(), survey.facts.store).await;
-        let mut access = Plan::default();
+            ReplacedState::find_newest(data_dir, &self.source, former.as_ref(), survey.facts.store)
+                .await;
+        let mut access_plan = Plan::default();
         let config = StoreConfig::new(store_dir(data_dir), keys.current);
         let Contents { keys: count, revision } = skiff_store::restore_with_writes(
             &config,
             &keys.others,
             backup.objects(),
-            Revision(used),
+            Revision(highest_used_revision),
             &mut |saved| {
-                access = Plan::new(saved, &replaced.later);
-                access.writes()
+                access_plan = Plan::new(saved, &replaced.later);
+                access_plan.writes()
             },
         )?;
 
         if let Some(former) =
-            former.as_ref().filter(|it| !survey.facts.has_keys && disk::has_store(it))
+            former.as_ref().filter(|dir| !survey.facts.has_keys && disk::has_store(dir))
         {
             notes.push(format!("if only the keys were lost, `skiff restore {} --replace` now brings the later state back", quote(former)));
         }
-        if before.members.len() > 1 && !changes_cluster || self.masters().count() > 1 {
-            let stop = "stop the cluster's other masters before you start this one";
-            notes.extend(
-                (!self.starts).then_some(stop).into_iter().chain([REJOIN_OTHERS]).map(Into::into),
-            );
+        let had_other_masters = before.members.len() > 1 && !changes_cluster;
+        if had_other_masters || self.master_addresses_in_backup().count() > 1 {
+            if !self.starts {
+                notes.push("stop the cluster's other masters before you start this one".to_owned());
+            }
+            notes.push(REJOIN_OTHERS_ADVICE.to_owned());
         }
-        let can_undo = former.as_ref().is_some_and(|it| disk::has_store(it));
+        let can_undo = former.as_ref().is_some_and(|dir| disk::has_store(dir));
         let undo =
             if can_undo { "; to go back, restore that directory with --replace" } else { "" };
         let done =
             format!("restored {count} objects of revision {revision} into {}", data_dir.display());
-        Ok(Outcome::Done(
-            [done]
-                .into_iter()
-                .chain(told_aside(former).map(|line| line + undo))
-                .chain(replaced.report(&access, data_dir))
-                .chain(notes)
-                .collect(),
-        ))
+        let mut lines = vec![done];
+        lines.extend(set_aside_message(former).map(|line| line + undo));
+        lines.extend(replaced.access_report(&access_plan, data_dir));
+        lines.extend(notes);
+        Ok(Outcome::Done(lines))
     }
 
-    async fn survey<'a>(&self, master: Master<'a>, changes_cluster: bool) -> Survey<'a> {
+    async fn gather_facts<'a>(
+        &self,
+        master: Master<'a>,
+        changes_cluster: bool,
+    ) -> MasterSurvey<'a> {
         let Master { data_dir, is_running } = master;
-        let mut survey = Survey::of_files(data_dir, false);
+        let mut survey = MasterSurvey::from_files(data_dir, false);
         if !self.starts {
             return survey;
         }
         if survey.facts.recorded == Recorded::Etcd {
             survey.facts.store = Store::Member;
-        } else if survey.own.is_of_restore() && !is_running {
+        } else if survey.own_record.is_unstarted_restore() && !is_running {
             // The command was interrupted before the start.
             survey.facts.store = Store::Unfinished;
         } else {
-            survey = Survey::of_master(data_dir, is_running).await.unwrap_or(survey);
+            survey = MasterSurvey::for_repair(data_dir, is_running).await.unwrap_or(survey);
         }
         // Without this master's id, its own answer could not be told from another master's.
-        if is_running && survey.running.is_none() && disk::has_cluster(data_dir) {
+        if is_running && survey.own_response.is_none() && disk::has_cluster(data_dir) {
             return survey;
         }
         // A master that returns to its former cluster leaves the present one, which goes on.
-        let returns = changes_cluster && self.source.scratch.is_some();
-        survey.own.cluster = self.source.cluster_id.clone().filter(|_| returns);
-        survey.recall_former_masters();
-        survey.places.extend(self.masters());
-        let authority = |keys: &keys::Keys| keys.files.get("ca.key").cloned();
-        if !returns && survey.keys.as_ref().and_then(authority) != authority(&self.source.keys) {
-            survey.ask_peers(true).await;
+        let returns_to_former_cluster = changes_cluster && self.source.scratch.is_some();
+        survey.own_record.cluster =
+            self.source.cluster_id.clone().filter(|_| returns_to_former_cluster);
+        survey.add_former_peer_addresses();
+        survey.peer_addresses.extend(self.master_addresses_in_backup());
+        let ca_key = |keys: &keys::ClusterKeys| keys.files.get("ca.key").cloned();
+        if !returns_to_former_cluster
+            && survey.keys.as_ref().and_then(ca_key) != ca_key(&self.source.keys)
+        {
+            survey.query_peers(true).await;
         }
-        survey.ask_peers_with(&self.source.keys, true).await;
+        survey.query_peers_with_keys(&self.source.keys, true).await;
         survey
     }
 
     /// The addresses of the masters at the time of the backup.
-    fn masters(&self) -> impl Iterator<Item = String> {
-        self.source.cluster.iter().flat_map(|it| &it.masters).map(ToString::to_string)
+    fn master_addresses_in_backup(&self) -> impl Iterator<Item = String> {
+        self.source.cluster.iter().flat_map(|cluster| &cluster.masters).map(ToString::to_string)
     }
 
     /// Puts the backup's recovery key in force, unless the cluster has replaced it since.
@@ -176,9 +186,9 @@ impl Restore {
     ) -> anyhow::Result<Option<String>> {
         let Some(key) = &self.source.recovery_key else { return Ok(None) };
         match RecoveryKey::of_master(data_dir) {
-            Ok(Some(own)) if own != *key && !replaces => Ok(Some(format!(
+            Ok(Some(present_key)) if present_key != *key && !replaces => Ok(Some(format!(
                 "new backups need this master's recovery key {}, not {}",
-                own.id(),
+                present_key.id(),
                 key.id()
             ))),
             _ => Ok(key.save(data_dir).map(|()| None)?),
@@ -186,37 +196,38 @@ impl Restore {
     }
 
     /// Writes the files beside the store. Returns a note about the node's name.
-    fn restore_role(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
-        let Source { cluster, settings, .. } = &self.source;
+    fn restore_identity_files(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
+        let RestoreSource { cluster, settings, .. } = &self.source;
         // The file of a master that once joined stays, because its flags may still have `--join`.
         match Membership::read(data_dir) {
             Ok(Some(mut saved)) => {
                 if let Some(cluster) = cluster {
-                    (saved.cluster_cidr, saved.service_cidr) =
-                        (cluster.cluster_cidr, cluster.service_cidr);
+                    saved.cluster_cidr = cluster.cluster_cidr;
+                    saved.service_cidr = cluster.service_cidr;
                 }
-                Membership { id: FIRST, url: None, ..saved }.save(data_dir)?;
+                Membership { id: FIRST_MEMBER_ID, url: None, ..saved }.save(data_dir)?;
             }
-            _ => disk::remove(&data_dir.join(membership::FILE))?,
+            _ => disk::remove_durably(&data_dir.join(membership::FILE))?,
         }
         disk::set_family(
             data_dir,
-            cluster.as_ref().map_or(Family::V4, |it| it.service_cidr.family()),
+            cluster.as_ref().map_or(Family::V4, |cluster| cluster.service_cidr.family()),
         )?;
-        let Some(old) = settings.as_ref().and_then(|it| it.node_name.as_ref()) else {
+        let Some(saved_name) = settings.as_ref().and_then(|settings| settings.node_name.as_ref())
+        else {
             return Ok(None);
         };
-        let Some(own) = self.own_node_name(data_dir)? else {
-            skiff_agent::name::keep(data_dir, old).context("cannot keep the node's name")?;
-            return Ok(Some(format!("this machine takes the place of the node {old}")));
+        let Some(present_name) = self.node_name_to_keep(data_dir)? else {
+            skiff_agent::name::keep(data_dir, saved_name).context("cannot keep the node's name")?;
+            return Ok(Some(format!("this machine takes the place of the node {saved_name}")));
         };
-        Ok((own != *old).then(|| {
-            format!("this machine stays the node {own}; if {old} is gone, `skiffctl volume move --from {old} --to {own}` brings its volumes here")
+        Ok((present_name != *saved_name).then(|| {
+            format!("this machine stays the node {present_name}; if {saved_name} is gone, `skiffctl volume move --from {saved_name} --to {present_name}` brings its volumes here")
         }))
     }
 
     /// The name that this machine's node keeps. `None` if it can take the old master's name.
-    fn own_node_name(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
+    fn node_name_to_keep(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
         if let Some(name) = disk::node_name(data_dir)? {
             return Ok(Some(name));
         }

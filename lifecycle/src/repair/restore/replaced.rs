@@ -10,64 +10,65 @@ use skiff_apiserver::cluster_id::Stamp;
 use skiff_apiserver::pki;
 use skiff_store::Snapshot;
 
-use super::source::Source;
+use super::source::RestoreSource;
 use crate::access::{Later, Plan};
 use crate::decision::Store;
-use crate::disk::keys::Keys;
+use crate::disk::keys::ClusterKeys;
 use crate::disk::record::Record;
 use crate::disk::{self, former, store_dir};
 
 /// The newest readable state of the backup's cluster on this machine.
-pub(super) struct Replaced {
+pub(super) struct ReplacedState {
     pub(super) later: Later,
     /// The reason why that state may lack revocations. `None` if it was in use until the restore.
-    doubt: Option<String>,
+    uncertainty: Option<String>,
     has_other_masters: bool,
 }
 
-impl Replaced {
+impl ReplacedState {
     /// `aside` is where this restore has put the present state, and `condition` is that of its
     /// store. This never fails, because a broken store is the usual reason for a restore.
-    pub(super) async fn find(
+    pub(super) async fn find_newest(
         data_dir: &Path,
-        source: &Source,
+        source: &RestoreSource,
         aside: Option<&PathBuf>,
         condition: Store,
     ) -> Self {
-        let mut doubt = "this machine has no later state of the cluster".to_owned();
+        let mut uncertainty = "this machine has no later state of the cluster".to_owned();
         for dir in former::list(data_dir).iter().rev().filter(|dir| disk::has_store(dir)) {
             let record = Record::read(dir).unwrap_or_default();
             let is_present = Some(dir) == aside;
-            match read(dir, source, data_dir).await {
+            match read_former_state(dir, source, data_dir).await {
                 Ok(Some(state)) => {
                     let is_behind =
                         matches!(condition, Store::Older | Store::Outdated | Store::Removed);
                     // A restore that never ran may have been interrupted before it printed its list.
-                    let is_newest = is_present && !is_behind && !record.is_of_restore();
-                    let doubt = format!("the state in {} may not be the newest", dir.display());
+                    let is_newest = is_present && !is_behind && !record.is_unstarted_restore();
+                    let uncertainty =
+                        format!("the state in {} may not be the newest", dir.display());
                     return Self {
-                        later: Later::of_state(state),
-                        doubt: (!is_newest).then_some(doubt),
+                        later: Later::from_state(state),
+                        uncertainty: (!is_newest).then_some(uncertainty),
                         has_other_masters: record.members.len() > 1,
                     };
                 }
                 Err(error) if is_present => {
-                    doubt = format!("the replaced store is unreadable ({error:#})");
+                    uncertainty = format!("the replaced store is unreadable ({error:#})");
                 }
                 Ok(None) | Err(_) => {}
             }
         }
-        Self { later: Later::default(), doubt: Some(doubt), has_other_masters: false }
+        Self { later: Later::default(), uncertainty: Some(uncertainty), has_other_masters: false }
     }
 
     /// The lines that tell the user who has access to the restored cluster.
-    pub(super) fn report(&self, plan: &Plan, data_dir: &Path) -> Vec<String> {
+    pub(super) fn access_report(&self, plan: &Plan, data_dir: &Path) -> Vec<String> {
         let mut lines = plan.report_revoked(data_dir);
-        if let Some(doubt) = &self.doubt {
-            lines.extend(plan.report_valid(data_dir, doubt));
+        if let Some(uncertainty) = &self.uncertainty {
+            lines.extend(plan.report_all_valid(data_dir, uncertainty));
             return lines;
         }
-        lines.extend(plan.report_returned(data_dir));
+        lines.extend(plan.report_valid_again(data_dir));
         if self.has_other_masters {
             lines.push(
                 "if users or join tokens were revoked while this master was down, revoke them again"
@@ -79,36 +80,46 @@ impl Replaced {
 }
 
 /// Reads a state that was set aside. `None` if it is of another cluster than the backup.
-async fn read(aside: &Path, source: &Source, data_dir: &Path) -> anyhow::Result<Option<Snapshot>> {
+async fn read_former_state(
+    aside: &Path,
+    source: &RestoreSource,
+    data_dir: &Path,
+) -> anyhow::Result<Option<Snapshot>> {
     // The store may have been set aside after the loss of its keys.
     let mut keys = source.keys.clone();
-    let own_keys = Keys::read(&pki::dir(aside)).ok().flatten();
-    keys.others.extend(own_keys.iter().flat_map(Keys::sealing));
+    let former_keys = ClusterKeys::read(&pki::dir(aside)).ok().flatten();
+    keys.others.extend(former_keys.iter().flat_map(ClusterKeys::all_sealing_keys));
 
     // Opening a store changes its files, so this opens a copy.
     let scratch = former::scratch_dir(data_dir);
-    disk::remove(&scratch)?;
+    disk::remove_durably(&scratch)?;
     let state = match former::copy_store(&store_dir(aside), &scratch) {
-        Ok(()) => open(&scratch, &keys).await,
-        Err(_) => open_in_tmpdir(aside, &keys).await,
+        Ok(()) => read_store_copy(&scratch, &keys).await,
+        Err(_) => read_copy_in_tmpdir(aside, &keys).await,
     };
-    disk::remove(&scratch)?;
+    disk::remove_durably(&scratch)?;
     let (cluster_id, state) = state?;
     Ok((cluster_id == source.cluster_id).then_some(state))
 }
 
 /// The way for a data directory whose disk has no room for the copy.
-async fn open_in_tmpdir(aside: &Path, keys: &Keys) -> anyhow::Result<(Option<String>, Snapshot)> {
+async fn read_copy_in_tmpdir(
+    aside: &Path,
+    keys: &ClusterKeys,
+) -> anyhow::Result<(Option<String>, Snapshot)> {
     let scratch = tempfile::tempdir()?;
     let copy = store_dir(scratch.path());
     former::copy_store(&store_dir(aside), &copy).context("cannot copy it to $TMPDIR")?;
-    open(&copy, keys).await
+    read_store_copy(&copy, keys).await
 }
 
 /// Returns the cluster's id and the state of a copied store.
-async fn open(copy: &Path, keys: &Keys) -> anyhow::Result<(Option<String>, Snapshot)> {
+async fn read_store_copy(
+    copy: &Path,
+    keys: &ClusterKeys,
+) -> anyhow::Result<(Option<String>, Snapshot)> {
     // A new group of one applies the whole log. A member of the old group would wait for a quorum.
-    let store = keys.open(copy, true).await?;
+    let store = keys.open_store(copy, true).await?;
     let cluster_id = Stamp::of(&store).map(|stamp| stamp.cluster);
     let state = store.snapshot();
     // The state is in memory now, so a failure to close the copy does not matter.

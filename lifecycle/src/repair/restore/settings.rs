@@ -14,7 +14,7 @@ const AUDIT_POLICY: &str = "audit-policy.yaml.restored";
 impl Restore {
     /// The command of the master that has made the backup; `up` if that is unknown.
     pub fn command(&self) -> &'static str {
-        if self.source.settings.as_ref().is_some_and(|it| it.command == "server") {
+        if self.source.settings.as_ref().is_some_and(|settings| settings.command == "server") {
             "server"
         } else {
             "up"
@@ -33,7 +33,7 @@ impl Restore {
                 // The data directory keeps the node's name, also through `skiff down`.
                 (name, _) if name == "node-name" || ETCD_FLAGS.contains(&name) => continue,
                 ("audit-policy-file", Some(policy)) if !Path::new(&value).exists() => {
-                    disk::write(&data_dir.join(AUDIT_POLICY), policy.as_bytes())?;
+                    disk::write_atomically(&data_dir.join(AUDIT_POLICY), policy.as_bytes())?;
                     value = data_dir.join(AUDIT_POLICY).display().to_string();
                 }
                 ("audit-log-path", _) if self.starts => {

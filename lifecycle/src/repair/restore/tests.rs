@@ -9,16 +9,16 @@ use skiff_store::{Draft, Key, Txn, Write};
 use tempfile::TempDir;
 
 use super::*;
-use crate::disk::keys::Keys;
+use crate::disk::keys::ClusterKeys;
 
 const TOKEN: &str = "/core/secrets/kube-system/bootstrap-token-abcdef";
 
 /// A data directory with keys, a store with one secret, and the file `backup`.
-async fn cluster(secret: &'static str) -> TempDir {
+async fn data_dir_with_backup(secret: &'static str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     pki::encryption_key(dir.path()).unwrap();
     fs::write(dir.path().join("pki/ca.key"), secret).unwrap();
-    let store = open(dir.path()).await;
+    let store = open_test_store(dir.path()).await;
     let draft = Draft { bytes: secret.into(), revision_at: None, encrypted: true };
     store.commit(Txn::default().write(Write::Put(Key::from("a"), draft))).await.unwrap();
     let file = Vec::from_iter(store.backup().await.unwrap().flat_map(|piece| piece.unwrap()));
@@ -27,12 +27,17 @@ async fn cluster(secret: &'static str) -> TempDir {
     dir
 }
 
-async fn open(dir: &Path) -> skiff_store::Store {
-    Keys::read(&pki::dir(dir)).unwrap().unwrap().open(&store_dir(dir), false).await.unwrap()
+async fn open_test_store(dir: &Path) -> skiff_store::Store {
+    ClusterKeys::read(&pki::dir(dir))
+        .unwrap()
+        .unwrap()
+        .open_store(&store_dir(dir), false)
+        .await
+        .unwrap()
 }
 
-async fn assert_holds(dir: &Path, secret: &str) {
-    let store = open(dir).await;
+async fn assert_store_contains(dir: &Path, secret: &str) {
+    let store = open_test_store(dir).await;
     assert_eq!(store.snapshot().get("a").unwrap().value, secret);
     store.close().await.unwrap();
 }
@@ -55,12 +60,12 @@ fn backup_and_keys(dir: &TempDir) -> [PathBuf; 2] {
 
 #[tokio::test]
 async fn a_refusal_changes_nothing() {
-    let old = cluster("old").await;
-    let other = cluster("other").await;
+    let old = data_dir_with_backup("old").await;
+    let other = data_dir_with_backup("other").await;
     let new = TempDir::new().unwrap();
     let [backup, keys] = backup_and_keys(&old);
     let [_, foreign] = backup_and_keys(&other);
-    disk::remove(&store_dir(other.path())).unwrap();
+    disk::remove_durably(&store_dir(other.path())).unwrap();
     for (file, dir, pki, words) in [
         (Path::new("/nonexistent"), &new, None, "No such file"),
         (&keys.join("sealing.key"), &new, None, "not a backup of Skiff"),
@@ -79,35 +84,35 @@ async fn a_refusal_changes_nothing() {
 
 #[tokio::test]
 async fn keys_behind_links_are_copied() {
-    let old = cluster("old").await;
+    let old = data_dir_with_backup("old").await;
     let [new, links] = [(); 2].map(|()| TempDir::new().unwrap());
     let [backup, keys] = backup_and_keys(&old);
     symlink(keys.join("sealing.key"), links.path().join("sealing.key")).unwrap();
     restore(&backup, new.path(), Some(links.path()), false).await.unwrap();
     let copy = new.path().join("pki/sealing.key").symlink_metadata().unwrap();
     assert_eq!(copy.permissions().mode() & 0o777, 0o600);
-    assert_holds(new.path(), "old").await;
+    assert_store_contains(new.path(), "old").await;
 }
 
 #[tokio::test]
 async fn an_older_copy_of_the_keys_undoes_no_rotation() {
-    let old = cluster("same").await;
-    let rotated = cluster("same").await;
+    let old = data_dir_with_backup("same").await;
+    let rotated = data_dir_with_backup("same").await;
     let [backup, keys] = backup_and_keys(&old);
     let key = pki::encryption_key(rotated.path()).unwrap();
     restore(&backup, rotated.path(), Some(&keys), true).await.unwrap();
     assert_eq!(pki::encryption_key(rotated.path()).unwrap(), key);
-    assert_holds(rotated.path(), "same").await;
+    assert_store_contains(rotated.path(), "same").await;
 }
 
 #[tokio::test]
 async fn a_replaced_state_comes_back_after_any_interruption_of_its_move() {
-    let other = cluster("other").await;
+    let other = data_dir_with_backup("other").await;
     let [backup, keys] = backup_and_keys(&other);
     let files = ["FORMAT", "log", "snapshot"];
     for moved in 0..=files.len() {
-        let own = cluster("own").await;
-        let dir = own.path();
+        let data = data_dir_with_backup("own").await;
+        let dir = data.path();
         let aside = former::set_aside(dir, false).unwrap().unwrap();
         for name in &files[moved..] {
             fs::rename(store_dir(&aside).join(name), store_dir(dir).join(name)).unwrap();
@@ -116,17 +121,17 @@ async fn a_replaced_state_comes_back_after_any_interruption_of_its_move() {
             .unwrap();
 
         restore(&backup, dir, Some(&keys), true).await.unwrap();
-        assert_holds(dir, "other").await;
+        assert_store_contains(dir, "other").await;
         restore(aside.strip_prefix(dir).unwrap(), dir, None, true).await.unwrap();
-        assert_holds(dir, "own").await;
+        assert_store_contains(dir, "own").await;
         assert_eq!(former::list(dir).len(), 2);
     }
 }
 
 /// A data directory whose file `backup` has a join token that was revoked afterwards.
 async fn cluster_with_revoked_token() -> TempDir {
-    let dir = cluster("own").await;
-    let store = open(dir.path()).await;
+    let dir = data_dir_with_backup("own").await;
+    let store = open_test_store(dir.path()).await;
     let token = json!({"metadata": {"name": "bootstrap-token-abcdef", "uid": "1"}});
     store.commit(Txn::default().write(write_of(TOKEN, &token).unwrap())).await.unwrap();
     let file = Vec::from_iter(store.backup().await.unwrap().flat_map(|piece| piece.unwrap()));
@@ -141,9 +146,9 @@ async fn cluster_with_revoked_token() -> TempDir {
 }
 
 /// Restores the directory's own backup. Returns the output, and whether the token is back.
-async fn restore_token(dir: &Path) -> (String, bool) {
+async fn restore_and_check_token(dir: &Path) -> (String, bool) {
     let outcome = restore(&dir.join("backup"), dir, None, true).await.unwrap();
-    let store = open(dir).await;
+    let store = open_test_store(dir).await;
     let is_back = store.snapshot().get(TOKEN).is_some();
     store.close().await.unwrap();
     (format!("{outcome:?}"), is_back)
@@ -154,9 +159,9 @@ async fn a_revocation_outlasts_an_interrupted_restore_and_a_second_one() {
     let dir = cluster_with_revoked_token().await;
     former::set_aside(dir.path(), false).unwrap();
     for _ in 0..2 {
-        let (said, is_back) = restore_token(dir.path()).await;
-        assert!(!is_back && said.contains("abcdef stays revoked"), "{said}");
-        disk::remove(&dir.path().join("former")).unwrap();
+        let (output, is_back) = restore_and_check_token(dir.path()).await;
+        assert!(!is_back && output.contains("abcdef stays revoked"), "{output}");
+        disk::remove_durably(&dir.path().join("former")).unwrap();
     }
 }
 
@@ -164,16 +169,16 @@ async fn a_revocation_outlasts_an_interrupted_restore_and_a_second_one() {
 async fn after_a_damaged_store_the_valid_tokens_are_listed() {
     let dir = cluster_with_revoked_token().await;
     fs::write(dir.path().join("store/FORMAT"), "damaged").unwrap();
-    let (said, is_back) = restore_token(dir.path()).await;
-    assert!(is_back && said.contains("unreadable"), "{said}");
-    assert!(said.contains("`skiff token delete abcdef"), "{said}");
+    let (output, is_back) = restore_and_check_token(dir.path()).await;
+    assert!(is_back && output.contains("unreadable"), "{output}");
+    assert!(output.contains("`skiff token delete abcdef"), "{output}");
 }
 
 #[tokio::test]
 async fn a_node_that_was_taken_down_keeps_its_name_if_the_backup_has_that_node() {
-    let dir = cluster("own").await;
+    let dir = data_dir_with_backup("own").await;
     let dir = dir.path();
-    let store = open(dir).await;
+    let store = open_test_store(dir).await;
     let node = write_of("/core/nodes/worker", &json!({})).unwrap();
     store.commit(Txn::default().write(node)).await.unwrap();
     let file = Vec::from_iter(store.backup().await.unwrap().flat_map(|piece| piece.unwrap()));
@@ -184,36 +189,36 @@ async fn a_node_that_was_taken_down_keeps_its_name_if_the_backup_has_that_node()
     fs::create_dir(dir.join("agent")).unwrap();
     for (last, expected) in [("worker", Some("worker")), ("trial", None)] {
         fs::write(dir.join("agent/last-node-name"), last).unwrap();
-        assert_eq!(restore.own_node_name(dir).unwrap().as_deref(), expected);
+        assert_eq!(restore.node_name_to_keep(dir).unwrap().as_deref(), expected);
     }
 }
 
 #[tokio::test]
 async fn a_store_on_another_disk_is_set_aside_there() {
-    let own = cluster("own").await;
+    let data = data_dir_with_backup("own").await;
     let disk = TempDir::new_in("/dev/shm").unwrap();
-    let dir = own.path();
-    let [backup, _] = backup_and_keys(&own);
+    let dir = data.path();
+    let [backup, _] = backup_and_keys(&data);
     former::copy_store(&store_dir(dir), disk.path()).unwrap();
-    disk::remove(&store_dir(dir)).unwrap();
+    disk::remove_durably(&store_dir(dir)).unwrap();
     symlink(&disk, store_dir(dir)).unwrap();
     restore(&backup, dir, None, true).await.unwrap();
     let aside = former::list(dir).pop().unwrap();
     assert!(store_dir(&aside).canonicalize().unwrap().starts_with(&disk));
-    assert_holds(&aside, "own").await;
+    assert_store_contains(&aside, "own").await;
 }
 
 #[tokio::test]
 async fn a_store_that_has_lost_only_its_keys_comes_back() {
-    let own = cluster("own").await;
+    let data = data_dir_with_backup("own").await;
     let copy = TempDir::new().unwrap();
-    let dir = own.path();
-    let [backup, keys] = backup_and_keys(&own);
+    let dir = data.path();
+    let [backup, keys] = backup_and_keys(&data);
     fs::write(keys.join("sa.key"), "whole-----").unwrap();
     fs::rename(&keys, &copy).unwrap();
     restore(&backup, dir, Some(copy.path()), true).await.unwrap();
     restore(&former::list(dir)[0], dir, None, true).await.unwrap();
-    assert_holds(dir, "own").await;
+    assert_store_contains(dir, "own").await;
 
     fs::write(keys.join("sa.key"), "cut").unwrap();
     restore(&backup, dir, Some(copy.path()), true).await.unwrap();
