@@ -1,4 +1,5 @@
-//! The address that a master gives to other machines, and advice about it.
+//! Finds the address that a master advertises to other machines, and gives advice about that
+//! address.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -9,10 +10,11 @@ use skiff_agent::address;
 use skiff_apiserver::join::Purpose;
 use skiff_ip::Family;
 
-/// Time-out for the master's response.
+/// The timeout for the request that reads a master's advertised address.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Asks a master for its address. Offline that is the loopback, which works on every network.
+/// Requests the advertised address from a master. If the master is on no network, this returns the
+/// loopback address, which also works after the machine has joined a network.
 pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     let versions = tokio::time::timeout(TIMEOUT, client.list_core_api_versions()).await??;
     let first = versions.server_address_by_client_cidrs.first();
@@ -24,8 +26,8 @@ pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     Ok(advertised)
 }
 
-/// The command with which a new machine joins through this machine's master, then advice about
-/// the address in it.
+/// Returns the command with which a new machine joins the cluster through this machine's master.
+/// Advice about the address in the command may follow.
 pub async fn join_command(client: &Client, purpose: Purpose, token: &str) -> String {
     let command = match purpose {
         Purpose::Master => "skiff server --join",
@@ -44,14 +46,16 @@ pub async fn join_command(client: &Client, purpose: Purpose, token: &str) -> Str
     format!("{command} https://{advertised} --token {token}{advice}")
 }
 
-/// Logs that other machines cannot reach an address of this one.
+/// Logs a warning if other machines cannot reach this machine at the given address.
 pub fn warn_if_useless(ip: IpAddr) {
     if let Some(problem) = unreachable_address_warning(ip) {
         tracing::warn!("{problem}");
     }
 }
 
-/// Whether an address leads each machine to itself.
+/// Whether other machines cannot use this address to reach this machine, because they may have the
+/// same address themselves. This applies to the address of an offline machine, and to the address
+/// that a hypervisor's NAT gives to every virtual machine.
 pub fn is_useless(ip: IpAddr) -> bool {
     skiff_ip::is_offline(ip) || address::is_shared(ip)
 }
@@ -65,7 +69,8 @@ fn unreachable_address_warning(ip: IpAddr) -> Option<String> {
     })
 }
 
-/// Offers the master's other networks, if `advertised` is on one of them.
+/// Returns advice that lists the master's addresses in its other networks. Returns `None` if the
+/// master has no other network, or if no network interface has the advertised address.
 fn other_networks_advice(advertised: IpAddr, reachable: &[(String, IpAddr)]) -> Option<String> {
     let (interface, _) = reachable.iter().find(|(_, ip)| *ip == advertised)?;
     let others = reachable.iter().filter(|(_, ip)| *ip != advertised);

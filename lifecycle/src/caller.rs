@@ -1,6 +1,8 @@
-//! Finds a group that a master has forgotten, as after the return of an old disk image.
+//! Finds the Raft group of a master that no longer knows the other members, for example because an
+//! old disk image was restored.
 //!
-//! A group keeps dialing its missing member. So a stopped master only has to listen on its port.
+//! A Raft group keeps connecting to a member that is missing. So a stopped master only has to
+//! listen on its own port and wait for such a connection.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -13,13 +15,16 @@ use skiff_apiserver::pki::{CertificateAuthority, Leaf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-/// A leader dials several times a second, and a candidate within two election time-outs.
+/// The time to wait for another master to connect. A leader connects several times a second, and a
+/// candidate connects within two election timeouts.
 const LISTEN_TIME: Duration = Duration::from_millis(2500);
 
-/// Connections that are examined at once. Nodes dial, too.
+/// The number of incoming connections that are examined at the same time. Nodes connect to the same
+/// port, so many connections may not come from a master.
 const MAX_CONNECTIONS: usize = 64;
 
-/// The address of a master with this CA that dials `own_address` within a moment.
+/// Listens on `own_address` for a short time. If a master with a certificate from `ca` connects,
+/// returns the address of that master.
 pub(crate) async fn wait_for_peer(
     ca: &CertificateAuthority,
     own_address: SocketAddr,

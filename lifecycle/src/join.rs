@@ -1,4 +1,7 @@
-//! Joins a master to a cluster: another master gives it an id, the keys and the address ranges.
+//! Joins a master to an existing cluster.
+//!
+//! A master of that cluster gives the new master a member id, the cluster's keys and the address
+//! ranges.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,23 +18,27 @@ use tokio::time::timeout;
 use crate::disk::membership::{Membership, hash_token};
 use crate::disk::{self, RESTORING, former, keys, record, store_dir};
 
-/// Default port of a master.
+/// The default port of a master's API server.
 pub(crate) const DEFAULT_PORT: u16 = 6443;
 
-/// Time for which a refusal may come from a master that is still starting, and
-/// pause between attempts.
+/// For this long, a rejected join request is repeated, because the other master may still be
+/// starting.
 const RETRY_PERIOD: Duration = Duration::from_secs(10);
+/// The pause between two attempts to send a join request.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Time-out for an answer: more than a master's own for a request, which slow disks can reach.
+/// The timeout for the response to a join request. It is longer than the other master's own request
+/// timeout, because a master with a slow disk may need all of that time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// The failure of a join at each of its URLs.
+/// The error when a master could not join the cluster. It contains one message for each URL that
+/// was tried.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join("; "))]
 pub struct NotJoined(Vec<String>);
 
-/// Whether the master in `data_dir` has joined with this token, and the leader has reached it.
+/// Whether the master in `data_dir` has already completed a join with this token. A join is
+/// complete when the store has received data from the leader.
 pub fn is_spent(data_dir: &Path, token: &str) -> bool {
     let used = Membership::read(data_dir).ok().flatten().and_then(|saved| saved.token_hash);
     used == Some(hash_token(token))
@@ -39,7 +46,8 @@ pub fn is_spent(data_dir: &Path, token: &str) -> bool {
         && !skiff_store::awaits_group(&store_dir(data_dir))
 }
 
-/// The URLs in a list with commas. One without a port stands for 443, and then for the default.
+/// Splits a comma-separated list of URLs. A URL without a port gives two results: first the URL
+/// itself, which means port 443, and then the URL with the default port of a master.
 pub(crate) fn expand_url_list(list: &str) -> Vec<String> {
     let with_ports = |url: &str| {
         let parsed = url.parse::<http::Uri>().ok().filter(|uri| uri.port().is_none());
@@ -60,7 +68,8 @@ pub(crate) fn build_join_request(
     MasterJoin::new(NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node })
 }
 
-/// Tries the masters in `list` in turn, until one agrees.
+/// Calls `attempt` with each URL in `list`, until one master accepts. Returns that master's URL and
+/// the result of the attempt.
 pub(crate) async fn try_each_master<T>(
     list: &str,
     attempt: impl AsyncFn(&str) -> anyhow::Result<T>,
@@ -75,8 +84,9 @@ pub(crate) async fn try_each_master<T>(
     Err(NotJoined(refusals))
 }
 
-/// Sends the request. A master that has just started or lags may refuse it until it has the
-/// token, its permissions and a leader.
+/// Sends a join request to a master, and repeats it for a short time if it is rejected. A master
+/// that has just started, or that lags behind, rejects the request until it knows the token, the
+/// token's permissions and a leader.
 pub(crate) async fn send_join_request(
     client: &Client,
     request: &MasterJoin,
@@ -106,8 +116,10 @@ pub(crate) async fn send_join_request(
     }
 }
 
-/// Saves the answer of the master at `url`, so that the next start receives the state. Returns
-/// the place of a former store or former keys.
+/// Saves the member id, the keys and the address ranges that the master at `url` has sent. At the
+/// next start, the store then receives the cluster's state.
+///
+/// If a former store or former keys had to be set aside, returns the directory that contains them.
 pub(crate) fn save_join_answer(
     data_dir: &Path,
     url: &str,
@@ -122,7 +134,8 @@ pub(crate) fn save_join_answer(
     let store = store_dir(data_dir);
     let replaces_keys = keys::would_replace_secrets(&dir, &files);
     let mut former = None;
-    // A store that has received nothing only needs the new id.
+    // Set the former state aside if it would be overwritten. A store that has received no data from
+    // a Raft group is kept, because it only needs the new member id.
     if replaces_keys
         || data_dir.join(RESTORING).exists()
         || disk::has_store(data_dir) && !disk::is_joining(data_dir)

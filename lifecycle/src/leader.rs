@@ -1,4 +1,7 @@
-//! Tasks of the leading master: controllers, scheduler, the cluster's settings, kubelets' DNS.
+//! Runs the tasks that only the leading master performs.
+//!
+//! The leader runs the controllers and the scheduler, publishes the cluster's settings, and serves
+//! DNS for kubelets.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,29 +22,30 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-/// Tasks that run only on the leader.
+/// Everything that a master needs to run the controllers and the scheduler while it is the leader.
 pub struct Leader {
-    /// The API server.
+    /// This master's API server.
     pub api: Arc<ApiServer>,
-    /// The settings for the nodes.
+    /// The cluster's settings, which the leader publishes for the nodes.
     pub info: ClusterSettings,
-    /// The store.
+    /// This master's store.
     pub store: Store,
     /// The controllers' settings.
     pub config: skiff_controllers::Config,
     /// This master's address.
     pub address: IpAddr,
-    /// The parts that are switched off.
+    /// The controllers and other components that are switched off.
     pub without: Without,
     /// Time at which this master became ready.
     pub ready_at: Instant,
 }
 
 impl Leader {
-    /// Runs controllers and scheduler while this master leads. They end before
-    /// a change of leadership is handled, so two instances never run at once
-    /// here. The store refuses their remaining writes, which carry the old
-    /// term.
+    /// Runs the controllers and the scheduler whenever this master is the leader.
+    ///
+    /// These tasks are stopped before a change of leadership is handled, so this master never runs
+    /// two instances of them at once. Each of their writes carries the Raft term, so the store
+    /// rejects the late writes of an old term.
     pub async fn lead(
         self,
         mut leadership: watch::Receiver<Leadership>,
@@ -64,8 +68,8 @@ impl Leader {
         }
     }
 
-    /// Runs the tasks until this master no longer leads in `term`, or until
-    /// cancelled.
+    /// Runs the leader's tasks until this master is no longer the leader in `term`, or until
+    /// `cancel` is triggered.
     async fn run_tasks_for_term(
         &self,
         term: u64,
@@ -95,13 +99,14 @@ impl Leader {
             result = &mut work => return result.map(drop),
             () = wait_for_lost_leadership(leadership, term) => info!(term, "no longer leading"),
         }
-        // From now on the next leader explains.
+        // Stop explaining scheduling decisions, because that is now the task of the next leader.
         self.api.set_scheduler(None);
         cancel.cancel();
         work.await.map(drop)
     }
 
-    /// Runs the controllers; without their Lease, only those that its holder lacks.
+    /// Runs the controllers. If Skiff does not hold the controller manager's Lease, this runs only
+    /// the controllers that Kubernetes' kube-controller-manager does not have.
     async fn run_controllers(
         &self,
         term: u64,
@@ -114,7 +119,8 @@ impl Leader {
         options.issue =
             Some(Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?)));
         options.dns = Some(dns);
-        // The node of a `skiff up` is silent until its master is ready, which is no fault of it.
+        // Count only the time since this master became ready. The node of a `skiff up` cannot send
+        // heartbeats before its master is ready, and that time must not count against the node.
         let ages = self.store.ages();
         let longest = self.ready_at.elapsed();
         options.watched = Watched::new(move |revision| ages.of(Revision(revision)).min(longest));
@@ -128,7 +134,8 @@ impl Leader {
         skiff_controllers::run_with(client, self.config.clone(), options, cancel).await
     }
 
-    /// Runs the scheduler; without its Lease, only tells `why` about the holder.
+    /// Runs the scheduler if Skiff holds the scheduler's Lease. Otherwise this only lets
+    /// `skiffctl why` explain that another scheduler, or no scheduler, holds the Lease.
     async fn run_scheduler(
         &self,
         term: u64,

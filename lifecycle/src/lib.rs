@@ -1,8 +1,14 @@
 //! Starts, repairs and removes masters.
 //!
-//! Every start and repair takes three steps. `survey` gathers facts from the [`disk`] and from the
-//! [`peers`]. The pure [`decision`] turns them into a plan or a refusal with advice. [`start`] or
-//! [`repair`] then acts. The caller locks the data directory, prints, and drives systemd.
+//! Every start and every repair has three steps:
+//!
+//! 1. The module `survey` gathers facts from the [`disk`] and from the other masters, the
+//!    [`peers`].
+//! 2. The module [`decision`], which does no I/O, turns these facts into a plan, or into a refusal
+//!    with advice.
+//! 3. The module [`start`] or [`repair`] carries out the plan.
+//!
+//! The caller of this crate locks the data directory, prints the messages, and controls systemd.
 
 pub mod decision;
 

@@ -1,4 +1,4 @@
-//! Asks masters for their cluster and group, and judges their answers.
+//! Queries other masters for their cluster and their Raft group, and interprets their responses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,27 +21,32 @@ use crate::decision::Peers;
 use crate::disk::keys::ClusterKeys;
 use crate::disk::record::Record;
 
-/// Time by which a silent master delays a start.
+/// The timeout for querying another master during a start. An unresponsive master delays the start
+/// by this time.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for a repair, which must not take a slow master for a dead one.
+/// The timeout for querying another master during a repair. It is longer than at a start, because a
+/// repair must not mistake a slow master for a dead one.
 const THOROUGH_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time-out for a request about the members. A group without a leader responds, too.
+/// The timeout for a request about the members of the Raft group. A master responds to such a
+/// request even if its group has no leader.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The answer of a master.
+/// The response of a master to a query about its cluster and its Raft group.
 #[derive(Clone)]
 pub(crate) struct PeerResponse {
     pub(crate) url: String,
     pub(crate) client: Client,
-    /// Missing from masters of early releases, and from those that have no cluster yet.
+    /// Identifies the master's cluster, Raft group and revision. `None` if the master runs an early
+    /// release or has no cluster yet.
     pub(crate) stamp: Option<Stamp>,
-    /// Missing from a quick answer, and from that to a join token.
+    /// The state of the master's Raft group. `None` after a quick query, and after a query with a
+    /// join token.
     pub(crate) status: Option<GroupStatus>,
-    /// Whether the user has named this master.
+    /// Whether the user has given this master's URL on the command line.
     pub(crate) is_given_by_user: bool,
 }
 
-/// Creates a client with a certificate.
+/// Creates a client for the master at `url`. The client authenticates with the certificate `user`.
 pub fn client(
     url: &str,
     ca_pem: &str,
@@ -57,7 +62,8 @@ pub fn client(
     Ok(skiff_client::connect(url.parse()?, ca, credentials, program)?)
 }
 
-/// Sends a request to the members' route, with `path_suffix` after its path.
+/// Sends a request to the API for the Raft group's members, and returns the group's status.
+/// `path_suffix` is appended to the URL path, for example `/2` for the member 2.
 pub async fn members(
     client: &Client,
     method: &str,
@@ -72,7 +78,9 @@ pub async fn members(
     }
 }
 
-/// Asks the masters at URLs or addresses as the administrator. The silent ones are left out.
+/// Queries the masters at `addresses`, which may also be URLs, with the administrator's
+/// certificate. Masters that do not respond are left out of the result. A thorough query waits
+/// longer, and also reads the state of each master's Raft group.
 pub(crate) async fn query_masters(
     keys: &ClusterKeys,
     addresses: &BTreeSet<String>,
@@ -82,7 +90,8 @@ pub(crate) async fn query_masters(
         let url =
             if address.contains("://") { address.clone() } else { format!("https://{address}") };
         let ca = keys.certificate_authority()?;
-        // The stored certificate is valid on the peers even if this machine's clock is wrong.
+        // Try a new certificate first, and then the stored certificate. The other masters accept
+        // the stored certificate even if this machine's clock is wrong.
         let text = |name: &str| String::from_utf8(keys.files.get(name)?.clone()).ok();
         let stored = text("admin.crt").zip(text("admin.key"));
         let stored = stored.map(|(certificate_pem, key_pem)| Issued { certificate_pem, key_pem });
@@ -109,7 +118,7 @@ pub(crate) async fn query_masters(
     join_all(addresses.iter().map(query)).await.into_iter().flatten().collect()
 }
 
-/// Asks the master at `url` with a join token.
+/// Queries the master at `url` for its cluster and Raft group, and authenticates with a join token.
 pub(crate) async fn query_master_with_token(
     url: &str,
     token: &str,
@@ -128,6 +137,8 @@ pub(crate) async fn query_master_with_token(
 }
 
 impl PeerResponse {
+    /// Reads a master's cluster stamp from the headers of its `/livez` response. Returns `None` if
+    /// the request fails, or if the master rejects the credentials.
     async fn query(url: &str, client: Client) -> Option<Self> {
         let request = http::Request::get("/livez").header(cluster_id::HEADER, cluster_id::ANY);
         let response = client.send(request.body(Body::empty()).ok()?).await.ok()?;
@@ -154,28 +165,35 @@ impl PeerResponse {
         self.status.iter().flat_map(|status| &status.group.members).any(|member| member.id == id)
     }
 
+    /// Whether the responding master is in the Raft group of `own_record`. A master without a stamp
+    /// counts as being in that group.
     pub(crate) fn is_in_group_of(&self, own_record: &Record) -> bool {
         self.stamp.as_ref().is_none_or(|stamp| own_record.matches_group(stamp))
     }
 
-    /// Whether this master has a leader.
+    /// Whether the responding master has a quorum. If the master does not report that, it counts as
+    /// having a quorum if it knows a leader.
     pub(crate) fn is_serving(&self) -> bool {
         self.status.as_ref().is_some_and(|status| {
             status.has_quorum.unwrap_or(status.group.members.iter().any(|member| member.leader))
         })
     }
 
-    /// Term and index of its last log entry. Earlier releases tell only the applied index.
+    /// Returns the term and the index of the responding master's last Raft log entry. Earlier
+    /// releases report no term, and only the index of the last applied entry.
     pub(crate) fn log_position(&self) -> (Option<u64>, u64) {
         self.status.as_ref().map_or((None, 0), |status| {
             (status.last_term, status.last_index.unwrap_or(status.group.applied_index))
         })
     }
 
-    /// The votes that its group lacks for a quorum. Those count that answer or that it knows to
-    /// live, but not the member `without`.
+    /// Returns the number of votes that the responding master's Raft group lacks for a quorum.
+    ///
+    /// A voter counts if its own response is in `responses`. A voter also counts if the responding
+    /// master has a quorum and reports the voter as alive, unless that voter is the member
+    /// `without`.
     pub(crate) fn missing_votes(&self, responses: &[PeerResponse], without: Option<u64>) -> usize {
-        // A master on etcd has the id 0, and needs no votes.
+        // A master that uses etcd has the member id 0, and needs no votes.
         let status = self.status.as_ref().filter(|status| status.group.member != 0);
         let Some(status) = status else { return 0 };
         let group = |response: &PeerResponse| response.stamp.as_ref().map(Stamp::group);
@@ -194,7 +212,8 @@ impl PeerResponse {
         quorum.saturating_sub(living.count())
     }
 
-    /// The meaning of this answer for the master `own_record`, whose log ends at `position`.
+    /// Decides what this response means for the local master. `own_record` describes the local
+    /// master, and its Raft log ends at `position`.
     pub(crate) fn to_peers_state(
         &self,
         responses: &[PeerResponse],
@@ -204,7 +223,9 @@ impl PeerResponse {
         let missing = self
             .missing_votes(responses, self.is_in_group_of(own_record).then_some(own_record.member));
         match &self.stamp {
-            // Both a restore and a recovery move the revision far ahead.
+            // The responding master is in another Raft group. That group continues this cluster if
+            // it has a higher revision, because a restore and a recovery both move the revision far
+            // ahead.
             Some(stamp) if !own_record.matches_group(stamp) => {
                 let is_same_cluster = own_record.matches_cluster(stamp);
                 let is_later = own_record.cluster.is_some()
@@ -235,7 +256,9 @@ impl PeerResponse {
     }
 }
 
-/// Compares logs as an election does.
+/// Whether the Raft log that ends at `position` is more up to date than the log that ends at
+/// `other`. As in a Raft election, the term is compared first, and then the index. If a term is
+/// unknown, only the indexes are compared.
 fn is_log_ahead(position: (Option<u64>, u64), other: (Option<u64>, u64)) -> bool {
     let (term, index) = position;
     let (other_term, other_index) = other;

@@ -1,9 +1,11 @@
-//! Address ranges of pods and services.
+//! Chooses the IP address ranges of pods and Services.
 //!
-//! A flag takes precedence. Without one an existing cluster keeps the ranges in
-//! its store, and a new one gets the first ones that its machine does not use. One flag is
-//! enough to name the IP families.
-//! A cluster can gain a second family, but keeps the ones that it has.
+//! A range that is given in a flag takes precedence. Without a flag, an existing cluster keeps the
+//! ranges in its store, and a new cluster gets the first candidate ranges that its machine does not
+//! use.
+//!
+//! One flag is enough to select the IP families for both ranges. A cluster can gain a second IP
+//! family, but it never loses a family.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,24 +15,25 @@ use skiff_api::cluster_settings::ClusterSettings;
 use skiff_hostnet::survey::{Used, overlap};
 use skiff_ip::{Cidrs, Family};
 
-/// The ranges that flags name.
+/// The address ranges that the user has given in command-line flags.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Wanted {
-    /// `--cluster-cidr`.
+    /// The pod ranges from the flag `--cluster-cidr`.
     pub cluster_cidr: Option<Cidrs>,
-    /// `--service-cidr`.
+    /// The Service ranges from the flag `--service-cidr`.
     pub service_cidr: Option<Cidrs>,
 }
 
-/// Ranges for pods, the default first. The last ones serve machines that route all of 10.0.0.0/8.
+/// Returns the candidate ranges for pods, with the default first. The last IPv4 ranges are for
+/// machines that have a route for all of 10.0.0.0/8.
 fn pod_range_candidates(family: Family) -> Vec<IpNet> {
     let v4 = (244..=254).map(|second| [10, second]).chain([[172, 28], [172, 26], [198, 18]]);
     let v6 = (0x244..=0x254).map(|third| ipv6_range(third, 56));
     family.pick(v4.map(|start| ipv4_range(start, 16)).collect(), v6.collect())
 }
 
-/// Ranges for services. The default is that of kubeadm, because some manifests contain its
-/// addresses.
+/// Returns the candidate ranges for Services, with the default first. The default is the same as
+/// kubeadm's, because some manifests contain addresses from that range.
 fn service_range_candidates(family: Family) -> Vec<IpNet> {
     let narrow = (96..=127).map(|second| [10, second]).chain([[172, 27], [172, 25], [198, 19]]);
     let v4 =
@@ -46,22 +49,25 @@ const fn ipv4_range([a, b]: [u8; 2], prefix: u8) -> IpNet {
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(a, b, 0, 0)), prefix)
 }
 
-/// The ranges of pods and services.
+/// The IP address ranges of a cluster's pods and Services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ranges {
-    /// Addresses of pods.
+    /// The ranges from which pods get their addresses.
     pub cluster: Cidrs,
-    /// Addresses of services.
+    /// The ranges from which Services get their cluster IPs.
     pub service: Cidrs,
 }
 
 impl Ranges {
-    /// The ranges of a running cluster.
+    /// Returns the address ranges in the settings of a running cluster.
     pub fn of(settings: &ClusterSettings) -> Self {
         Self { cluster: settings.cluster_cidr, service: settings.service_cidr }
     }
 
-    /// Ranges of the cluster that has `stored`, or of a new one on a machine that has `used`.
+    /// Chooses the ranges of a cluster from the flags in `args`.
+    ///
+    /// `stored` contains the ranges of an existing cluster, and is `None` for a new cluster. `used`
+    /// lists the networks of this machine, which new ranges should not overlap.
     pub fn plan(args: Wanted, stored: Option<Self>, used: &[Used]) -> anyhow::Result<Self> {
         let flags = [args.service_cidr, args.cluster_cidr].into_iter().flatten();
         let taken: Vec<_> =
@@ -92,7 +98,8 @@ impl Ranges {
         })
     }
 
-    /// The first ranges of a family beside `taken`; the defaults if none is free.
+    /// Returns the first candidate ranges of an IP family that do not overlap the ranges in
+    /// `taken`. If no candidate is free, the default range is used.
     pub fn of_new_cluster(family: Family, taken: &[IpNet]) -> Self {
         let is_free = |range: &IpNet| !taken.iter().any(|net| overlap(*net, *range));
         let choose = |candidates: Vec<IpNet>| {
@@ -106,7 +113,7 @@ impl Ranges {
 }
 
 impl Wanted {
-    /// The primary family, if a flag names it.
+    /// Returns the primary IP family that the flags select, or `None` if neither flag is given.
     pub fn family(self) -> Option<Family> {
         self.service_cidr.or(self.cluster_cidr).map(Cidrs::family)
     }

@@ -1,4 +1,6 @@
-//! Gathers the facts for the decision, from the data directory, the store and the other masters.
+//! Gathers the facts that decide how a master is started or repaired.
+//!
+//! The facts come from the data directory, from the store and from the other masters.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -18,21 +20,24 @@ use crate::disk::{self, FORCED, REPLACED, RESTORING, former, store_dir};
 use crate::peers::{self, PeerResponse};
 use crate::{caller, join};
 
-/// The facts, with the details that messages and actions need.
+/// The facts about a master that the decision needs, together with the details that messages and
+/// actions need.
 pub(crate) struct MasterSurvey<'a> {
     pub(crate) data_dir: &'a Path,
     pub(crate) facts: Facts,
     pub(crate) keys: Option<ClusterKeys>,
-    /// This master, as its store tells, or else its record.
+    /// This master's id, Raft group and members. The values come from the store if it could be
+    /// opened, and otherwise from the file `store.json`.
     pub(crate) own_record: Record,
-    /// The answer of this master, if it runs.
+    /// The response of this machine's own master, if that master is running.
     pub(crate) own_response: Option<PeerResponse>,
-    /// Addresses or URLs at which other masters may be.
+    /// The addresses or URLs at which other masters may be listening.
     pub(crate) peer_addresses: BTreeSet<String>,
     pub(crate) responses: Vec<PeerResponse>,
-    /// The answer that `facts.peers` stands for.
+    /// The most important response of another master. It determines `facts.peers`.
     pub(crate) decisive_response: Option<PeerResponse>,
-    /// Whether `facts.store` waits for [`Survey::examine`].
+    /// Whether the store exists and can be opened. If so, `facts.store` is correct only after a
+    /// call of [`MasterSurvey::examine_store`].
     pub(crate) can_open_store: bool,
     log_position: (Option<u64>, u64),
     successor: Option<String>,
@@ -40,7 +45,8 @@ pub(crate) struct MasterSurvey<'a> {
 }
 
 impl<'a> MasterSurvey<'a> {
-    /// Reads the files of a master that `uses_etcd` or not. Changes nothing.
+    /// Gathers the facts from the files in the data directory, without changing them. `uses_etcd`
+    /// says whether the master is configured to use etcd instead of the built-in store.
     pub(crate) fn from_files(data_dir: &'a Path, uses_etcd: bool) -> Self {
         let record = Record::read(data_dir);
         let recorded = match record.as_ref().map(|record| record.backend) {
@@ -108,11 +114,12 @@ impl<'a> MasterSurvey<'a> {
         }
     }
 
-    /// Examines a master for a repair, without asking the others. `None` if it `is_running` and
-    /// does not answer.
+    /// Gathers the facts about this machine's master for a repair, without querying the other
+    /// masters. Returns `None` if the master is running but does not respond.
     pub(crate) async fn for_repair(data_dir: &'a Path, is_running: bool) -> Option<Self> {
         let mut survey = Self::from_files(data_dir, false);
-        // Without them, living masters could not be told from dead ones.
+        // Without the CA, the other masters cannot be queried, and running masters would look dead.
+        // So a missing CA counts as missing keys.
         if survey.keys.as_ref().is_some_and(|keys| keys.certificate_authority().is_none()) {
             survey.facts.has_keys = false;
             survey.detail =
@@ -128,14 +135,14 @@ impl<'a> MasterSurvey<'a> {
                 keys.open_store(&store_dir(data_dir), data_dir.join(FORCED).exists()).await;
             survey.examine_store(opened.as_ref());
             if let Ok(store) = opened {
-                // A repair must get past a store that fails.
+                // Ignore an error on closing, because a repair must also work with a failing store.
                 let _ = store.close().await;
             }
         }
         Some(survey)
     }
 
-    /// Takes over the state of a store, or its error.
+    /// Sets `facts.store` from the result of opening the store.
     pub(crate) fn examine_store(&mut self, opened: Result<&Store, &StoreError>) {
         self.facts.store = match opened {
             Ok(store) => self.classify_open_store(store),
@@ -150,6 +157,8 @@ impl<'a> MasterSurvey<'a> {
         };
     }
 
+    /// Returns the state of an open store. For a built-in store of this cluster, this also updates
+    /// the survey with the store's members and log position.
     fn classify_open_store(&mut self, store: &Store) -> State {
         match Stamp::of(store) {
             None if store.is_etcd() => return State::Absent,
@@ -180,13 +189,16 @@ impl<'a> MasterSurvey<'a> {
         if is_alone { State::Alone } else { State::Member }
     }
 
+    /// Updates the survey from this machine's running master. Returns `None` if that master does
+    /// not respond.
     async fn query_own_master(&mut self) -> Option<()> {
         let url = disk::read_trimmed(&self.data_dir.join(pki::URL_FILE)).ok()??;
         let response =
             peers::query_masters(self.keys.as_ref()?, &[url].into(), true).await.pop()?;
         let group = &response.status.as_ref()?.group;
         let stamp = response.stamp.as_ref()?;
-        // Seen from another network namespace, the URL may lead to another master.
+        // Check the member id. If this command runs in another network namespace than the master,
+        // the same URL may lead to a different master.
         if group.member != self.own_record.member && self.facts.recorded != Recorded::Etcd {
             return None;
         }
@@ -201,8 +213,8 @@ impl<'a> MasterSurvey<'a> {
         Some(())
     }
 
-    /// Whether this member of a group has another `address` than last time, and still answers at
-    /// the old one, as the original of a cloned machine does.
+    /// Whether this master is a clone of a master that is still running. That is the case if this
+    /// master has a new `address`, but a member with the same id still responds at the old address.
     pub(crate) async fn is_clone_of_running_master(&self, address: SocketAddr) -> bool {
         let old = self
             .own_record
@@ -218,15 +230,16 @@ impl<'a> MasterSurvey<'a> {
         status.is_ok_and(|status| status.group.member == self.own_record.member)
     }
 
-    /// Adds the masters of the state that was set aside last, which an interrupted or mistaken
-    /// repair has forgotten.
+    /// Adds the addresses of the masters that are recorded in the state that was set aside last.
+    /// After an interrupted or mistaken repair, only that state still has these addresses.
     pub(crate) fn add_former_peer_addresses(&mut self) {
         let Some(former) = former::list(self.data_dir).pop() else { return };
         self.peer_addresses.extend(Record::read(&former).iter().flat_map(Record::peer_addresses));
         self.peer_addresses.extend(disk::read_trimmed(&former.join(REPLACED)).ok().flatten());
     }
 
-    /// Asks the other masters. A thorough survey also learns of their members and their quorum.
+    /// Queries the other masters. A thorough query also finds out the members of their Raft group,
+    /// and whether that group has a quorum.
     pub(crate) async fn query_peers(&mut self, is_thorough: bool) {
         if let Some(keys) = self.keys.clone() {
             self.query_peers_with_keys(&keys, is_thorough).await;
@@ -258,14 +271,16 @@ impl<'a> MasterSurvey<'a> {
         self.add_responses(peers::query_masters(keys, &(&listed - &queried), is_thorough).await);
     }
 
-    /// The address on which this master has listened. It may be unspecified.
+    /// Returns the address on which this master listened last. If this machine has none of the
+    /// recorded IP addresses, the result has the unspecified address, such as `0.0.0.0`.
     pub(crate) fn listening_address(&self) -> SocketAddr {
         let url = disk::read_trimmed(&self.data_dir.join(pki::URL_FILE))
             .ok()
             .flatten()
             .unwrap_or_default();
         let bound = url.trim_start_matches("https://").parse::<SocketAddr>().ok();
-        // The URL has 127.0.0.1 for a master that listens on all addresses.
+        // Ignore 127.0.0.1, because the URL contains that address if the master listens on all
+        // addresses.
         let known = [
             self.own_record.address(),
             bound.filter(|address| address.ip() != Ipv4Addr::LOCALHOST),
@@ -277,7 +292,8 @@ impl<'a> MasterSurvey<'a> {
         known.into_iter().flatten().find(|address| is_local_address(address.ip())).unwrap_or(any)
     }
 
-    /// Adds answers, and judges all of them. Of two groups, the later one counts.
+    /// Adds responses of other masters, and updates `facts.peers` from the most important of all
+    /// responses. If two Raft groups respond, the newer group counts.
     pub(crate) fn add_responses(&mut self, mut responses: Vec<PeerResponse>) {
         let has_own_id = |response: &PeerResponse| {
             response.is_in_group_of(&self.own_record)
@@ -287,7 +303,8 @@ impl<'a> MasterSurvey<'a> {
             responses.retain(|response| !has_own_id(response));
         }
         self.facts.is_copy |= responses.iter().any(has_own_id);
-        // An old image of a founder serves alone, and no leader looks for it after its removal.
+        // Check whether the Raft group has removed this master. If the first master starts from an
+        // old disk image, it runs alone, and no leader contacts it to report its removal.
         let has_removed_this_master = |response: &PeerResponse| {
             response.stamp.is_some()
                 && response.is_in_group_of(&self.own_record)
@@ -320,7 +337,8 @@ impl<'a> MasterSurvey<'a> {
         self.decide_with_backup_arguments(intent, "BACKUP")
     }
 
-    /// Decides, and puts a refusal into words. `backup` are the arguments of a restore.
+    /// Chooses the plan for `intent`, or returns a refusal with its message. `backup` contains the
+    /// arguments of `skiff restore` that the advice in the message shows.
     pub(crate) fn decide_with_backup_arguments(
         &self,
         intent: Intent,
@@ -341,8 +359,11 @@ impl<'a> MasterSurvey<'a> {
         decision::decide(intent, self.facts).map_err(|refusal| refusal.into_error(&names))
     }
 
-    /// Saves the address of a successor, because a service keeps starting this master, also while
-    /// the successor is down. Two such masters of three would take writes beside it.
+    /// Records on disk that the master at `address` continues this cluster in a newer Raft group.
+    ///
+    /// The service manager keeps restarting this master, also while the newer group is down.
+    /// Without this record, two outdated masters out of three would form a quorum, and accept
+    /// writes beside the newer group.
     pub(crate) fn record_successor(&mut self, address: &str) {
         if let Err(error) =
             disk::write_atomically(&self.data_dir.join(REPLACED), address.as_bytes())
@@ -354,7 +375,7 @@ impl<'a> MasterSurvey<'a> {
     }
 }
 
-/// Whether this machine has the address.
+/// Whether `ip` is one of this machine's own addresses.
 pub(crate) fn is_local_address(ip: IpAddr) -> bool {
     !ip.is_unspecified() && TcpListener::bind((ip, 0)).is_ok()
 }

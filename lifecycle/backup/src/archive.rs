@@ -1,12 +1,13 @@
-//! Reads a backup in place.
+//! Reads a backup file without unpacking it.
 //!
-//! One with volumes is a tar:
+//! A plain backup contains only the API objects. A backup with volumes is a tar file with these
+//! members:
 //!
 //! | member | content |
 //! |---|---|
-//! | `volumes/NAME.tar.gz` | the files of a PersistentVolume; gzip has the checksum; no bytes mean no files |
-//! | `volumes/removed` | nothing of use; it takes the place of a volume that was removed from an old backup |
-//! | `objects` | a plain backup; it comes last, so a truncated file lacks it |
+//! | `volumes/NAME.tar.gz` | The files of a PersistentVolume. gzip provides the checksum. A member of zero bytes means that the volume has no files. |
+//! | `volumes/removed` | No useful data. This member takes the place of a volume that was removed from an old backup. |
+//! | `objects` | A plain backup. This member comes last, so a truncated file lacks it. |
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,22 +24,23 @@ use tokio_util::either::Either;
 
 use crate::volumes::replacement::tar_has_files;
 
+/// The name of the tar member that contains the plain backup of the API objects.
 pub(crate) const OBJECTS_MEMBER: &str = "objects";
-/// End of the name of a volume's archive.
+/// The suffix of the file name of a volume's archive.
 pub(crate) const SUFFIX: &str = ".tar.gz";
-/// A tar without members: the archive of a volume that has no directory.
+/// A tar file without members. This is the archive of a volume that has no directory on its node.
 pub(crate) const EMPTY_TAR: &[u8] = &[0; 1024];
-/// The name of a member whose content was removed.
+/// The name that a tar member gets when its volume is removed from an old backup.
 pub(crate) const REMOVED_MEMBER: &str = "volumes/removed";
-/// The size of a tar's blocks, and of the header before each member.
+/// The size of a tar block in bytes. The header before each member takes one block.
 pub(crate) const BLOCK_SIZE: u64 = 512;
 
-/// The name of the member that has the files of a volume.
+/// Returns the name of the tar member that contains the files of a volume.
 pub(crate) fn volume_member_name(volume: &str) -> String {
     format!("volumes/{volume}{SUFFIX}")
 }
 
-/// Whether a file is a backup with volumes, and no plain one.
+/// Whether the file is a backup with volumes, as opposed to a plain backup of only the API objects.
 pub fn has_volumes(file: &Path) -> bool {
     let mut start = [0; 8];
     let is_read = file.is_file()
@@ -46,19 +48,21 @@ pub fn has_volumes(file: &Path) -> bool {
     is_read && matches!(&start, b"volumes/" | b"objects\0")
 }
 
-/// The members of a backup. A plain one has none.
+/// The positions of the tar members in a backup file. A plain backup is not a tar file, so it has
+/// no members.
 #[derive(Default)]
 pub(crate) struct Archive {
     pub(crate) volumes: BTreeMap<String, TarMember>,
     objects: Option<TarMember>,
-    /// The members named [`REMOVED`].
+    /// The members of removed volumes. They all have the name [`REMOVED_MEMBER`].
     pub(crate) removed: Vec<TarMember>,
-    /// Whether a damaged header hides a member.
+    /// Whether a tar header is damaged, so that a member may be missing from this list.
     pub(crate) has_gap: bool,
 }
 
 impl Archive {
-    /// Reads only the headers. After a damaged one it searches for the next.
+    /// Finds the members of a backup by reading only the tar headers. If a header is damaged, this
+    /// searches the following blocks for the next valid header.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let mut archive = Self::default();
         let mut offset = 0;
@@ -93,17 +97,21 @@ impl Archive {
         Ok(archive)
     }
 
-    /// The archive of a volume, unless it has no files, because such an archive replaces no older copy.
+    /// Returns the archive of a volume, or `None` if the archive is missing or has no files. An
+    /// archive without files must not count as a replacement for an older copy.
     pub(crate) fn non_empty_archive_of(&self, volume: &str) -> Option<&TarMember> {
         self.volumes.get(volume).filter(|member| member.has_files().unwrap_or(true))
     }
 
-    /// The member that has the plain backup, unless the file is truncated.
+    /// Returns the tar member that contains the plain backup, or `None` if the file is truncated.
     pub(crate) fn objects_member(&self) -> Option<&TarMember> {
         self.objects.as_ref()
     }
 
-    /// The plain backup in the file `path`. It has no name, so no interruption leaves it behind.
+    /// Opens the plain backup of the API objects in the backup file `path`.
+    ///
+    /// From a backup with volumes, the objects are first copied into a temporary file. That file
+    /// has no name, so an interrupted command cannot leave it behind.
     pub(crate) fn open_plain_backup(&self, path: &Path) -> anyhow::Result<File> {
         if !has_volumes(path) {
             return Ok(File::open(path)?);
@@ -122,12 +130,12 @@ impl Archive {
     }
 }
 
-/// A path of an open file, for this process.
+/// Returns a path under which this process can open `file` again, even if the file has no name.
 pub(crate) fn proc_fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// A range of a file.
+/// The location of a tar member's content: a range of bytes in the file at `path`.
 #[derive(Clone)]
 pub(crate) struct TarMember {
     pub(crate) path: PathBuf,
@@ -142,13 +150,15 @@ impl TarMember {
         Ok(file.take(self.length))
     }
 
-    /// A volume's archive as an agent takes it.
+    /// Opens a volume's archive for sending it to an agent. A member of zero bytes is read as an
+    /// empty tar file.
     pub(crate) fn open_for_import(&self) -> io::Result<impl AsyncRead + Unpin + use<>> {
         let file = tokio::fs::File::from_std(self.open()?.into_inner()).take(self.length);
         Ok(if self.length == 0 { Either::Left(EMPTY_TAR) } else { Either::Right(file) })
     }
 
-    /// Compares a volume's archive with its checksum. Returns its unpacked size.
+    /// Checks a volume's archive against its gzip checksum. Returns the unpacked size of the
+    /// archive.
     pub(crate) fn verify_checksum(&self, progress: &dyn Fn(u64)) -> io::Result<u64> {
         let mut tar = GzDecoder::new(self.open()?);
         let mut buffer = vec![0; 256 << 10];
@@ -167,7 +177,8 @@ impl TarMember {
         Ok(self.length > 0 && tar_has_files(GzDecoder::new(self.open()?)))
     }
 
-    /// Whether a volume's archive has no member besides the volume's own directory.
+    /// Whether a volume's archive contains nothing except the root directory of the volume. This is
+    /// also true for an archive of zero bytes.
     pub(crate) fn has_nothing_below_root(&self) -> io::Result<bool> {
         let mut tar = tar::Archive::new(GzDecoder::new(self.open()?));
         if self.length == 0 {

@@ -1,7 +1,8 @@
-//! Writes and verifies a backup, and gives it its name only if it lacks nothing.
+//! Writes and verifies one backup file.
 //!
-//! It stops before its disk reaches the eviction threshold, and keeps a predecessor that has the
-//! last copy of a volume.
+//! The file gets the requested name only if the backup is complete. Writing stops before the disk
+//! reaches the eviction threshold. If the new backup replaces a file that contains the last copy of
+//! a volume, the old file is kept under another name.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Seek, Write};
@@ -27,7 +28,8 @@ use crate::catalog::Catalog;
 use crate::writer::{BackupTarWriter, RotationBudget};
 use crate::{Messages, volumes};
 
-/// Time for a node on this machine to name its thresholds.
+/// The timeout for listing the nodes, and for requesting the eviction thresholds of a node on this
+/// machine.
 const THRESHOLDS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A backup that is about to be written.
@@ -35,56 +37,61 @@ pub struct Backup {
     client: Client,
     output: Output,
     objects: NamedTempFile,
-    /// The tar, and the volumes to leave out of it.
+    /// The temporary tar file, and the names of the volumes to skip. `None` if the backup contains
+    /// only objects.
     volumes: Option<(NamedTempFile, Vec<String>)>,
-    /// Set for a scheduled backup; see [`Rotation::missing_generations`].
+    /// Only a scheduled backup has this number. See [`RotationBudget::missing_generations`].
     missing_generations: Option<u64>,
     messages: Messages,
 }
 
-/// A finished backup.
+/// The description of a backup that has been written.
 #[non_exhaustive]
 pub struct Written {
-    /// Its objects.
+    /// A summary of the API objects in the backup.
     pub contents: Contents,
-    /// Its length.
+    /// The size of the backup in bytes.
     pub bytes: u64,
-    /// The fingerprint of the recovery key that opens it.
+    /// The fingerprint of the recovery key that opens the backup.
     pub recovery_key: Option<String>,
-    /// The failures of the bound volumes that it lacks.
+    /// One error for each bound volume that is missing from the backup.
     pub failures: Vec<anyhow::Error>,
-    /// Its file, whose name ends with `.incomplete` after failures; `None` for a stream.
+    /// The path of the backup file, or `None` if the backup was written to a stream. If a volume
+    /// could not be saved, the name ends with `.incomplete`.
     pub file: Option<PathBuf>,
 }
 
 impl Backup {
-    /// Prepares a backup of the objects.
+    /// Prepares a backup of the API objects that will be written to `file`.
     pub fn open(client: Client, file: &Path, messages: Messages) -> io::Result<Self> {
         let output = Output::open(file)?;
         let objects = output.part()?;
         Ok(Self { client, objects, output, volumes: None, missing_generations: None, messages })
     }
 
-    /// Includes the files of all volumes but these, given as `NAMESPACE/CLAIM` or `pv/NAME`.
+    /// Makes the backup include the files of all volumes except those in `skipped`. Each skipped
+    /// volume is given as `NAMESPACE/CLAIM` or `pv/NAME`.
     pub fn with_volumes(self, skipped: Vec<String>) -> io::Result<Self> {
-        // It waits for a long time, and no later run would remove an empty part after a kill.
+        // The temporary file for the objects stays unused while the volumes are saved. Give it one
+        // byte, because later runs do not remove an empty file that a killed run has left.
         self.objects.as_file().set_len(1)?;
         Ok(Self { volumes: Some((self.output.part()?, skipped)), ..self })
     }
 
-    /// Makes this a scheduled backup. No user is there to react to a full disk, so it leaves out
-    /// the volumes that do not fit, and saves the others.
+    /// Turns this backup into a scheduled backup. No user is there to react to a full disk, so a
+    /// scheduled backup skips the volumes that do not fit, and saves the other volumes.
     pub(crate) fn into_scheduled(self, missing_generations: u64) -> Self {
         Self { missing_generations: Some(missing_generations), ..self }
     }
 
-    /// The temporary files, for a process that a signal ends.
+    /// Returns the paths of the temporary files, so that the process can remove them if a signal
+    /// stops it.
     pub fn parts(&self) -> Vec<PathBuf> {
         let parts = self.volumes.iter().map(|(tar, _)| tar).chain([&self.objects]);
         parts.map(|part| part.path().to_owned()).collect()
     }
 
-    /// Writes the file. Blocks its thread while it does.
+    /// Writes and verifies the backup. This function blocks its thread during file operations.
     pub async fn write(self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let filled = self.write_temporary_files(thresholds).await;
         let mut written = filled.map_err(|error| self.add_full_disk_advice(error))?;
@@ -123,6 +130,7 @@ impl Backup {
         Ok(written)
     }
 
+    /// Writes the volumes, if they are included, and then the API objects into the temporary files.
     async fn write_temporary_files(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let Some((tar, skipped)) = &self.volumes else {
             return self.download_objects(thresholds).await;
@@ -144,7 +152,8 @@ impl Backup {
             rotation,
             self.messages,
         );
-        // The objects follow the files, so they know of the moves and deletions meanwhile.
+        // Save the volumes before the objects, so that the objects show the moves and deletions of
+        // volumes that happen in the meantime.
         if !writer.add_volumes().await?.is_empty() {
             writer.wait_for_restore().await?;
         }
@@ -154,19 +163,22 @@ impl Backup {
                 Err(error) => writer.remove_last_volume_if_full(error)?,
             }
         };
-        // They may also have new volumes. Those that failed get another try.
+        // The saved objects may include new volumes, so add those now. The volumes that failed
+        // before also get another attempt.
         let mut failures = writer.add_volumes().await?;
         let (bytes, too_large) = writer.finish(self.objects.reopen()?)?;
         failures.extend(too_large);
         Ok(Written { bytes, failures, ..written })
     }
 
-    /// Writes the server's backup of the objects, and verifies it.
+    /// Downloads the backup of the API objects from the API server into a temporary file, and
+    /// verifies it.
     async fn download_objects(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
         let response = self.client.request_stream(request).await;
         let mut response = response.context("the master gave no backup")?;
-        // An earlier attempt may have run out of room in the middle.
+        // Start at the beginning of the file, because an earlier attempt may have run out of disk
+        // space halfway.
         let mut part = self.objects.as_file();
         part.rewind()?;
         let mut out = thresholds.room_for_objects(self.objects.path())?.guard(part);
@@ -183,6 +195,8 @@ impl Backup {
         Ok(Written { contents, bytes: 0, recovery_key, failures: Vec::new(), file: None })
     }
 
+    /// Adds advice for the user to an error that a full disk has caused. Other errors are
+    /// unchanged.
     fn add_full_disk_advice(&self, error: anyhow::Error) -> anyhow::Error {
         let fix = match self.output {
             _ if io_error_kind(&error) != ErrorKind::StorageFull => return error,
@@ -193,7 +207,10 @@ impl Backup {
     }
 }
 
-/// The eviction thresholds of the nodes on this machine, or without any the store's reserve.
+/// Returns the free space that a backup must leave on this machine's disks.
+///
+/// These are the eviction thresholds of the nodes on this machine. If the machine runs no node,
+/// only a fixed reserve for the store is left free.
 pub async fn thresholds(client: &Client, data_dir: &Path) -> Thresholds {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let request_if_on_this_machine = |node: Node| {
@@ -227,11 +244,14 @@ pub(crate) fn io_error_kind(error: &anyhow::Error) -> ErrorKind {
     error.downcast_ref().map_or(ErrorKind::Other, io::Error::kind)
 }
 
-/// The form of TIME in `FILE.TIME`.
+/// The format of the timestamp in `FILE.TIME`, the name under which a replaced backup is kept.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
-/// The existing volumes and claims whose files are in `file` and not in `new`. Of another cluster,
-/// all count, by the names of their volumes.
+/// Lists the volumes whose files are in the old backup `file`, but not in the `new` backup.
+///
+/// A volume counts only if the volume or its claim still exists in the new backup's catalog. If
+/// `file` is the backup of another cluster, all such volumes count, and they are listed as
+/// `pv/NAME`.
 fn volumes_saved_only_in(
     file: &Path,
     new: &Archive,
@@ -263,7 +283,8 @@ fn volumes_saved_only_in(
     Ok(lost)
 }
 
-/// The files `FILE.TIME`, oldest first.
+/// Returns the earlier backups that were kept as `FILE.TIME` when `file` was replaced, oldest
+/// first.
 fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let file = std::path::absolute(file)?;
     let is_kept = |path: &PathBuf| {
@@ -275,8 +296,11 @@ fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
     Ok(entries.map(|entry| entry.path()).filter(is_kept).collect())
 }
 
-/// Keeps `file` as `FILE.TIME` if it has files that its successor lacks. A claim may be emptied
-/// every night, so of the files that stay for the same claims, only the first and the last do.
+/// Keeps the old backup `file` as `FILE.TIME` if it contains files of volumes that the `new` backup
+/// lacks.
+///
+/// A claim may be emptied every night, which would keep one more backup each time. So if several
+/// backups are kept for the same claims, only the oldest and the newest of them remain.
 fn keep_old_backup_if_needed(
     file: &Path,
     new: &Archive,
@@ -298,7 +322,8 @@ fn keep_old_backup_if_needed(
     while kept_path.exists() {
         kept_path.add_extension("1");
     }
-    // Not every file system has links, which leave no moment without `file`.
+    // Prefer a hard link, because `file` then exists at every moment. Rename the file only if
+    // linking fails, because some file systems have no hard links.
     std::fs::hard_link(file, &kept_path).or_else(|_| std::fs::rename(file, &kept_path))?;
     skiff_files::sync_parent(&kept_path)?;
     let names = lost.join(", ");

@@ -1,4 +1,6 @@
-//! The claims and volumes in a backup. Their objects are not encrypted, so this needs no key.
+//! Lists the claims and volumes in a backup.
+//!
+//! This needs no key, because a backup does not encrypt the API objects of claims and volumes.
 
 use std::fs::File;
 use std::path::Path;
@@ -10,7 +12,8 @@ use skiff_apiserver::object_keys;
 
 use crate::archive::{Archive, proc_fd_path};
 
-/// A backup of either form whose objects are intact.
+/// The namespaces, claims and volumes in a backup whose API objects are intact. The backup may be a
+/// plain backup or a backup with volumes.
 pub struct Catalog {
     pub(crate) archive: Archive,
     pub(crate) objects: File,
@@ -19,21 +22,23 @@ pub struct Catalog {
     pub(crate) volumes: Vec<PersistentVolume>,
 }
 
-/// A claim, or a volume without one.
+/// One entry in the list of a backup's content: a claim, or a volume that has no claim.
 #[non_exhaustive]
 pub struct Row {
-    /// `NAMESPACE/CLAIM`, or else `pv/NAME`.
+    /// The claim as `NAMESPACE/CLAIM`, or `pv/NAME` for a volume that has no claim.
     pub name: String,
     /// The name of the PersistentVolume.
     pub volume: Option<String>,
-    /// The node that had the files.
+    /// The node that stored the volume's files when the backup was made.
     pub node: Option<String>,
-    /// The compressed size of the files, if the backup has them.
+    /// The compressed size of the volume's files, or `None` if the backup has no archive of the
+    /// volume.
     pub bytes: Option<u64>,
 }
 
 impl Catalog {
-    /// Reads and verifies the objects, but no volume.
+    /// Reads and verifies the API objects in a backup file. The archives of the volumes are not
+    /// verified.
     pub fn open(file: &Path) -> anyhow::Result<Self> {
         let archive = Archive::open(file)?;
         let objects = archive.open_plain_backup(file)?;
@@ -53,7 +58,7 @@ impl Catalog {
         Ok(Self { archive, objects, namespaces, claims, volumes })
     }
 
-    /// All claims, and then the volumes without one.
+    /// Returns one row for each claim, followed by one row for each volume that has no claim.
     pub fn rows(&self) -> Vec<Row> {
         let row = |name, volume: Option<&str>| Row {
             name,
@@ -72,7 +77,8 @@ impl Catalog {
         claims.chain(unclaimed.map(|name| row(format!("pv/{name}"), Some(&name)))).collect()
     }
 
-    /// A value that differs between clusters, and outlasts restores.
+    /// Returns the UID of the namespace `kube-system`. This UID identifies the cluster, because it
+    /// differs between clusters and a restore does not change it.
     pub(crate) fn cluster_id(&self) -> Option<String> {
         self.namespaces.iter().find(|namespace| namespace.name_any() == "kube-system")?.uid()
     }
@@ -82,7 +88,7 @@ impl Catalog {
     }
 }
 
-/// `NAMESPACE/CLAIM`.
+/// Returns the name of the claim in the form `NAMESPACE/CLAIM`.
 pub(crate) fn namespaced_claim_name(claim: &PersistentVolumeClaim) -> String {
     format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any())
 }

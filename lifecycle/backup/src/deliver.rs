@@ -1,9 +1,12 @@
-//! Brings the volumes of a restored cluster back to their nodes.
+//! Sends the volumes of a restored cluster back to their nodes.
 //!
-//! Before the master serves, it marks the staged volumes, so that no pod starts on them, and
-//! renames their directory. Then it sends each archive as soon as its node answers, removes the
-//! mark, and deletes the archive. A volume that has files keeps them, and one whose files are on
-//! another node waits for the user's choice.
+//! Before the master starts to serve the API, it marks each staged volume with a transfer
+//! annotation, so that no pod starts on the volume. It also renames the staging directory, to
+//! record that this step is done. As soon as a volume's node responds, the master sends the
+//! archive, removes the annotation, and deletes the archive.
+//!
+//! A volume that still has files keeps them. If the files of a volume are on another node, the
+//! volume waits until the user chooses a node.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,12 +28,15 @@ use crate::stage::{self, staging_dirs};
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, argument, home_among, relocate, unmark, update};
 
-/// Time for nodes that joined after the backup to register again. They may have newer files.
+/// The delay before the first volume is sent. Nodes that joined after the backup may have newer
+/// files, and they need this time to register again.
 const REGISTRATION_DELAY: Duration = Duration::from_secs(10);
-/// Time after which a node that counts as ready, but does not answer, delays no other's volume.
+/// A restore waits for all ready nodes to report whether they have newer files of a volume. After
+/// this time, it stops waiting for other nodes that do not respond.
 const SILENT_NODE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Marks the volumes at the first start after a restore, and ends the backup's own transfers.
+/// Marks the staged volumes at the first start after a restore, so that no pod starts on them. This
+/// also cancels the volume transfers that were running when the backup was made.
 pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     let [unmarked_dir, marked_dir] = staging_dirs(data_dir);
     if store.is_etcd() && skiff_apiserver::backup::is_just_restored(store) {
@@ -40,7 +46,8 @@ pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     if !unmarked_dir.exists() {
         return Ok(());
     }
-    // The only member of a restored group elects itself.
+    // Wait until this master is the leader. It is the only member of the restored Raft group, so it
+    // elects itself.
     store.leadership().wait_for(|leadership| leadership.is_leader).await?;
     let result =
         skiff_apiserver::backup::reset_volumes(store, &stage::staged_volume_names(&unmarked_dir)?)
@@ -50,13 +57,16 @@ pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     Ok(skiff_files::data_dir::remove_if_empty(&marked_dir)?)
 }
 
-/// Whether [`run`] has work.
+/// Whether staged volumes are still waiting for [`run`] to send them to their nodes.
 pub fn is_due(data_dir: &Path) -> bool {
     staging_dirs(data_dir)[1].exists()
 }
 
-/// Sends the archives. `objects` has to bypass webhooks, whose pods may be waiting for these
-/// volumes. `tunnels` needs real connections, which can be upgraded.
+/// Sends the staged archives to the nodes of their volumes.
+///
+/// The client `objects` must bypass webhooks, because the pods of a webhook may be waiting for
+/// these volumes. The client `tunnels` must use real network connections, because an import needs
+/// an HTTP upgrade.
 pub async fn run(data_dir: &Path, objects: Client, tunnels: Client) -> std::io::Result<()> {
     let [_, dir] = staging_dirs(data_dir);
     let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
@@ -84,9 +94,10 @@ struct ArchiveSender {
     tunnels: Client,
     events: Recorder,
     start: Instant,
-    /// Limits the questions to nodes.
+    /// Limits the number of volumes for which nodes are queried at the same time.
     node_query_permits: Semaphore,
-    /// One transfer for each power of ten, so that none waits for a much larger one.
+    /// One lock for each power of ten of an archive's size. Archives of a similar size are sent one
+    /// at a time, so a small archive never waits for a much larger archive.
     size_class_locks: [Mutex<()>; 20],
 }
 
@@ -106,7 +117,8 @@ impl ArchiveSender {
         }
     }
 
-    /// Sends an archive, unless its volume is gone or waits no longer, and deletes it.
+    /// Sends the staged archive of a volume to its node, and then deletes the archive. If the
+    /// volume was deleted or no longer waits for a restore, the archive is only deleted.
     async fn restore_volume(&self, name: &str) -> anyhow::Result<()> {
         let volume = Api::<PersistentVolume>::all(self.objects.clone()).get_opt(name).await?;
         if let Some(volume) =
@@ -129,15 +141,16 @@ impl ArchiveSender {
         Ok(stage::remove_staged_volume(&self.dir, name)?)
     }
 
-    /// Sends the archive if the plan allows that, and releases the volume. Returns the facts that
-    /// decided.
+    /// Sends the archive if [`plan_replacement`] allows that, and then lets pods use the volume
+    /// again. Returns the facts on which the decision was based.
     async fn send_archive_and_release(&self, volume: &PersistentVolume) -> anyhow::Result<Facts> {
         sleep_until(self.start + REGISTRATION_DELAY).await;
         let query_permit = self.node_query_permits.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
         let has_files = match self.agent_of_home_node(volume, &nodes) {
             Ok(agent) => agent.has_files().await?,
-            // Another node may have the files.
+            // The volume's node is not ready or has left the cluster. Another node may have the
+            // files.
             Err(_) => false,
         };
         self.check_no_files_on_other_nodes(volume, &nodes, has_files).await?;
@@ -148,8 +161,9 @@ impl ArchiveSender {
             archive_has_files: self.archive_has_files(volume).await?,
             volume_has_files: has_files,
             overwrite: false,
-            // No pod has to stop for this delivery. And if the backup shows a claim as deleted,
-            // its volume got the reclaim policy `Retain` before the master began to serve.
+            // Stopping pods cannot erase files here, because no pod has to stop for this delivery.
+            // Also, if the backup shows a claim as deleted, its volume got the reclaim policy
+            // `Retain` before the master began to serve.
             stopping_pods_erases_files: false,
         };
         let mut is_imported = false;
@@ -161,12 +175,14 @@ impl ArchiveSender {
             // The node refuses the archive if a pod has written files in the meantime.
             facts.volume_has_files = !is_imported;
         }
-        // The node may have registered another data directory than that of the backup.
+        // Read the node again, because it may now use another data directory than it did when the
+        // backup was made.
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;
         let release = |current: &mut PersistentVolume| {
             ensure!(is_home(current, home), "it has got another node meanwhile");
-            // No earlier pod has the new directory.
+            // The import has created a new directory, which no pod from before the restore can be
+            // using. So the volume need not wait for such pods.
             if is_imported && was_lost {
                 current.annotations_mut().remove(HELD_BY);
             }
@@ -176,7 +192,8 @@ impl ArchiveSender {
         Ok(facts)
     }
 
-    /// An archive that cannot be read does not count as empty. `fill` reports its error.
+    /// Whether the staged archive of the volume contains files. An archive that cannot be read
+    /// counts as having files, so that `import_archive` reports the error later.
     async fn archive_has_files(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
         let dir = self.dir.clone();
         let name = volume.name_any();
@@ -184,7 +201,8 @@ impl ArchiveSender {
         Ok(tokio::task::spawn_blocking(read).await?.unwrap_or(true))
     }
 
-    /// Returns whether the node took the archive.
+    /// Sends the volume's archive to its node. Returns `false` if the node refuses the archive
+    /// because the volume already has files.
     async fn import_archive(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
         let query_permit = self.node_query_permits.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
@@ -196,8 +214,9 @@ impl ArchiveSender {
         let archive = found.map_err(|error| {
             anyhow!("{error:#}; run `skiff restore BACKUP --volume {}`", argument(volume))
         })?;
-        // A volume that is still empty needs no import, which would wait for the end of its pods.
-        // A lost or moved one has no usage.
+        // If the archive and the volume are both empty, skip the import, because an import would
+        // wait until the volume's pods have stopped. A volume that was lost or moved reports no
+        // usage, so it is still imported.
         if archive.has_nothing_below_root()? && agent.usage().await.is_ok_and(|bytes| bytes == 0) {
             return Ok(true);
         }
@@ -209,7 +228,8 @@ impl ArchiveSender {
         Ok(imported_bytes.is_some())
     }
 
-    /// Refuses a volume that has moved since the backup, unless the user has chosen its node.
+    /// Fails if another node has files of the volume, because the volume may have moved there since
+    /// the backup. The check is skipped if the user has chosen the volume's node.
     async fn check_no_files_on_other_nodes(
         &self,
         volume: &PersistentVolume,
@@ -250,7 +270,8 @@ impl ArchiveSender {
     }
 }
 
-/// The severity, the reason and the message of the Event about a volume that was released.
+/// Returns the severity, the reason and the message of the Event that reports how the restore of a
+/// volume ended.
 fn describe_restore_result(
     facts: Facts,
     volume: &PersistentVolume,

@@ -1,4 +1,6 @@
-//! Scheduled backups with volumes. The API server keeps the schedule and names the files.
+//! Writes the scheduled backups that include volumes. Each backup file is called a generation.
+//!
+//! The API server decides when a backup is due, and chooses the file's name.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -23,26 +25,31 @@ use crate::backup::{Backup, io_error_kind, thresholds};
 use crate::prune::PruningRound;
 use crate::{Messages, deliver, stage, volumes};
 
-/// Time after a master's start in which a backup waits for nodes, which may be starting too.
+/// For this long after the master's start, a backup waits for nodes that do not respond, because
+/// they may still be starting too.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(90);
-/// The same for volumes that a restore delivers.
+/// For this long after the master's start, a backup waits until a restore has sent all volumes to
+/// their nodes.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(900);
 
 const LOG_MESSAGES: Messages =
     Messages { say: |line| debug!("{line}"), warn: |line| warn!("{line}"), shows_progress: false };
 
-/// Writes and prunes the generations of one master.
+/// Writes the scheduled backups of one master, and deletes the old ones. Each backup file is called
+/// a generation.
 pub struct Generations {
     client: Client,
     data_dir: PathBuf,
     keep: u16,
     start: Instant,
-    /// A sentence about each old generation that the last pruning has kept.
+    /// One sentence for each old backup that the last pruning kept. The sentence tells the user why
+    /// the backup is still needed.
     last_copies: Arc<Mutex<Vec<String>>>,
 }
 
 impl Generations {
-    /// With `keep` zero, the master saves only objects.
+    /// Sets up scheduled backups that keep `keep` generations with volumes. If `keep` is zero, the
+    /// master saves only the API objects.
     pub fn new(client: Client, data_dir: PathBuf, keep: u16) -> Self {
         Self { client, data_dir, keep, start: Instant::now(), last_copies: Arc::default() }
     }
@@ -61,12 +68,13 @@ impl Generations {
             last_copies: self.last_copies.clone(),
         };
         let work = move || async move {
-            // A restore may still read from one of the older generations.
+            // Do not prune an older generation from which a restore still reads volumes.
             let source = backup_used_by_restore(&staged);
             older.retain(|file| file.canonicalize().ok() != source);
             job.write_and_prune(&file, older).await
         };
-        // Compression and a slow disk must not take a thread from the API server.
+        // Run the backup on a blocking thread, so that compression and a slow disk cannot occupy a
+        // thread of the API server.
         let stop = CancellationToken::new();
         let _stop_with_the_master = stop.clone().drop_guard();
         let work = move || Handle::current().block_on(stop.run_until_cancelled(work()));
@@ -104,7 +112,8 @@ impl Nodes for Generations {
     }
 }
 
-/// The work for one generation. It runs on a thread of its own.
+/// The job of writing one scheduled backup and pruning the older backups. The job runs on its own
+/// thread.
 struct GenerationJob {
     client: Client,
     keep: u16,
@@ -113,7 +122,8 @@ struct GenerationJob {
 }
 
 impl GenerationJob {
-    /// `generations` has the older files, of which the newest is first.
+    /// Writes a new backup to `file`, and prunes the old backups. `generations` lists the older
+    /// backup files, newest first.
     async fn write_and_prune(
         &self,
         file: &Path,
@@ -135,7 +145,7 @@ impl GenerationJob {
         Ok(())
     }
 
-    /// Makes room for the new generation, and opens its file.
+    /// Prunes the old backups to free disk space, and then opens the file for the new backup.
     async fn prune_and_open_backup(
         &self,
         file: &Path,
@@ -170,7 +180,7 @@ impl GenerationJob {
     }
 }
 
-/// Marks the failure of a backup that has not copied any volume yet.
+/// An error context which shows that a backup failed before it copied any volume.
 #[derive(Debug)]
 struct BackupNotStarted;
 
@@ -180,7 +190,7 @@ impl fmt::Display for BackupNotStarted {
     }
 }
 
-/// Turns a failure into the error that the schedule reports.
+/// Converts the error of a backup into the I/O error that the API server's backup schedule reports.
 fn explain_failure(error: anyhow::Error) -> io::Error {
     let mut message = format!("{error:#}");
     if io_error_kind(&error) == io::ErrorKind::StorageFull {
@@ -191,7 +201,8 @@ fn explain_failure(error: anyhow::Error) -> io::Error {
     io::Error::new(kind, message)
 }
 
-/// The backup from which a restore still has to deliver volumes, because it had no room for copies.
+/// Returns the backup file from which a restore still has to read volumes, if there is one. A
+/// restore links to the backup file if the disk has no room for copies of the archives.
 fn backup_used_by_restore(staged: &Path) -> Option<PathBuf> {
     let mut entries = staged.read_dir().ok()?.flatten();
     entries.find_map(|entry| entry.path().read_link().ok())

@@ -1,10 +1,13 @@
 //! Backs up a cluster, and restores the files of its volumes.
 //!
-//! [`Backup`] writes a file, and [`Generations`] does so on a master's schedule. A restore of the
-//! cluster has the file [`Verified`] and staged, and the new master runs [`deliver`]. [`claim`]
-//! restores one claim into a running cluster.
+//! [`Backup`] writes one backup file. [`Generations`] writes backup files on a master's schedule.
 //!
-//! Errors are for people, and no caller tells them apart. So they are `anyhow`'s.
+//! To restore a whole cluster, [`Verified`] checks the backup file and stages its volumes in the
+//! data directory. The new master then uses [`deliver`] to send the volumes to their nodes. The
+//! module [`claim`] restores one claim into a running cluster.
+//!
+//! This crate returns `anyhow` errors, because its errors are shown to users, and no caller needs
+//! to tell them apart.
 
 mod archive;
 mod catalog;
@@ -31,13 +34,13 @@ pub use catalog::{Catalog, Row};
 pub use generations::Generations;
 pub use stage::Verified;
 
-/// Receives the messages of a long operation.
+/// The callbacks through which a long operation, such as a backup, prints messages for the user.
 #[derive(Clone, Copy)]
 pub struct Messages {
-    /// A step is done.
+    /// Prints a message that reports a finished step.
     pub say: fn(&str),
-    /// The result is less than the user may expect.
+    /// Prints a warning that the result is less complete than the user may expect.
     pub warn: fn(&str),
-    /// Whether a user watches at a terminal, which then shows the progress of transfers.
+    /// Whether a user is watching at a terminal. If so, the progress of transfers is shown.
     pub shows_progress: bool,
 }

@@ -1,4 +1,4 @@
-//! Deletes old generations of backups, but no volume's last copy.
+//! Deletes old scheduled backups (generations), but never the last copy of a volume.
 //!
 //! A volume can be missing from the recent generations for a long time: it may be empty, too large,
 //! excluded, or on a node that is switched off. Its last copy is then in an older generation. That
@@ -19,9 +19,9 @@ use crate::catalog::Catalog;
 use crate::trim::trim_backup;
 use crate::volumes;
 
-/// The settings of one round of pruning.
+/// The settings for one round of deleting old backups.
 pub(crate) struct PruningRound<'a> {
-    /// The number of recent generations, which stay as they are.
+    /// The number of recent backups that are kept unchanged.
     pub(crate) keep: u16,
     /// The names of the cluster's volumes, and of their claims as `NAMESPACE/CLAIM`.
     pub(crate) existing: &'a HashSet<String>,
@@ -31,10 +31,12 @@ pub(crate) struct PruningRound<'a> {
 }
 
 impl PruningRound<'_> {
-    /// Prunes `files`, of which the newest is first, and leaves those that remain in the list.
+    /// Deletes or trims the old backups in `files`, which is sorted newest first. Afterwards,
+    /// `files` lists the backups that remain.
     ///
-    /// It keeps the newest intact copy of each volume that exists or was dropped by a restore.
-    /// Returns a sentence for each old file that stays for that reason.
+    /// The newest intact copy of a volume is kept if the volume exists, or if a restore has dropped
+    /// the volume from the cluster. Returns one sentence for each old backup that is kept for this
+    /// reason.
     pub(crate) fn prune_backups(&self, files: &mut Vec<PathBuf>) -> Vec<String> {
         let keep = usize::from(self.keep);
         if files.len() <= keep {
@@ -52,10 +54,10 @@ impl PruningRound<'_> {
             let mut vanished_volumes: Vec<String> = known.map(ResourceExt::name_any).collect();
             vanished_volumes.retain(|volume| !self.existing.contains(volume));
 
-            // A deleted volume keeps its last copy while a recent generation knows the volume, so
-            // that the user has time to notice a mistake. A volume that a restore has dropped keeps
-            // it for good. In that case this generation's objects stay too, because only they tell
-            // that the volume was dropped.
+            // The last copy of a deleted volume is kept while a recent backup still lists the
+            // volume, so that the user has time to notice a mistake. If a restore has dropped the
+            // volume from the cluster, its last copy is kept forever. The objects of this backup
+            // are then kept too, because they are the only record that the volume was dropped.
             let precedes_restore = restores.is_followed_by_restore(&path, catalog.as_ref());
             let records_dropped_volumes = precedes_restore && !vanished_volumes.is_empty();
             if position < keep || precedes_restore {
@@ -89,8 +91,8 @@ impl PruningRound<'_> {
         notes
     }
 
-    /// Returns the `unsaved` volumes of which this generation has an intact copy that is not empty,
-    /// and takes them out of `unsaved`.
+    /// Returns the volumes in `unsaved` of which the backup at `path` has an intact copy that is
+    /// not empty. Also removes these volumes from `unsaved`.
     fn find_last_copies(
         &self,
         path: &Path,
@@ -100,7 +102,8 @@ impl PruningRound<'_> {
         let archive = Archive::open(path)?;
         let mut last_copies = BTreeSet::new();
         for volume in archive.volumes.keys() {
-            // A claim that was restored has a new volume, so a copy counts for both names.
+            // A claim gets a new volume when it is restored. So a copy counts both for the name of
+            // its volume and for the name of its claim.
             let claim = restore_argument_for(volume, catalog);
             if !unsaved.contains(volume) && !unsaved.contains(&claim) {
                 continue;
@@ -111,7 +114,8 @@ impl PruningRound<'_> {
                 continue;
             }
             last_copies.insert(volume.clone());
-            // No command restores from a file with damaged objects, so an older copy stays too.
+            // No command can restore from a backup whose objects are damaged. In that case the
+            // volume remains in `unsaved`, so that an older copy is kept too.
             if catalog.is_some() {
                 unsaved.remove(volume);
                 unsaved.remove(&claim);
@@ -121,8 +125,8 @@ impl PruningRound<'_> {
     }
 }
 
-/// Visits the generations from the newest to the oldest, and finds the restores between them.
-/// A restore shows as a leap of the store's revision.
+/// Detects whether the cluster was restored between two consecutive backups. The backups must be
+/// visited from the newest to the oldest. A restore shows as a large jump of the store's revision.
 struct RestoreFinder {
     later_revision: u64,
     later_time: SystemTime,
@@ -130,12 +134,14 @@ struct RestoreFinder {
 
 impl RestoreFinder {
     fn new(is_newest_just_written: bool) -> Self {
-        // Without a new file, a restore may have followed the newest one.
+        // If no backup was written just now, a restore may have happened after the newest backup.
+        // The maximum revision makes the finder assume such a restore.
         let later_revision = if is_newest_just_written { 0 } else { u64::MAX };
         Self { later_revision, later_time: SystemTime::now() }
     }
 
-    /// Whether a restore lies between this generation and the one that was visited before it.
+    /// Whether the cluster was restored between the backup at `path` and the newer backup that was
+    /// visited before it.
     fn is_followed_by_restore(&mut self, path: &Path, catalog: Option<&Catalog>) -> bool {
         let objects = catalog.map(|catalog| proc_fd_path(&catalog.objects));
         let contents = objects.and_then(|objects| skiff_store::inspect(&objects).ok());
@@ -150,13 +156,14 @@ impl RestoreFinder {
     }
 }
 
-/// The name that `skiff restore --volume` takes for a volume of this generation.
+/// Returns the name that `skiff restore --volume` takes for a volume in this backup:
+/// `NAMESPACE/CLAIM` or `pv/NAME`.
 fn restore_argument_for(volume: &str, catalog: Option<&Catalog>) -> String {
     let object = catalog.and_then(|catalog| catalog.volume_named(volume));
     object.map_or_else(|| format!("pv/{volume}"), volumes::argument)
 }
 
-/// Says why an old generation stays.
+/// Returns a sentence that tells the user why an old backup is kept.
 fn explain_kept_backup(
     path: &Path,
     catalog: Option<&Catalog>,
@@ -198,7 +205,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let with_files = |volume| TestBackup::default().with_volume(volume, 10);
         let with_archive = |archive| TestBackup::default().with_raw_volume("lost", archive);
-        // The file's name, its content, whether its objects are intact, and whether it stays.
+        // Each case has the file's name, its content, whether its objects are intact, and whether
+        // the file is kept.
         let generations = [
             ("new.incomplete", with_files("healthy"), true, true),
             ("old.incomplete", with_files("healthy"), true, false),
@@ -231,7 +239,8 @@ mod tests {
         let emptied = TestBackup::default().with_raw_volume("db", b"");
         let deleted = TestBackup::default();
         let mut files = Vec::new();
-        // The day, its backup, the existing volumes, and whether Monday's copy stays.
+        // Each case has the day, that day's backup, the existing volumes, and whether Monday's
+        // backup is still kept.
         let days = [
             ("monday", &saved, &["db"][..], true),
             ("tuesday", &emptied, &["db"], true),
@@ -270,7 +279,7 @@ mod tests {
         assert_eq!(volume_names(&files[2]), ["inbox"]);
         assert_eq!(notes, [format!("{} has the last copy of pv/inbox", files[2].display())]);
 
-        // A new copy makes the old one unnecessary.
+        // A new copy of `inbox` makes Tuesday's backup unnecessary.
         let saturday = dir.path().join("saturday");
         TestBackup::default()
             .with_volume("db", 1000)

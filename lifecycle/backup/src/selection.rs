@@ -13,12 +13,13 @@ use skiff_client::Api;
 use crate::catalog::namespaced_claim_name;
 use crate::volumes::{self, Agent, home_among};
 
-/// The time in which a node has to measure a volume. A volume that takes longer counts as large.
+/// The timeout for a node to measure the size of a volume. If measuring takes longer, the volume
+/// counts as large.
 const MEASURING_TIME: Duration = Duration::from_secs(30);
 /// The number of volumes that are measured at the same time.
 const MEASURED_AT_ONCE: usize = 8;
 
-/// The claims whose annotation excludes their files from backups, as `NAMESPACE/CLAIM`.
+/// Returns the claims that an annotation excludes from backups, each as `NAMESPACE/CLAIM`.
 pub(crate) async fn excluded_claims(client: &Client) -> anyhow::Result<HashSet<String>> {
     let api = Api::<PersistentVolumeClaim>::all(client.clone());
     let claims = api.list(&ListParams::default()).await?;
@@ -35,8 +36,8 @@ pub(crate) fn exclusion_command(volume: &PersistentVolume) -> String {
     format!("`skiffctl annotate {object} {BACKUP}=false --overwrite`")
 }
 
-/// Sorts volumes by their size, so that a large volume cannot take the room of the small ones.
-/// A volume whose size is unknown comes last.
+/// Sorts volumes by size, smallest first, so that a large volume cannot use up the disk space that
+/// the small volumes need. A volume whose size is unknown comes last.
 pub(crate) async fn sort_smallest_first(
     client: &Client,
     volumes: Vec<PersistentVolume>,

@@ -1,10 +1,13 @@
-//! Verifies a backup, and leaves its volumes beside the new store for the master to deliver.
+//! Verifies a backup, and stages its volumes for a restore.
+//!
+//! To stage a volume means to put it into a directory beside the new store. The master later sends
+//! it from there to its node.
 //!
 //! | file in `DIR/store/volumes.new` | content |
 //! |---|---|
-//! | `NAME.tar.gz` | a copy of the volume's archive |
-//! | `NAME.link` | a link to the backup, because the disk has no room for copies |
-//! | `NAME.damaged` | nothing; the volume waits for another backup unless it still has files |
+//! | `NAME.tar.gz` | A copy of the volume's archive. |
+//! | `NAME.link` | A symbolic link to the backup file. It is used if the disk has no room for copies. |
+//! | `NAME.damaged` | Nothing. The volume waits for another backup, unless it still has files on its node. |
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
@@ -22,20 +25,21 @@ const LINK_SUFFIX: &str = ".link";
 const DAMAGED_SUFFIX: &str = ".damaged";
 const SUFFIXES: [&str; 3] = [SUFFIX, LINK_SUFFIX, DAMAGED_SUFFIX];
 
-/// A backup of either form whose checksums were compared. Only its objects have to be intact.
+/// A backup, with or without volumes, whose checksums have been checked. Its API objects are
+/// intact, but the archives of its volumes may be damaged.
 pub struct Verified {
     file: PathBuf,
     objects: PathBuf,
-    /// Keeps `objects` open.
+    /// Keeps the file of the plain backup open, so that the path in `objects` stays valid.
     _catalog: Catalog,
-    /// The volumes by name; `None` for a damaged one.
+    /// The name and the archive of each volume. The archive is `None` if it is damaged.
     volumes: Vec<(String, Option<TarMember>)>,
     unpacked_bytes: u64,
     warnings: Vec<String>,
 }
 
 impl Verified {
-    /// Reads the whole file, and changes nothing.
+    /// Reads and verifies the whole backup file. This changes nothing on disk.
     pub fn open(file: &Path) -> anyhow::Result<Self> {
         let file = file.canonicalize()?;
         let catalog = Catalog::open(&file)?;
@@ -48,7 +52,8 @@ impl Verified {
         let mut bytes_read = 0;
         let mut unpacked_bytes = 0;
 
-        // Skiff keeps only the files of volumes that are on a node.
+        // Ignore the volumes that are not stored on a node, because Skiff does not back up their
+        // files.
         let mut rows = catalog.rows();
         rows.retain(|row| row.node.is_some());
         if !has_volumes(&file) {
@@ -93,12 +98,14 @@ impl Verified {
         Ok(Self { file, objects, _catalog: catalog, volumes, unpacked_bytes, warnings })
     }
 
-    /// The plain backup. The path is valid in this process, while `self` lives.
+    /// Returns the path of the plain backup of the API objects. The path is valid only in this
+    /// process, and only while `self` exists.
     pub fn objects(&self) -> &Path {
         &self.objects
     }
 
-    /// Checks that the new store fits. The volumes need no room.
+    /// Checks that the disk has room for the new store. The volumes need no room, because they can
+    /// be staged as links to the backup file.
     pub fn check_room(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<()> {
         let dir = data_dir.join("store");
         let bytes = self.objects.metadata()?.len();
@@ -106,15 +113,19 @@ impl Verified {
         fits.with_context(|| format!("make room for {} in {}", size(bytes), dir.display()))
     }
 
-    /// Leaves the volumes for the master. This precedes the store, which would otherwise start
-    /// pods on empty ones. Returns lines for the user.
+    /// Puts the volumes into the data directory, from where the master will send them to their
+    /// nodes. Returns the lines to show to the user.
+    ///
+    /// Call this before the store is restored. Otherwise the restored cluster could start pods on
+    /// empty volumes.
     pub fn stage(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<Vec<String>> {
         remove_staged_volumes(data_dir)?;
         let [dir, _] = staging_dirs(data_dir);
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         let intact = || self.volumes.iter().filter_map(|(_, member)| member.as_ref());
         let packed: u64 = intact().map(|member| member.length).sum();
-        // A node on this machine may unpack all of them onto the same disk.
+        // Also count the unpacked size, because a node on this machine may unpack all archives onto
+        // the same disk.
         let needed = packed + self.unpacked_bytes + 3 * self.objects.metadata()?.len();
         let fits = packed == 0 || thresholds.room(&dir)?.check(needed).is_ok();
         let progress = Progress::on_terminal(packed);
@@ -155,7 +166,8 @@ impl Verified {
     }
 }
 
-/// Tells the user that a backup without volumes brings no files for these claims.
+/// Returns the warning that a backup without volumes restores no files for these claims, or `None`
+/// if there are no claims.
 fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
     if claims.is_empty() {
         return None;
@@ -168,17 +180,18 @@ fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
     ))
 }
 
-/// Removes the volumes that a restore has left in a data directory.
+/// Removes the staged volumes that an earlier restore has left in the data directory.
 fn remove_staged_volumes(data_dir: &Path) -> io::Result<()> {
     staging_dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
 }
 
-/// The directories of volumes that are not marked yet, and of those that are.
+/// Returns the two staging directories. Volumes are in the first directory until the master has
+/// marked them as waiting for their data. The master then renames it to the second directory.
 pub(crate) fn staging_dirs(data_dir: &Path) -> [PathBuf; 2] {
     ["store/volumes.new", "store/volumes"].map(|name| data_dir.join(name))
 }
 
-/// The names of the volumes in `dir`.
+/// Returns the names of the volumes that are staged in `dir`.
 pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
     let files = std::fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
     let name = |file: &std::fs::DirEntry| {
@@ -188,7 +201,8 @@ pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(files.iter().filter_map(name).collect())
 }
 
-/// The archive of a volume in `dir`.
+/// Finds the archive of a volume that is staged in `dir`. The archive is either a copy, or a part
+/// of the linked backup file.
 pub(crate) fn find_staged_archive(dir: &Path, name: &str) -> anyhow::Result<TarMember> {
     let [path, link, damaged] = SUFFIXES.map(|suffix| dir.join(format!("{name}{suffix}")));
     ensure!(!damaged.exists(), "its files are damaged in the backup");
@@ -200,7 +214,7 @@ pub(crate) fn find_staged_archive(dir: &Path, name: &str) -> anyhow::Result<TarM
     member.with_context(|| format!("cannot read its files in {}", file.display()))
 }
 
-/// Removes a volume from `dir`.
+/// Removes the staged files of one volume from `dir`.
 pub(crate) fn remove_staged_volume(dir: &Path, name: &str) -> io::Result<()> {
     SUFFIXES
         .iter()
@@ -212,10 +226,11 @@ mod tests {
     use super::*;
     use crate::testing::TestBackup;
 
-    /// The unpacked size of a volume's archive: a header, a file of four blocks, and the tar's end.
+    /// The unpacked size of each test archive. It has seven tar blocks: one header, a file of four
+    /// blocks, and two blocks that end the tar.
     const UNPACKED_BYTES: u64 = 7 * 512;
 
-    /// A backup of the volumes `a` and `b`.
+    /// Returns the bytes of a backup that contains the volumes `a` and `b`.
     async fn backup_with_two_volumes() -> Vec<u8> {
         let file = tempfile::NamedTempFile::new().unwrap();
         TestBackup::default()

@@ -11,14 +11,14 @@ use skiff_store::{Draft, Store, Txn};
 
 use crate::archive::{Archive, OBJECTS_MEMBER, volume_member_name};
 
-/// The content of a backup: the names of its volumes, each with its compressed archive.
+/// The content of a test backup: the name and the compressed archive of each volume.
 #[derive(Default)]
 pub(crate) struct TestBackup {
     volumes: Vec<(String, Vec<u8>)>,
 }
 
 impl TestBackup {
-    /// Adds a volume with one file of this size.
+    /// Adds a volume that contains one file of the size `bytes`.
     pub(crate) fn with_volume(self, name: &str, bytes: usize) -> Self {
         let mut archive = GzEncoder::new(Vec::new(), Compression::none());
         archive.write_all(&build_tar(&[("table".to_owned(), vec![7; bytes])])).unwrap();
@@ -31,7 +31,8 @@ impl TestBackup {
         self
     }
 
-    /// The plain backup, which has a PersistentVolume for each volume.
+    /// Returns the bytes of a plain backup that contains one PersistentVolume object for each
+    /// volume.
     pub(crate) async fn plain_backup(&self) -> Vec<u8> {
         let store = Store::memory().await.unwrap();
         for (name, _) in &self.volumes {
@@ -59,7 +60,7 @@ impl TestBackup {
     }
 }
 
-/// The volumes that have an archive in the backup at `path`.
+/// Returns the names of the volumes that have an archive in the backup at `path`.
 pub(crate) fn volume_names(path: &Path) -> Vec<String> {
     Archive::open(path).unwrap().volumes.into_keys().collect()
 }

@@ -1,8 +1,9 @@
-//! Reduces an old generation of backups to the volumes whose last copy it has.
+//! Makes an old backup smaller by removing all volumes except those whose last copy it contains.
 //!
 //! The result is an ordinary backup that lacks some volumes, so its name ends with `.incomplete`.
-//! It keeps its objects, because `skiff restore --volume` needs them to create a deleted claim.
-//! After a crash at any step, the file still has the objects and the last copies.
+//! The backup keeps its API objects, because `skiff restore --volume` needs them to create a
+//! deleted claim again. After a crash at any step, the file still has the objects and the last
+//! copies.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,20 +21,23 @@ use crate::archive::{
 };
 use crate::writer::is_out_of_room;
 
-/// Removes all volumes but those in `kept` from the backup at `path`, and updates that path.
+/// Removes all volumes except those in `kept` from the backup at `path`. The file's name gets the
+/// suffix `.incomplete`, and `path` is updated to the new name.
 pub(crate) fn trim_backup(
     path: &mut PathBuf,
     kept: &BTreeSet<String>,
     thresholds: &Thresholds,
 ) -> io::Result<()> {
-    // A file that was trimmed in place becomes a compact one as soon as there is room for that.
+    // A file that was trimmed in place still has members for its removed volumes. Such a file is
+    // trimmed again, so that it becomes compact as soon as there is room for a copy.
     let archive = Archive::open(path)?;
     let has_only_kept_volumes = archive.volumes.keys().all(|volume| kept.contains(volume));
     if has_only_kept_volumes && archive.removed.is_empty() {
         return Ok(());
     }
 
-    // The name changes first, so that no file ever looks complete when it is not.
+    // Rename the file before any volume is removed, so that an incomplete backup never has the name
+    // of a complete backup.
     if !path.to_string_lossy().ends_with(INCOMPLETE) {
         let mut new_path = path.clone();
         new_path.as_mut_os_string().push(INCOMPLETE);
@@ -43,13 +47,15 @@ pub(crate) fn trim_backup(
 
     let archive = Archive::open(path)?;
     match replace_with_trimmed_copy(path, &archive, kept, thresholds) {
-        // The volume that has outgrown the disk is the one that does not fit a second time.
+        // A copy may not fit, because a kept volume is often one that has grown too large for the
+        // backup disk. In that case, free the space inside the existing file.
         Err(error) if is_out_of_room(&error) => free_other_volumes_in_place(path, &archive, kept),
         result => result,
     }
 }
 
-/// Writes a new file with the members that stay, and replaces the old file with it.
+/// Copies the kept volumes and the API objects into a new file, and replaces the old backup with
+/// that file.
 fn replace_with_trimmed_copy(
     path: &Path,
     archive: &Archive,
@@ -78,7 +84,8 @@ fn replace_with_trimmed_copy(
     }
     tar.into_inner()?.flush()?;
 
-    // Pruning compares the times of the files to find out whether a restore lies between them.
+    // Keep the modification time, because pruning compares the times of two backups to find out
+    // whether the cluster was restored between them.
     part.as_file().set_modified(original.modified()?)?;
     part.as_file().sync_all()?;
     for member in Archive::open(readable(&part))?.volumes.values() {
@@ -87,8 +94,9 @@ fn replace_with_trimmed_copy(
     output.publish(part)
 }
 
-/// Gives the disk space of the other volumes back without a copy. The file keeps its length, but
-/// becomes a sparse file. Some file systems, such as FAT, do not support that.
+/// Frees the disk space of all volumes that are not in `kept`, without copying the backup. The file
+/// keeps its length, but becomes a sparse file. Some file systems, such as FAT, do not support
+/// sparse files.
 fn free_other_volumes_in_place(
     path: &Path,
     archive: &Archive,
@@ -101,14 +109,16 @@ fn free_other_volumes_in_place(
     }
 
     let free_members = || {
-        // A hole behind the end changes nothing, but shows whether the file system supports holes.
+        // Test whether the file system supports holes. A hole after the end of the file changes no
+        // data.
         punch_hole(&file, original.len(), BLOCK_SIZE)?;
         for (volume, member) in &archive.volumes {
             if !kept.contains(volume) {
                 mark_member_as_removed(&file, volume, member)?;
             }
         }
-        // A member loses its content only when it has a name that no restore reads.
+        // Make the new names durable first. A member may lose its content only after it has a name
+        // that no restore reads.
         file.sync_data()?;
         let removed = Archive::open(path)?.removed;
         removed.iter().try_for_each(|member| punch_hole(&file, member.start, member.length))
@@ -118,12 +128,13 @@ fn free_other_volumes_in_place(
     freed
 }
 
-/// Gives the member of a volume the name [`REMOVED`].
+/// Renames the tar member of a volume to [`REMOVED_MEMBER`], so that no restore reads the member.
 fn mark_member_as_removed(file: &File, volume: &str, member: &TarMember) -> io::Result<()> {
     let header_start = member.start - BLOCK_SIZE;
     let mut header = tar::Header::new_gnu();
     file.read_exact_at(header.as_mut_bytes(), header_start)?;
-    // A very long name is stored outside the header, where it cannot be changed in one write.
+    // A tar file stores a very long name outside the header, where a single write cannot change it.
+    // Leave such a member as it is.
     if *header.path_bytes() != *volume_member_name(volume).as_bytes() {
         return Ok(());
     }
@@ -134,7 +145,7 @@ fn mark_member_as_removed(file: &File, volume: &str, member: &TarMember) -> io::
     file.write_all_at(header.as_bytes(), header_start)
 }
 
-/// Gives the disk space of a range back. The range then reads as zeros.
+/// Frees the disk space of a range of bytes in the file. Reading the range then returns zeros.
 fn punch_hole(file: &File, start: u64, length: u64) -> io::Result<()> {
     if length > 0 {
         fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, start, length)?;
@@ -165,7 +176,7 @@ mod tests {
             generation.write(&path).await;
             File::open(&path).unwrap().set_modified(written).unwrap();
 
-            // The second time has nothing left to do.
+            // Trim twice. The second call must leave the same result.
             for _ in 0..2 {
                 trim_backup(&mut path, &kept, &thresholds).unwrap();
                 assert_eq!(path, dir.path().join(format!("{name}.incomplete")));

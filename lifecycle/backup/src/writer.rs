@@ -1,7 +1,8 @@
-//! Writes the tar of a backup with volumes, which may be moved, replaced or deleted meanwhile.
+//! Writes the tar file of a backup with volumes.
 //!
-//! A volume that cannot be read is cut from the end of the file, and the backup goes on without it.
-//! A scheduled backup does the same with a volume that does not fit on the disk.
+//! Volumes may be moved, replaced or deleted while the backup runs. If a volume cannot be read, its
+//! partial archive is cut from the end of the file, and the backup continues without the volume. A
+//! scheduled backup does the same with a volume that does not fit on the disk.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -27,9 +28,11 @@ use crate::archive::{EMPTY_TAR, OBJECTS_MEMBER, volume_member_name};
 use crate::selection::{excluded_claims, exclusion_command, sort_smallest_first};
 use crate::volumes::{self, Agent, argument, home_among, shown};
 
-/// Tries for a volume whose object changes during each of them.
+/// The maximum number of attempts to save a volume whose PersistentVolume changes during each
+/// attempt.
 const MAX_ATTEMPTS: usize = 4;
-/// Time in which a restored master releases the volumes that have kept their files.
+/// The longest time that a backup waits for a running restore. In this time, a restored master
+/// releases the volumes that still have their files.
 const RESTORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whether a write has failed because of a full disk, a quota, or a limit on the size of a file.
@@ -40,11 +43,12 @@ pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
     )
 }
 
-/// What a scheduled backup has to know in order to share its disk with later generations.
+/// The information that a scheduled backup needs in order to leave disk space for the later
+/// backups.
 pub(crate) struct RotationBudget {
-    /// The room on the backup disk.
+    /// The free space that backups may use on their disk.
     pub(crate) room: Room,
-    /// The number of generations that will be written before pruning frees any room.
+    /// The number of backups that will still be written before pruning frees any disk space.
     pub(crate) missing_generations: u64,
 }
 
@@ -53,17 +57,20 @@ pub(crate) struct BackupTarWriter<'a> {
     part: &'a File,
     tar: tar::Builder<Guarded<&'a File>>,
     output: &'a Output,
-    /// The bytes that have left `part` for a stream.
+    /// The number of bytes that were already moved from the temporary file `part` to the output
+    /// stream.
     streamed: u64,
     /// Volumes to leave out, as `NAMESPACE/CLAIM` or `pv/NAME`.
     skipped: &'a [String],
-    /// The names of the volumes that need no further try.
+    /// The names of the volumes that were already saved or skipped, and need no further attempt.
     done: HashSet<String>,
-    /// The volumes that are in the file, in their order, each with the position of its member.
+    /// The volumes in the file, in the order in which they were written. Each volume comes with the
+    /// offset at which its tar member starts.
     saved: Vec<(PersistentVolume, u64)>,
-    /// The failures of the volumes that did not fit.
+    /// One error for each volume that did not fit on the backup disk.
     too_large: Vec<anyhow::Error>,
-    /// Set for a scheduled backup. Any other backup fails as a whole if a volume does not fit.
+    /// Only a scheduled backup has this value. Any other backup fails completely if a volume does
+    /// not fit.
     rotation: Option<RotationBudget>,
     nodes: Vec<Node>,
     messages: Messages,
@@ -95,8 +102,8 @@ impl<'a> BackupTarWriter<'a> {
         }
     }
 
-    /// Adds the volumes that the file lacks. Returns the failures of bound volumes that could not
-    /// be read. The next call tries those again.
+    /// Adds the volumes that the file does not contain yet. Returns one error for each bound volume
+    /// that could not be read. The next call tries these volumes again.
     pub(crate) async fn add_volumes(&mut self) -> anyhow::Result<Vec<anyhow::Error>> {
         self.nodes = volumes::nodes(self.client).await?;
         let mut pending = self.pending_volumes().await?;
@@ -111,7 +118,7 @@ impl<'a> BackupTarWriter<'a> {
         Ok(failures)
     }
 
-    /// Lists the volumes that still have to be saved, and tells the user about those left out.
+    /// Lists the volumes that still have to be saved, and tells the user which volumes are skipped.
     async fn pending_volumes(&mut self) -> anyhow::Result<Vec<PersistentVolume>> {
         let excluded_claims = excluded_claims(self.client).await?;
         let api = Api::<PersistentVolume>::all(self.client.clone());
@@ -154,7 +161,8 @@ impl<'a> BackupTarWriter<'a> {
         Ok(pending)
     }
 
-    /// Adds one volume. Returns its failure if it cannot be read.
+    /// Adds one volume to the tar file. Returns `Some(error)` if the volume cannot be read, so that
+    /// the backup can continue without it.
     async fn add_if_it_fits(
         &mut self,
         volume: PersistentVolume,
@@ -174,20 +182,23 @@ impl<'a> BackupTarWriter<'a> {
         result.or_else(|error| self.remove_last_volume_if_full(error).map(|()| None))
     }
 
-    /// Fails if the volume whose member begins at `start` has taken the room that the smaller
-    /// volumes need in the next generations.
+    /// Fails if the volume whose tar member begins at `start` has used disk space that the smaller
+    /// volumes will need in the next backups.
     fn check_room_for_later_generations(&mut self, start: u64) -> io::Result<()> {
         let Some(rotation) = &self.rotation else { return Ok(()) };
-        // A network file system may report an exceeded quota only now.
+        // Sync first, because a network file system may report an exceeded quota only during a
+        // sync.
         self.part.sync_data()?;
         let needed_by_smaller_volumes = start.saturating_mul(rotation.missing_generations);
-        // Leaving this volume out would not free more than its own size.
+        // Require no more free space than this volume's size, because removing the volume cannot
+        // free more than that.
         let own_size = self.part.stream_position()? - start;
         rotation.room.check(needed_by_smaller_volumes.min(own_size))
     }
 
-    /// Handles a failed write. If a scheduled backup has run out of room, this removes the volume
-    /// that was added last, which is normally the largest one. In any other case, it returns the error.
+    /// Handles a failed write. If a scheduled backup has run out of disk space, this removes the
+    /// volume that was added last, which is normally the largest volume. In any other case, this
+    /// returns `error`.
     pub(crate) fn remove_last_volume_if_full(
         &mut self,
         error: anyhow::Error,
@@ -213,7 +224,8 @@ impl<'a> BackupTarWriter<'a> {
         self.part.seek(SeekFrom::Start(length)).map(drop)
     }
 
-    /// Gives a restore that has just begun the time to release its volumes.
+    /// Waits for a short time until no volume is waiting for a restore. A restore that has just
+    /// begun needs this time to release its volumes.
     pub(crate) async fn wait_for_restore(&self) -> anyhow::Result<()> {
         let awaits_restore =
             |volume: &PersistentVolume| Transfer::of(volume) == Some(Transfer::Restore);
@@ -227,8 +239,8 @@ impl<'a> BackupTarWriter<'a> {
         tokio::time::timeout(RESTORE_RELEASE_TIMEOUT, released).await.unwrap_or(Ok(()))
     }
 
-    /// Ends the file with the plain backup `objects`. Returns the bytes that a stream has already,
-    /// and the failures of the volumes that did not fit.
+    /// Appends the plain backup `objects`, and finishes the tar file. Returns the number of bytes
+    /// that were already sent to the output stream, and the errors of the volumes that did not fit.
     pub(crate) fn finish(mut self, mut objects: File) -> anyhow::Result<(u64, Vec<anyhow::Error>)> {
         while let Err(error) = self.tar.append_file(OBJECTS_MEMBER, &mut objects) {
             self.remove_last_volume_if_full(error.into())?;
@@ -238,16 +250,20 @@ impl<'a> BackupTarWriter<'a> {
         Ok((self.streamed, self.too_large))
     }
 
-    /// Gives a stream the finished volume, so that `$TMPDIR` needs room for only one.
+    /// If the output is a stream, moves the finished volume from the temporary file into the
+    /// stream. So `$TMPDIR` needs room for only one volume at a time.
     fn flush_volume_to_stream(&mut self) -> io::Result<()> {
         let Output::Stream(stream) = self.output else { return Ok(()) };
         self.part.rewind()?;
-        // Spliced pages would change in the pipe when the file does.
+        // Copy through `dyn Read`, so that `io::copy` does not use `splice`. Spliced pages are
+        // shared with the file, so they would change in the pipe when the file is overwritten.
         self.streamed += io::copy(&mut self.part as &mut dyn io::Read, &mut &*stream)?;
         self.part.set_len(0).and_then(|()| self.part.rewind())
     }
 
-    /// Adds a volume that may be moved, replaced or deleted meanwhile. Returns its failure.
+    /// Adds a volume, and tries again if the volume was moved or replaced during the attempt.
+    /// Returns `Some(error)` if a bound volume cannot be read. A volume that was deleted in the
+    /// meantime is skipped.
     async fn add_volume_with_retries(
         &mut self,
         mut volume: PersistentVolume,
@@ -257,7 +273,7 @@ impl<'a> BackupTarWriter<'a> {
         let mut attempts = 0_usize;
         let error = loop {
             let Err(error) = self.append_volume_archive(&volume).await else { return Ok(None) };
-            // The backup's own disk has failed.
+            // An I/O error comes from the backup's own disk, so another attempt would not help.
             if error.is::<io::Error>() {
                 return Err(error.context(format!("cannot write the files of {}", shown(&volume))));
             }
@@ -280,12 +296,13 @@ impl<'a> BackupTarWriter<'a> {
         Ok(None)
     }
 
-    /// Appends the archive of a volume. An error leaves a part of it behind.
+    /// Appends the archive of a volume to the tar file. After an error, the file may end with a
+    /// partial archive.
     async fn append_volume_archive(&mut self, volume: &PersistentVolume) -> anyhow::Result<()> {
         let name = volume.name_any();
         let shown = shown(volume);
         match Transfer::of(volume) {
-            // Its controller starts again after a restore.
+            // Skip an unfinished clone. After a restore, its controller starts the cloning again.
             Some(Transfer::Clone { .. }) => return Ok(()),
             Some(Transfer::Restore) => bail!(blocked(volume).unwrap_or_default()),
             _ => {}
@@ -311,7 +328,8 @@ impl<'a> BackupTarWriter<'a> {
             })
             .await?;
         member.finish()?.finish()?;
-        // An older agent takes a lost volume for one that was never used.
+        // If the volume's directory is lost, an older agent sends an empty archive, as if the
+        // volume had never been used.
         let is_lost = exported.bytes == EMPTY_TAR.len() as u64 && was_created(volume);
         ensure!(!is_lost, "its directory is missing on node {}; mount its disk", home.name_any());
         (self.messages.say)(&format!("saved {shown}, {} bytes", exported.bytes));

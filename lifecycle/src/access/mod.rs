@@ -1,10 +1,12 @@
-//! Keeps revoked access revoked when a cluster goes back to an earlier state.
+//! Keeps revoked users and join tokens revoked when a cluster goes back to an earlier state.
 //!
 //! `skiff user` and `skiff token` add each revocation to a [`Record`] in the cluster. A restore,
 //! and the reset of a lab, compare the later record with the earlier state. [`Plan`] then changes
-//! that state before it reaches the disk, so no master ever serves the revoked access.
+//! the earlier state before it is written to disk, so no master ever accepts the revoked
+//! credentials.
 //!
-//! Left out: objects that somebody has deleted through the API. They come back.
+//! This module does not cover objects that somebody has deleted through the API. A restore brings
+//! those objects back.
 
 mod plan;
 mod record;
@@ -16,10 +18,10 @@ mod tests;
 pub use plan::{Later, Plan};
 pub use record::{Action, Record, Revocation};
 
-/// The namespace of the users' ServiceAccounts. In their own namespace, users could keep their
-/// account alive with a finalizer.
+/// The namespace of the users' ServiceAccounts. An account is not in its user's own namespace,
+/// because there the user could prevent the account's deletion with a finalizer.
 pub const ACCOUNTS: &str = "skiff-users";
-/// The label of a user's namespace. Its value is the user's name.
+/// The label that marks a namespace as belonging to a user. The label's value is the user's name.
 pub const USER_LABEL: &str = "skiff.dev/user";
 /// The name of the RoleBinding that makes a user the administrator of the user's namespace.
 pub const USER_BINDING: &str = "skiff-user";

@@ -1,8 +1,9 @@
-//! Decides how an earlier state must change, so that later revocations hold in it.
+//! Decides how an earlier state of the cluster must change, so that later revocations also apply to
+//! it.
 //!
 //! A revocation applies to the earlier state if that state has the revoked object, or if the
 //! state's own record lacks the revocation. So a user or token that was created again before the
-//! backup is not affected by the revocation of its namesake.
+//! backup is not affected by the revocation of an older user or token with the same name.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -17,7 +18,8 @@ use super::record::{self, Action, Record, Revocation, secret_field};
 use super::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 use super::{ACCOUNTS, TOKEN_PREFIX, USER_BINDING, USER_LABEL};
 
-/// What is known about the time after the earlier state. The default is to know nothing.
+/// The available information about the cluster after the earlier state, which is being restored.
+/// The default value means that nothing is known.
 #[derive(Debug, Default)]
 pub struct Later {
     record: Record,
@@ -25,12 +27,12 @@ pub struct Later {
 }
 
 impl Later {
-    /// Only the revocations are known.
+    /// Creates the value for the case that only the list of revocations is known.
     pub fn of_record(record: Record) -> Self {
         Self { record, state: None }
     }
 
-    /// The whole later state is known.
+    /// Creates the value from a complete snapshot of the cluster's later state.
     pub(crate) fn from_state(state: Snapshot) -> Self {
         let secret = read_object(&state, &record_secret_key());
         Self {
@@ -43,7 +45,8 @@ impl Later {
         read_object(self.state.as_ref()?, key)
     }
 
-    /// Whether a command has recorded this revocation, but has ended before it deleted the object.
+    /// Whether a command has recorded this revocation, but has exited before it deleted the account
+    /// or token.
     fn is_unfinished(&self, revocation: &Revocation) -> bool {
         let Some(object) = self.get_object(&Credential::from_revocation(revocation).store_key())
         else {
@@ -55,13 +58,14 @@ impl Later {
             && self.record.entries.contains(revocation)
     }
 
-    /// Whether the binding with this key names `subject`.
+    /// Whether, in the later state, the role binding with the store key `key` has `subject` among
+    /// its subjects.
     fn binding_has_subject(&self, key: &str, subject: &Subject) -> bool {
         self.get_object(key).is_some_and(|object| Binding::of(&object).subjects.contains(subject))
     }
 }
 
-/// A user's account or a join token.
+/// A credential that can be revoked: a user's account, or a join token.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Credential {
     User(String),
@@ -74,7 +78,7 @@ impl Credential {
         if revocation.revokes_token() { Self::Token(name) } else { Self::User(name) }
     }
 
-    /// The store's key of the ServiceAccount or Secret.
+    /// Returns the key under which the store keeps the user's ServiceAccount or the token's Secret.
     fn store_key(&self) -> String {
         match self {
             Self::User(name) => object_keys::object("", "serviceaccounts", ACCOUNTS, name),
@@ -83,25 +87,25 @@ impl Credential {
     }
 }
 
-/// Access that the earlier state had, and that stays revoked.
+/// An account or token that exists in the earlier state, but was revoked later and stays revoked.
 #[derive(Debug)]
 pub(super) struct RevokedCredential {
     pub(super) access: Credential,
-    /// Whether an account or token that was created later under the same name takes its place.
+    /// Whether a newer account or token with the same name replaces the revoked one.
     pub(super) has_successor: bool,
-    /// Whether it is a token that lets masters join.
+    /// Whether the credential is a join token that lets masters join.
     pub(super) is_for_masters: bool,
 }
 
-/// Access that works in the earlier state, and that no known revocation ends.
+/// An account or token that works in the restored state, because no known revocation applies to it.
 #[derive(Debug)]
 pub(super) struct ValidCredential {
     pub(super) access: Credential,
-    /// Whether the later state has the same object.
+    /// Whether the same account or token also exists in the later state.
     pub(super) exists_later: bool,
 }
 
-/// A subject that is taken out of a binding, in the words of a message.
+/// A subject that is removed from a role binding. The fields are texts for the message to the user.
 #[derive(Debug)]
 pub(super) struct RemovedSubject {
     pub(super) subject: String,
@@ -109,10 +113,11 @@ pub(super) struct RemovedSubject {
     pub(super) edit_command: Option<String>,
 }
 
-/// The changes to an earlier state, with the facts that the user must learn.
+/// The changes that keep revoked access revoked in an earlier state, and the facts to report to the
+/// user.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The new objects by their keys. `None` deletes the object.
+    /// The changed objects by their store keys. The value `None` deletes the object.
     changes: BTreeMap<String, Option<Value>>,
     pub(super) revoked: Vec<RevokedCredential>,
     pub(super) valid: Vec<ValidCredential>,
@@ -120,7 +125,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Compares an `earlier` state with what is known about the time after it.
+    /// Plans the changes to the `earlier` state, by comparing it with what is known about the
+    /// `later` time.
     pub fn new(earlier: &Snapshot, later: &Later) -> Self {
         let earlier_secret = read_object(earlier, &record_secret_key());
         let earlier_record = earlier_secret.as_ref().map(Record::from_secret).unwrap_or_default();
@@ -128,7 +134,8 @@ impl Plan {
         record.add(&later.record.entries);
         record.entries.retain(|revocation| !later.is_unfinished(revocation));
 
-        // The new state gets the whole record, because the next restore will replace that state.
+        // Write all revocations into the restored state, because the next restore will read them
+        // from that state.
         let mut plan = Self::default();
         if record != earlier_record {
             let secret = earlier_secret.or_else(|| later.get_object(&record_secret_key()));
@@ -159,7 +166,7 @@ impl Plan {
         plan
     }
 
-    /// The changes as writes to the store.
+    /// Converts the planned changes into writes to the store.
     pub fn writes(&self) -> Result<Vec<Write>, StoreError> {
         let mut writes = Vec::new();
         for (key, object) in &self.changes {
@@ -174,7 +181,8 @@ impl Plan {
         Ok(writes)
     }
 
-    /// Deletes an account or a token, or replaces it by its successor.
+    /// Plans to delete a revoked account or token. If a newer `successor` with the same name
+    /// exists, it replaces the revoked object instead.
     fn revoke(&mut self, access: Credential, earlier: &Snapshot, successor: Option<Value>) {
         let key = access.store_key();
         let Some(object) = read_object(earlier, &key) else { return };
@@ -186,7 +194,8 @@ impl Plan {
         self.changes.insert(key, successor);
     }
 
-    /// Repeats what `skiff user remove` has done to the bindings.
+    /// Plans to remove the subjects from role bindings that `skiff user remove` has removed for
+    /// these users.
     fn remove_users_from_bindings(
         &mut self,
         earlier: &Snapshot,
@@ -202,7 +211,7 @@ impl Plan {
                 let binding = Binding::of(&object);
                 let is_lost = |subject: &&Subject| {
                     users.iter().any(|user| {
-                        // A user who was added again may also have got this role again.
+                        // A user who was added again may also have been granted this role again.
                         let is_granted_again =
                             user.has_successor && later.binding_has_subject(&key, subject);
                         user.removes_subject(&binding, subject) && !is_granted_again
@@ -213,7 +222,7 @@ impl Plan {
                 if lost.is_empty() {
                     continue;
                 }
-                // `skiff user add` repairs the user's own binding, so that needs no line.
+                // Do not report the user's own binding, because `skiff user add` repairs it.
                 for subject in
                     lost.iter().filter(|subject| !is_user_in_own_binding(&binding, subject))
                 {
@@ -233,7 +242,7 @@ impl Plan {
         }
     }
 
-    /// Collects the accounts and the unexpired tokens that remain.
+    /// Collects the accounts and the unexpired join tokens that this plan does not revoke.
     fn collect_valid_credentials(&mut self, earlier: &Snapshot, later: &Later) {
         let mut credentials = Vec::new();
         for (_, account) in
@@ -282,12 +291,14 @@ impl RemovedUser {
     }
 }
 
-/// Whether this is a user in the binding that `skiff user add` has made for that user.
+/// Whether `binding` is the RoleBinding that `skiff user add` has created for a user, and `subject`
+/// is that user's account.
 fn is_user_in_own_binding(binding: &Binding, subject: &Subject) -> bool {
     binding.name == USER_BINDING && binding.is_account(subject, &binding.namespace)
 }
 
-/// The accounts and tokens of the earlier state that `record` revokes, with the strongest action.
+/// Returns the accounts and tokens of the earlier state that `record` revokes. If there are several
+/// revocations for one name, the result has the strongest action.
 fn applicable_revocations(
     earlier: &Snapshot,
     earlier_record: &Record,
@@ -298,14 +309,16 @@ fn applicable_revocations(
     for revocation in &record.entries {
         let access = Credential::from_revocation(revocation);
         let object = read_object(earlier, &access.store_key()).or_else(|| match &access {
-            // Even without an account, the user may hold tokens of the namespace's accounts.
+            // If the account is missing, use the user's namespace instead. The user may still have
+            // tokens of the ServiceAccounts in that namespace.
             Credential::User(name) => user_namespace(earlier, name),
             Credential::Token(_) => None,
         });
         let Some(object) = object else { continue };
 
         let is_this_object = meta::uid(&object) == revocation.uid;
-        // The times protect a namesake in a state whose own record was deleted.
+        // Also compare the times, in case the earlier state's record was deleted. An old revocation
+        // must not hit a newer account or token that has the same name.
         let created = meta::parse_time(meta::text(&object, "creationTimestamp"));
         let is_later = !known_earlier.contains(revocation) && revocation.time > created;
         let follows_another = actions.contains_key(&access);
@@ -317,7 +330,8 @@ fn applicable_revocations(
     actions
 }
 
-/// The account or token that the user has created on purpose, in place of a revoked one.
+/// Returns the account or token that was deliberately created later to replace a revoked one, if
+/// there is such an object.
 fn find_successor(
     access: &Credential,
     earlier: &Snapshot,
@@ -329,7 +343,8 @@ fn find_successor(
     if record.entries.iter().any(|revocation| revocation.uid == meta::uid(&object)) {
         return None;
     }
-    // After a purge, a user of the same name is somebody else, who must not get the old namespace.
+    // After a purge, a user with the same name is a different person, who must not get the old
+    // namespace. So the account counts only if the namespace is still the same object.
     if let Credential::User(name) = access {
         let later_namespace = later.get_object(&namespace_key(name))?;
         if !has_same_uid(&later_namespace, &user_namespace(earlier, name)?) {
@@ -339,7 +354,8 @@ fn find_successor(
     Some(object)
 }
 
-/// A Secret for the record, with the metadata that the API server would give it.
+/// Returns a new Secret for the list of revocations, with the metadata that the API server would
+/// give it.
 fn new_record_secret() -> Value {
     let mut secret = record::empty_secret();
     secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
@@ -372,7 +388,7 @@ fn read_object(state: &Snapshot, key: &str) -> Option<Value> {
     serde_json::from_slice(&state.get(key)?.value).ok()
 }
 
-/// The objects whose keys begin with `prefix`, each with its key.
+/// Returns the objects whose store keys begin with `prefix`, each with its key.
 fn list_objects(state: &Snapshot, prefix: &str) -> impl Iterator<Item = (String, Value)> {
     state.range(&skiff_store::KeyRange::prefix(prefix)).filter_map(|entry| {
         let object = serde_json::from_slice(&entry.value).ok()?;

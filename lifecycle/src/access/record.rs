@@ -1,10 +1,11 @@
-//! The list of revocations, and its place in the cluster.
+//! Stores the list of revoked users and join tokens in the cluster.
 //!
-//! The list is the Secret `kube-system/skiff-revocations`, so every master and every backup has
-//! it. Whoever may write that Secret can also create join tokens. An entry never grants access.
+//! The list is the Secret `kube-system/skiff-revocations`, so every master and every backup has it.
+//! Anybody who may write that Secret can also create join tokens. An entry in the list never grants
+//! access.
 //!
-//! Each line is `TIME UID NAME ACTION`, and the oldest line is first. Labs of earlier releases
-//! have a file with lines that lack the time.
+//! Each line has the form `TIME UID NAME ACTION`, and the oldest line is first. Labs of earlier
+//! releases keep the list in a file, whose lines have no time.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -22,27 +23,30 @@ pub(super) const NAMESPACE: &str = "kube-system";
 pub(super) const NAME: &str = "skiff-revocations";
 const DATA_KEY: &str = "revocations";
 
-/// Stands for the UID of an object that was already gone.
+/// The placeholder for the UID if the object no longer existed when it was revoked.
 const NO_UID: &str = "-";
 
-/// The record keeps this many revocations of users, and as many of join tokens. So a script that
-/// deletes many tokens cannot push the users out. A full record fits the 1 MiB of a Secret.
+/// The maximum number of revocations that the record keeps for users, and separately for join
+/// tokens. So a script that deletes many tokens cannot displace the revocations of users. A full
+/// record fits into the 1 MiB that a Secret can contain.
 pub(super) const MAX_ENTRIES: usize = 3000;
 
-/// Attempts to write the record while other commands write it too.
+/// The maximum number of attempts to write the record if other commands write it at the same time.
 const WRITE_ATTEMPTS: usize = 20;
 
-/// The command that has revoked access. Each action on a user includes those above it.
+/// The command that has revoked access. The actions on a user are ordered by strength: each
+/// includes the actions that are listed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Action {
-    /// `skiff user add --revoke`.
+    /// `skiff user add --revoke` has made the user's kubeconfigs invalid.
     RevokeKubeconfigs,
-    /// `skiff user remove`.
+    /// `skiff user remove` has removed the user.
     RemoveUser,
-    /// `skiff user remove --purge`.
+    /// `skiff user remove --purge` has removed the user and the user's namespace.
     PurgeUser,
-    /// `skiff token delete`, or a `skiff token create` that replaces a token.
+    /// `skiff token delete` has deleted a join token, or `skiff token create` has replaced the
+    /// token.
     DeleteToken,
 }
 
@@ -63,7 +67,7 @@ impl Action {
 /// One revocation of a user's access or of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Revocation {
-    /// `None` in the lines that an earlier release has written.
+    /// The time of the revocation. It is `None` if an earlier release has written the line.
     pub(super) time: Option<Timestamp>,
     /// The UID of the ServiceAccount, or of the token's Secret.
     pub(super) uid: String,
@@ -73,8 +77,8 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// A revocation that happens now. `name` is the user's name or the token's id, and `uid` is
-    /// that of the ServiceAccount or Secret, if the object exists.
+    /// Creates a revocation with the current time. `name` is the user's name or the token's id.
+    /// `uid` is the UID of the ServiceAccount or Secret, if that object exists.
     pub fn new(action: Action, name: &str, uid: Option<String>) -> Self {
         Self {
             time: Some(skiff_clock::now()),
@@ -97,25 +101,27 @@ impl Revocation {
             _ => return None,
         };
         let action = Action::ALL.into_iter().find(|known| known.keyword() == action)?;
-        // The name will appear in commands that the user copies.
+        // Validate the name, because it will appear in commands that the user copies.
         let is_valid = dns1123_label(name).is_empty() && uid.len() <= 36;
         is_valid.then(|| Self { time, uid: uid.to_owned(), name: name.to_owned(), action })
     }
 }
 
-/// Revocations, oldest first.
+/// The list of all known revocations, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Record {
     pub(super) entries: Vec<Revocation>,
 }
 
 impl Record {
-    /// Reads the text form. Skips invalid lines, because nothing here may prevent a restore.
+    /// Parses a record from its text form. Invalid lines are skipped, because a damaged record must
+    /// not prevent a restore.
     pub fn parse(text: &str) -> Self {
         Self { entries: text.lines().filter_map(Revocation::parse).collect() }
     }
 
-    /// Appends the revocations that the record lacks. A full record forgets its oldest ones.
+    /// Appends the revocations that the record does not contain yet. If the record is full, its
+    /// oldest revocations are dropped.
     pub fn add(&mut self, revocations: &[Revocation]) {
         let known: HashSet<&Revocation> = self.entries.iter().collect();
         let missing = revocations.iter().filter(|revocation| !known.contains(revocation));
@@ -178,7 +184,7 @@ impl fmt::Display for Record {
     }
 }
 
-/// The record's Secret without data.
+/// Returns the Secret that stores the record, without any data.
 pub(super) fn empty_secret() -> Value {
     json!({
         "apiVersion": "v1",
@@ -188,7 +194,8 @@ pub(super) fn empty_secret() -> Value {
     })
 }
 
-/// A value of a Secret's data as text. It is empty if the Secret lacks the key.
+/// Returns the decoded value of `key` in a Secret's data. The result is empty if the Secret has no
+/// such key.
 pub(super) fn secret_field(secret: &Value, key: &str) -> String {
     let encoded = secret.get("data").and_then(|data| data.get(key)?.as_str());
     let bytes = BASE64_STANDARD.decode(encoded.unwrap_or_default()).unwrap_or_default();

@@ -1,7 +1,8 @@
-//! Tells the user which access stays revoked, and which access may have come back.
+//! Tells the user which accounts and tokens stay revoked after a restore, and which may be valid
+//! again.
 //!
-//! Every command names its data directory. Without one, `skiff user` acts on the cluster in
-//! `KUBECONFIG`, which may be another cluster.
+//! Every suggested command includes `--data-dir`. Without that flag, `skiff user` acts on the
+//! cluster in `KUBECONFIG`, which may be another cluster.
 
 use std::path::Path;
 
@@ -10,7 +11,8 @@ use skiff_advice::quote;
 use super::plan::{Credential, Plan, RemovedSubject, RevokedCredential};
 
 impl Plan {
-    /// Lists the access that stays revoked, with the commands that grant it again.
+    /// Returns lines that list the accounts, tokens and roles that stay revoked, each with the
+    /// command that grants the access again.
     pub fn report_revoked(&self, dir: &Path) -> Vec<String> {
         let flag = data_dir_flag(dir);
         let mut lines = Vec::from_iter(self.revoked.iter().map(|entry| revoked_line(entry, &flag)));
@@ -25,7 +27,8 @@ impl Plan {
         lines
     }
 
-    /// Lists the valid accounts and tokens that the replaced state did not have any more.
+    /// Returns lines that list the accounts and tokens that are valid after the restore, but no
+    /// longer existed in the replaced state.
     pub(crate) fn report_valid_again(&self, dir: &Path) -> Vec<String> {
         let returned = self.valid.iter().filter(|valid| !valid.exists_later);
         let heading = "the following access is valid again, because no revocation is recorded for \
@@ -33,7 +36,8 @@ impl Plan {
         list_with_revoke_commands(heading, returned.map(|valid| &valid.access), dir)
     }
 
-    /// Lists all valid accounts and tokens. `reason` says why their revocations are unknown.
+    /// Returns lines that list all valid accounts and tokens. `reason` explains why Skiff cannot
+    /// know which of them were revoked.
     pub(crate) fn report_all_valid(&self, dir: &Path, reason: &str) -> Vec<String> {
         let heading = format!(
             "Skiff cannot know what was revoked since the backup, because {reason}. The following \
@@ -66,7 +70,8 @@ fn revoked_line(revoked: &RevokedCredential, flag: &str) -> String {
     }
 }
 
-/// A heading and one line for each account or token. Without any, the heading is left out too.
+/// Returns the heading, followed by one line for each account or token with the command that
+/// revokes it. Returns no lines if there are no accounts or tokens.
 fn list_with_revoke_commands<'a>(
     heading: &str,
     valid: impl Iterator<Item = &'a Credential>,

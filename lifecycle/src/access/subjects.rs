@@ -1,7 +1,8 @@
 //! Finds a user among the subjects of RoleBindings and ClusterRoleBindings.
 //!
-//! RBAC binds a role to a name, not to a UID. So a binding that outlives a user also applies to
-//! the next user of that name, and to the ServiceAccounts in that user's new namespace.
+//! RBAC binds a role to a name, not to a UID. So a binding that remains after a user is removed
+//! also applies to the next user with that name, and to the ServiceAccounts in that user's new
+//! namespace.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -9,7 +10,7 @@ use skiff_api::meta;
 
 use super::ACCOUNTS;
 
-/// The API group of the bindings.
+/// The API group of RoleBindings and ClusterRoleBindings.
 pub const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 /// The two resources that bind roles.
 pub const BINDINGS: [&str; 2] = ["clusterrolebindings", "rolebindings"];
@@ -19,9 +20,9 @@ pub const BINDINGS: [&str; 2] = ["clusterrolebindings", "rolebindings"];
 pub struct Binding {
     /// The binding's name.
     pub name: String,
-    /// Empty for a ClusterRoleBinding.
+    /// The binding's namespace. It is empty for a ClusterRoleBinding.
     pub namespace: String,
-    /// Those who have the role.
+    /// The users, groups and ServiceAccounts to which the binding grants its role.
     pub subjects: Vec<Subject>,
     role: String,
 }
@@ -38,6 +39,7 @@ pub struct Subject {
     namespace: Option<String>,
 }
 
+/// The fields that are deserialized from a RoleBinding or a ClusterRoleBinding.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Fields {
@@ -52,7 +54,7 @@ struct RoleRef {
 }
 
 impl Binding {
-    /// Reads a binding of either kind.
+    /// Reads a RoleBinding or a ClusterRoleBinding from its JSON object.
     pub fn of(object: &Value) -> Self {
         let fields = Fields::deserialize(object).unwrap_or_default();
         Self {
@@ -68,7 +70,8 @@ impl Binding {
         self.service_account(subject) == Some((ACCOUNTS, user))
     }
 
-    /// Whether `subject` is one ServiceAccount of `namespace`, or the group of all of them.
+    /// Whether `subject` is a ServiceAccount in `namespace`, or the group of all ServiceAccounts in
+    /// that namespace.
     pub fn is_of_namespace(&self, subject: &Subject, namespace: &str) -> bool {
         if subject.kind == "Group" {
             return subject.name.strip_prefix("system:serviceaccounts:") == Some(namespace);
@@ -77,7 +80,7 @@ impl Binding {
             .is_some_and(|(account_namespace, _)| account_namespace == namespace)
     }
 
-    /// Names the binding and its role in a message.
+    /// Returns the binding's kind, name and role as text for a message.
     pub fn describe(&self) -> String {
         let role = quote_untrusted_name(&self.role);
         if self.namespace.is_empty() {
@@ -90,8 +93,8 @@ impl Binding {
         format!("RoleBinding {} (role {role})", quote_untrusted_name(&name))
     }
 
-    /// The command that opens the binding in an editor. A binding's name may be any text, so there
-    /// is a command only for a name that needs no quotes.
+    /// Returns the command that opens the binding in an editor. A binding's name may be any text,
+    /// so the result is `None` if the name would need quotes in a shell.
     pub(super) fn edit_command(&self) -> Option<String> {
         let name = &self.name;
         let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || "-.:_".contains(symbol);
@@ -104,7 +107,7 @@ impl Binding {
         })
     }
 
-    /// Names one of the binding's subjects in a message.
+    /// Returns the kind and the name of one of the binding's subjects as text for a message.
     pub fn describe_subject(&self, subject: &Subject) -> String {
         match self.service_account(subject) {
             Some((namespace, name)) => {
@@ -114,7 +117,8 @@ impl Binding {
         }
     }
 
-    /// The namespace and the name of the ServiceAccount that a subject stands for.
+    /// Returns the namespace and the name of the ServiceAccount that a subject refers to, or `None`
+    /// if the subject is not a ServiceAccount.
     fn service_account<'a>(&'a self, subject: &'a Subject) -> Option<(&'a str, &'a str)> {
         let name = subject.name.as_str();
         match (subject.kind.as_str(), subject.namespace.as_deref()) {
@@ -126,7 +130,8 @@ impl Binding {
     }
 }
 
-/// Quotes a name that a user has chosen. Text in backticks would look like Skiff's own advice.
+/// Puts a name that a user has chosen into quotes. Backticks are escaped, because text in backticks
+/// would look like a command that Skiff recommends.
 fn quote_untrusted_name(name: &str) -> String {
     format!("{name:?}").replace('`', r"\u{60}")
 }

@@ -17,7 +17,8 @@ const OWN_ROLE: &str = "/rbac.authorization.k8s.io/rolebindings/ann/skiff-user";
 const PASSED_ON: &str = "/rbac.authorization.k8s.io/rolebindings/ann/friends";
 const TUTORS: &str = "/rbac.authorization.k8s.io/clusterrolebindings/tutors";
 
-/// A cluster with the user `ann` and the token `abcdef`. Their UIDs are `1` and `t1`.
+/// A test cluster with the user `ann`, whose account has the UID `1`, and the join token `abcdef`,
+/// whose UID is `t1`.
 struct TestCluster(Store);
 
 impl TestCluster {
@@ -61,7 +62,7 @@ impl TestCluster {
         self.0.commit(Txn { writes, ..Txn::default() }).await.unwrap();
     }
 
-    /// Records a revocation and deletes the object, as the commands do.
+    /// Records a revocation and deletes the account or token, as `skiff user` and `skiff token` do.
     async fn revoke(&self, action: Action) {
         let (key, name) =
             if action == Action::DeleteToken { (TOKEN, "abcdef") } else { (ACCOUNT, "ann") };
@@ -75,7 +76,7 @@ impl TestCluster {
         self.0.snapshot()
     }
 
-    /// Replaces this cluster by a backup.
+    /// Replaces this cluster's state with a backup, and returns the plan that was applied.
     async fn restore(&mut self, backup: &Snapshot) -> Plan {
         self.restore_knowing(backup, &Later::from_state(self.backup())).await
     }
@@ -99,7 +100,7 @@ impl TestCluster {
         Some(skiff_api::meta::uid(&self.get(key)?).to_owned())
     }
 
-    /// The numbers of subjects in the three bindings.
+    /// Returns the number of subjects in each of the three test bindings.
     fn subject_counts(&self) -> [usize; 3] {
         let count = |key| skiff_api::untyped::items(&self.get(key).unwrap()["subjects"]).len();
         [OWN_ROLE, PASSED_ON, TUTORS].map(count)
@@ -160,7 +161,8 @@ async fn access_that_was_granted_again_is_kept() {
     let new_backup = cluster.backup();
 
     let new_state = Later::from_state(new_backup.clone());
-    // The removal has emptied this binding, unless the user has filled it again.
+    // Removing the user has emptied this binding. In `new_state`, the binding has been filled
+    // again, but in the following state it is still empty.
     cluster.create(PASSED_ON, "b2", json!({})).await;
     let state_without_role = Later::from_state(cluster.backup());
 

@@ -1,129 +1,134 @@
-//! Inputs of the decision. Each has few values, so that a test can try all combinations.
+//! Defines the inputs of the decision about a master's start or repair.
+//!
+//! Each input has only a few possible values, so that a test can try all combinations.
 
 /// The command that the user has given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
-    /// `skiff up` or `skiff server`.
+    /// Start the master with `skiff up` or `skiff server`.
     Start(Flags),
-    /// `skiff member rejoin`.
+    /// Get the state from the other masters with `skiff member rejoin`.
     Rejoin,
-    /// `skiff member recover`.
+    /// Continue without the other masters with `skiff member recover`.
     Recover,
-    /// `skiff restore`.
+    /// Restore a backup with `skiff restore`.
     Restore {
         /// Whether `--replace` is given.
         replaces: bool,
     },
 }
 
-/// The flags of a start that bear on the master's role.
+/// The command-line flags that affect the role of a starting master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Flags {
-    /// `--join` and `--token`.
+    /// The combination of `--join` and `--token` that is given.
     pub join: Join,
-    /// `--force-new-group`, unless it has taken effect at an earlier start.
+    /// Whether `--force-new-group` is given and has not already taken effect at an earlier start.
     pub forces: bool,
-    /// `--store`.
+    /// Whether `--store` selects an external etcd.
     pub uses_etcd: bool,
 }
 
-/// `--join` and `--token`.
+/// The possible combinations of the flags `--join` and `--token`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Join {
     /// There is no `--join`.
     #[default]
     No,
-    /// `--join` comes without a token.
+    /// `--join` is given, but `--token` is not.
     WithoutToken,
-    /// The flags remain from this master's join.
+    /// Both flags are left over from the join that this master has already made.
     Leftover,
-    /// This master has not joined with that token.
+    /// Both flags are given, and this master has not joined with this token before.
     New,
 }
 
 /// The state of a data directory and of the other masters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Facts {
-    /// The store that this master has used.
+    /// The kind of store that this master has used before, according to its data directory.
     pub recorded: Recorded,
-    /// The store that it would use now.
+    /// The state of the store that this master would use now.
     pub store: Store,
-    /// Whether it has an id from a join.
+    /// Whether this master has received a member id by joining a cluster.
     pub has_joined: bool,
-    /// Whether it has the key that encrypts a store.
+    /// Whether this master has the key that encrypts the Secrets in its store.
     pub has_keys: bool,
-    /// Whether the start would run a node that has pods of a cluster.
+    /// Whether the start would also run a node that still has pods of an existing cluster.
     pub has_pods: bool,
-    /// Whether the directory is a copy of another master's.
+    /// Whether the data directory is a copy of another master's data directory.
     pub is_copy: bool,
-    /// The other masters.
+    /// The state of the other masters.
     pub peers: Peers,
 }
 
-/// The store that a master has used.
+/// The kind of store that a master has used before, according to its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Recorded {
-    /// It has never had a cluster.
+    /// The master has never had a cluster.
     #[default]
     Nothing,
-    /// It has a cluster, and the record is unreadable or of an early release.
+    /// The master has a cluster, but the kind of store is unknown. The record is unreadable, or an
+    /// early release has written it.
     Unknown,
-    /// The built-in store.
+    /// The master has used Skiff's built-in store.
     BuiltIn,
-    /// An external etcd.
+    /// The master has used an external etcd.
     Etcd,
 }
 
-/// The state of a store.
+/// The state of a master's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Store {
-    /// There is none, or etcd holds no cluster.
+    /// There is no built-in store, or etcd contains no cluster.
     #[default]
     Absent,
-    /// A repair was interrupted.
+    /// A repair that was replacing the store was interrupted.
     Unfinished,
-    /// It has an id, and has received nothing from its group.
+    /// The store has a member id, but has not received any data from its Raft group yet.
     Joining,
-    /// It cannot be opened now.
+    /// The store exists, but cannot be opened at the moment.
     Unreadable,
-    /// Its files have lost acknowledged writes.
+    /// The store's files have lost writes that were already acknowledged.
     Damaged,
-    /// Its group has removed it.
+    /// The Raft group has removed this member.
     Removed,
-    /// It holds another cluster than the recorded one.
+    /// The store contains a different cluster than the data directory records.
     Foreign,
-    /// It is the only voter, and behind the recorded revision.
+    /// The store is the only voter of its Raft group, and its revision is lower than the data
+    /// directory records.
     Older,
-    /// A restore or a recovery elsewhere has replaced its group.
+    /// A restore or a recovery on another master has replaced this store's Raft group.
     Outdated,
-    /// It is sound, and the only voter.
+    /// The store is intact, and it is the only voter of its Raft group.
     Alone,
-    /// It is sound, and needs other masters.
+    /// The store is intact, and it needs other masters for a quorum.
     Member,
-    /// Its master runs, and has a quorum.
+    /// The store's master is running, and has a quorum.
     Serving,
 }
 
-/// The other masters, by the most important answer.
+/// The state of the other masters, as the most important of their responses shows it. The variants
+/// are ordered by importance, with the most important last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Peers {
-    /// The group has no other master.
+    /// The Raft group has no other master.
     None,
-    /// Nothing tells whether there are any.
+    /// It is unknown whether there are other masters.
     #[default]
     Unknown,
-    /// None of them answers.
+    /// Other masters are known, but none of them responds.
     Silent,
-    /// Too few answer for a quorum, even with this master.
+    /// Too few other masters respond to form a quorum, even together with this master.
     Minority,
-    /// They have a quorum only together with this master.
+    /// The other masters have a quorum only together with this master.
     Waiting,
-    /// They have no quorum, and one has later writes than this master.
+    /// The other masters have no quorum, and one of them has newer writes than this master.
     Ahead,
-    /// They have a quorum without this master.
+    /// The other masters have a quorum without this master.
     Quorum,
-    /// The master that the user has named serves another cluster or group.
+    /// The master whose URL the user has given belongs to another cluster or Raft group.
     Foreign,
-    /// A later group continues this cluster.
+    /// A newer Raft group continues this cluster, after a restore or a recovery.
     Successor,
 }

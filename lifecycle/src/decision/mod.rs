@@ -1,8 +1,12 @@
-//! Decides whether a master founds a cluster, joins one, resumes its store or refuses.
+//! Decides whether a master bootstraps a new cluster, joins a cluster, resumes with its store, or
+//! refuses to start. The same rules decide whether a repair may run.
 //!
-//! A master with the wrong store makes the nodes remove their pods, or votes twice. So a store
-//! that was there once and is missing now is an error, and only a repair replaces a store.
-//! Silent peers stop no start: the real cluster must outlive them.
+//! A master that starts with the wrong store makes the nodes remove their pods, or votes twice in a
+//! Raft election. So it is an error if a store that existed before is missing now, and only a
+//! repair may replace a store.
+//!
+//! Other masters that do not respond never prevent a start, because the cluster must be able to run
+//! after they are lost.
 
 mod facts;
 mod refusal;
@@ -13,22 +17,24 @@ pub use facts::{Facts, Flags, Intent, Join, Peers, Recorded, Store};
 pub(crate) use refusal::MessageContext;
 pub use refusal::{Advice, Problem, Refusal, Refused};
 
-/// The action of a start or a repair.
+/// The action that a start or a repair of a master carries out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plan {
-    /// Create a store, or use an etcd for the first time.
+    /// Bootstrap a new cluster: create a built-in store, or use an etcd for the first time.
     Found,
-    /// Ask another master for an id and the keys. Former state is set aside.
+    /// Request a member id and the cluster's keys from another master. Any former state is set
+    /// aside.
     Join,
-    /// Go on with the store as it is.
+    /// Continue with the existing store, without changing it.
     Resume,
-    /// Make the store the only member of a new group.
+    /// Make the existing store the only member of a new Raft group.
     Force,
-    /// Create a store from a backup. Former state is set aside.
+    /// Create a store from a backup. Any former state is set aside.
     Restore,
 }
 
-/// Chooses the plan, or explains the refusal.
+/// Chooses the plan for the user's command. If the command must be refused, returns the problem and
+/// advice.
 pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
     let plan = match intent {
         Intent::Start(flags) => plan_start(flags, facts),
@@ -41,7 +47,7 @@ pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
 
 fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
     let Facts { recorded, store, peers, .. } = facts;
-    // A first join needs no former store, and replaces none.
+    // A master that joins for the first time needs no existing store, and must not replace one.
     if flags.join != Join::No && !facts.has_joined {
         return match flags.join {
             _ if flags.uses_etcd || recorded == Recorded::Etcd => Err(Problem::JoinOnEtcd),
@@ -55,7 +61,8 @@ fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
     match (recorded, store) {
         (Recorded::Etcd, _) if !flags.uses_etcd => return Err(Problem::InEtcd),
         (Recorded::BuiltIn, _) if flags.uses_etcd => return Err(Problem::NotInEtcd),
-        // A join that the leader has never answered may have had a wrong address.
+        // The leader has never contacted this joining store, perhaps because the join had a wrong
+        // address. So join again if there is a token.
         (_, Store::Joining) => return Ok(if has_token { Plan::Join } else { Plan::Resume }),
         (Recorded::Nothing, Store::Absent) => {
             return match facts {
@@ -64,7 +71,8 @@ fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
                 _ => Ok(Plan::Found),
             };
         }
-        // Two masters with one id vote twice, and the leader stops the one that lags.
+        // A copy has the same member id as its original. Two masters with one id would vote twice,
+        // and the leader would stop the master that lags behind.
         _ if facts.is_copy => return Err(Problem::Copy),
         _ => require_usable_store(facts)?,
     }
@@ -111,7 +119,8 @@ fn plan_restore(replaces: bool, facts: Facts) -> Result<Plan, Problem> {
     }
 }
 
-/// A new group stops the old one, so it must have the latest state that is left.
+/// Decides whether this master may form a new Raft group. A new group stops the old group, so this
+/// is refused if other masters have a quorum or newer data.
 fn plan_new_group(peers: Peers) -> Result<Plan, Problem> {
     match peers {
         Peers::Quorum | Peers::Foreign | Peers::Successor => Err(Problem::LivingQuorum),
@@ -120,7 +129,7 @@ fn plan_new_group(peers: Peers) -> Result<Plan, Problem> {
     }
 }
 
-/// Requires a store with a state of this master's cluster.
+/// Fails unless the store can be opened and contains a state of this master's cluster.
 fn require_usable_store(facts: Facts) -> Result<(), Problem> {
     match facts.store {
         Store::Unfinished => Err(Problem::Unfinished),
@@ -137,7 +146,8 @@ fn require_usable_store(facts: Facts) -> Result<(), Problem> {
 fn choose_advice(problem: Problem, intent: Intent, facts: Facts) -> Advice {
     let has_state = require_usable_store(facts).is_ok();
     let is_healthy_member = matches!(facts.store, Store::Member | Store::Serving);
-    // Other masters have later data than any backup.
+    // If the store must be replaced, prefer a rejoin to a restore, because other masters have newer
+    // data than any backup.
     let replace_store = match facts.peers {
         _ if facts.recorded == Recorded::Etcd => Advice::RepairEtcd,
         _ if !facts.has_keys => Advice::GetKeys,

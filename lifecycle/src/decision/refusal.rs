@@ -1,19 +1,20 @@
-//! Refusals of the decision, and their messages.
+//! Defines the reasons for refusing to start or repair a master, and the messages that explain
+//! them.
 
 use std::path::Path;
 
 use skiff_advice::DATA_DIR;
 
-/// A refusal, with the way out.
+/// The reason why a start or a repair is refused, together with the recommended fix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Refusal {
-    /// The cause.
+    /// The problem that prevents the start or the repair.
     pub problem: Problem,
-    /// The way out.
+    /// The fix that is recommended to the user.
     pub advice: Advice,
 }
 
-/// The cause of a refusal.
+/// A problem that prevents the start or the repair of a master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "`Problem::text` describes each one")]
@@ -42,12 +43,12 @@ pub enum Problem {
     Copy,
 }
 
-/// The way out of a refusal. Its commands destroy nothing.
+/// The fix that is recommended after a refusal. None of the recommended commands destroys data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "`Advice::text` describes each one")]
 pub enum Advice {
-    /// The problem's own text names the flags.
+    /// The user must correct the flags. The message of the problem already says which flags.
     CorrectFlags,
     Start,
     Rejoin,
@@ -62,7 +63,8 @@ pub enum Advice {
     RepairEtcd,
 }
 
-/// A refusal as an error, in words.
+/// The error for a refused start or repair. Its message describes the problem and the recommended
+/// fix.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Refused {
@@ -70,21 +72,23 @@ pub struct Refused {
     text: String,
 }
 
-/// The objects that a message names.
+/// The values that are inserted into the message of a refusal, such as paths and addresses.
 pub(crate) struct MessageContext<'a> {
     pub(crate) data_dir: &'a Path,
     pub(crate) uses_etcd: bool,
     pub(crate) has_keys: bool,
-    /// The store's own error, or its revisions.
+    /// Details about the store: its own error message, or a description of its revisions.
     pub(crate) detail: &'a str,
-    /// The master whose answer counts, or all that are silent.
+    /// The address of the master whose response has decided. If no master responds, this lists the
+    /// addresses of all other masters.
     pub(crate) peer: &'a str,
-    /// The arguments of `skiff restore`, as far as they are known.
+    /// The arguments of `skiff restore` to show in advice. If they are unknown, this is a
+    /// placeholder.
     pub(crate) backup: &'a str,
 }
 
 impl Refused {
-    /// Whether every further start would fail, too.
+    /// Whether the master must be repaired, because every further start would fail too.
     pub fn needs_repair(&self) -> bool {
         matches!(self.problem, Problem::Damaged | Problem::Removed | Problem::Outdated)
     }

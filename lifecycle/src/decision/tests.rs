@@ -48,14 +48,15 @@ fn no_plan_breaks_an_invariant() {
         let is_new = (recorded, store) == (Recorded::Nothing, Store::Absent);
         let holds = match (decide(intent, facts), intent) {
             (Err(_), _) => true,
-            // A new cluster takes nothing's place, and deletes no node's pods.
+            // A new cluster must not replace an existing cluster, and must not delete the pods of a
+            // node.
             (Ok(Plan::Found), Intent::Start(flags)) => {
                 is_new
                     && flags.join == Join::No
                     && !facts.has_joined
                     && (facts.has_keys || !facts.has_pods)
             }
-            // A start replaces no state, and serves none that is superseded.
+            // A start must not replace any state, and must not serve an outdated state.
             (Ok(Plan::Join), Intent::Start(_)) => {
                 matches!(store, Store::Absent | Store::Joining | Store::Unfinished)
             }
@@ -64,9 +65,9 @@ fn no_plan_breaks_an_invariant() {
                     || store == Store::Joining
                     || is_new && facts.has_joined
             }
-            // A master gives its state up only for that of a quorum.
+            // A master may give up its state only if the other masters have a quorum.
             (Ok(Plan::Join), Intent::Rejoin) => peers >= Peers::Quorum && !facts.is_copy,
-            // No new group begins beside a quorum or a later log.
+            // No new Raft group may begin while other masters have a quorum or a newer log.
             (Ok(Plan::Force), Intent::Recover | Intent::Start(Flags { forces: true, .. })) => {
                 peers < Peers::Ahead
                     && (is_sound || matches!(store, Store::Older | Store::Outdated))
@@ -81,7 +82,8 @@ fn no_plan_breaks_an_invariant() {
     }
 }
 
-/// Whether release 0.1.4 starts, with its checks in their order.
+/// Whether a master of release 0.1.4 starts with these flags and facts. This repeats the checks of
+/// that release in their order.
 fn old_release_starts(flags: Flags, facts: Facts) -> bool {
     let Facts { recorded, store, peers, .. } = facts;
     if flags.join != Join::No && !facts.has_joined {
@@ -116,8 +118,8 @@ fn only_starts_that_destroy_data_differ_from_the_release() {
     }
 }
 
-/// The next command of a user who follows advice, and the facts that it meets. `None` if the advice
-/// names something that only the user can supply.
+/// Returns the next command of a user who follows the advice, and the facts at that time. Returns
+/// `None` if the advice needs something that only the user can supply.
 fn follow_advice(advice: Advice, intent: Intent, facts: Facts) -> Option<(Intent, Facts)> {
     let restore = Intent::Restore { replaces: true };
     let with = |peers| Facts { peers, ..facts };

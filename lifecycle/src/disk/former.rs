@@ -1,8 +1,11 @@
-//! `DATA/former/TIME`: a store that a repair has replaced, with its keys and records.
+//! Keeps a store that a repair has replaced, with its keys and records, in `DATA/former/TIME`.
 //!
-//! Keys and records are copied first. `RESTORING` then blocks starts, and names the directory
-//! while the store's files move there, so that the next repair can finish the move. A store on a
-//! disk of its own stays on it, in `DATA/store/former/TIME`, behind a link.
+//! The keys and records are copied first. Then the marker file `RESTORING` blocks starts. While the
+//! store's files are being moved, the marker contains the name of the target directory, so that the
+//! next repair can finish an interrupted move.
+//!
+//! A store that is on a separate disk stays on that disk, in `DATA/store/former/TIME`. A symbolic
+//! link leads to it.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -17,20 +20,20 @@ use super::{PRIMARY_IPV6, RESTORING, membership, record, store_dir};
 
 const FORMER_DIR: &str = "former";
 
-/// The files of a store from which it can be opened.
+/// The files and directories that are needed to open a store.
 const ESSENTIAL_FILES: [&str; 4] = ["FORMAT", "MEMBER", "log", "snapshot"];
-/// Its other files.
+/// The names of all other files and directories of a store, separated by spaces.
 const OTHER_FILES: &str =
     "state state.sums state.busy state.tmp volumes volumes.new FORCED REPLACED API-ONLY";
 
-/// The states that are set aside, oldest first.
+/// Returns the directories of the former states that repairs have set aside, oldest first.
 pub fn list(data_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir.join(FORMER_DIR)).into_iter().flatten().flatten();
     let complete = entries.map(|entry| entry.path()).filter(|path| path.extension().is_none());
     Vec::from_iter(std::collections::BTreeSet::from_iter(complete))
 }
 
-/// Describes one of them in a few words.
+/// Returns a short description, for the user, of the former state in `dir`.
 pub fn describe(dir: &Path) -> String {
     match record::Record::read(dir).filter(|_| super::has_store(dir)) {
         None => "keys only".into(),
@@ -39,15 +42,18 @@ pub fn describe(dir: &Path) -> String {
     }
 }
 
-/// Blocks starts and empties the store's directory. Returns the place of the former state, if
-/// there was a store or the caller `replaces_keys`.
+/// Moves the present store into `former`, and leaves the marker file that blocks starts.
+///
+/// Returns the directory that contains the former state. Returns `None` if there was no store and
+/// `replaces_keys` is false, because nothing had to be kept.
 pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<Option<PathBuf>> {
     let store = store_dir(data_dir);
     let marker = data_dir.join(RESTORING);
     if let Some(former) = finish_store_move(data_dir)? {
         return Ok(Some(former));
     }
-    // The files beside the mark are those of an interrupted restore.
+    // If the marker file already exists, the store's files come from an interrupted restore, and
+    // need not be kept.
     let has_store =
         !marker.exists() && ESSENTIAL_FILES.iter().any(|name| super::may_exist(&store.join(name)));
     let former =
@@ -60,12 +66,14 @@ pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<
     Ok(former)
 }
 
-/// Keeps a copy of keys and records that are about to change.
+/// Saves a copy of the keys and records before they are changed. Returns the directory that
+/// contains the copy.
 pub fn keep_keys(data_dir: &Path) -> anyhow::Result<PathBuf> {
     create_former_state(data_dir, false)
 }
 
-/// The same with the closed store, if there is room for it.
+/// Saves a copy of the keys and records, and also of the closed store if the disk has room for it.
+/// Returns the directory that contains the copy.
 pub(crate) fn keep_keys_and_store(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let files = ESSENTIAL_FILES
         .iter()
@@ -77,7 +85,8 @@ pub(crate) fn keep_keys_and_store(data_dir: &Path) -> anyhow::Result<PathBuf> {
     create_former_state(data_dir, has_room_for_store)
 }
 
-/// Finishes the move of a store, if one is under way, and returns its new place.
+/// Finishes moving a store into `former`, if such a move has begun. Returns the directory of the
+/// former state, or `None` if no move was under way.
 pub(crate) fn finish_store_move(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
     let marker = data_dir.join(RESTORING);
     let Some(name) = super::read_trimmed(&marker)?.filter(|name| !name.is_empty()) else {
@@ -91,12 +100,13 @@ pub(crate) fn finish_store_move(data_dir: &Path) -> anyhow::Result<Option<PathBu
     Ok(Some(former))
 }
 
-/// The place for a temporary copy of a store. [`list`] leaves it out, and a purge removes it.
+/// Returns the path for a temporary copy of a store. [`list`] ignores this directory, and a purge
+/// of the data directory removes it.
 pub(crate) fn scratch_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(FORMER_DIR).join("copy.part")
 }
 
-/// Copies the files from which a closed store can be opened.
+/// Copies the files that are needed to open a store. The store must be closed.
 pub(crate) fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
     copy_files(from, to, &ESSENTIAL_FILES)
 }
@@ -144,7 +154,9 @@ fn move_store(from: &Path, to: &Path, time: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies those of the named files and flat directories that exist, durably and with their modes.
+/// Copies the files and directories in `names`, and skips the names that do not exist.
+/// Subdirectories of a directory are not copied. The copies keep their file modes, and are synced
+/// to disk.
 fn copy_files(from: &Path, to: &Path, names: &[impl AsRef<Path>]) -> io::Result<()> {
     create_private_dir(to)?;
     for name in names {

@@ -1,4 +1,4 @@
-//! The keys of a cluster, from a directory `pki` or from a backup.
+//! Reads and installs the keys of a cluster. The keys come from a `pki` directory or from a backup.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,7 +8,7 @@ use skiff_apiserver::pki::{self, CertificateAuthority};
 use skiff_files::Access;
 use skiff_store::{Store, StoreConfig, StoreError};
 
-/// The files without which a cluster or its backups are lost.
+/// The secret key files. If they are lost, a cluster or its backups can no longer be used.
 const SECRET_FILES: [&str; 4] = ["sealing.key", "sealing.history", "ca.key", "sa.key"];
 
 pub(crate) type KeyFiles = BTreeMap<String, Vec<u8>>;
@@ -18,18 +18,19 @@ pub(crate) struct ClusterKeys {
     pub(crate) files: KeyFiles,
     /// The key that encrypts Secrets.
     pub(crate) current: [u8; 32],
-    /// The keys of its rotations.
+    /// The other encryption keys, from the history of key rotations.
     pub(crate) others: Vec<[u8; 32]>,
 }
 
 impl ClusterKeys {
-    /// `None` if the directory lacks the key that encrypts Secrets.
+    /// Reads the keys from a `pki` directory. Returns `None` if the directory lacks the key that
+    /// encrypts Secrets.
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(current) = pki::read_encryption_key(dir)? else { return Ok(None) };
         Ok(Some(Self { files: read_files(dir)?, current, others: pki::read_key_history(dir)? }))
     }
 
-    /// All keys that encrypt Secrets.
+    /// Returns all keys that Secrets may be encrypted with. The current key is first.
     pub(crate) fn all_sealing_keys(&self) -> Vec<[u8; 32]> {
         [&[self.current], &self.others[..]].concat()
     }
@@ -39,7 +40,7 @@ impl ClusterKeys {
         CertificateAuthority::from_pem(text("ca.crt")?, text("ca.key")?).ok()
     }
 
-    /// Opens a store without a connection to its peers.
+    /// Opens the store in `dir` with these keys, without connecting to the other masters.
     pub(crate) async fn open_store(
         &self,
         dir: &Path,
@@ -50,7 +51,7 @@ impl ClusterKeys {
     }
 }
 
-/// Whether `files` would replace a secret in `dir` by another one.
+/// Whether installing `files` would replace or remove a secret key in `dir`.
 pub(crate) fn would_replace_secrets(dir: &Path, files: &KeyFiles) -> bool {
     SECRET_FILES.iter().any(|name| {
         let path = dir.join(name);
@@ -58,11 +59,13 @@ pub(crate) fn would_replace_secrets(dir: &Path, files: &KeyFiles) -> bool {
     })
 }
 
-/// Gives `dir` these keys. It may be a link or a mount, and the caller keeps masters from starting.
+/// Writes the key files into `dir`. The directory itself is kept, because it may be a symbolic link
+/// or a mount point. The caller must prevent masters from starting in the meantime.
 pub(crate) fn install_keys(dir: &Path, files: &KeyFiles) -> anyhow::Result<()> {
     pki::files::ensure_dir(dir)?;
-    // The keys count as present only with `sealing.key`, so that comes last, and goes first if
-    // they change to another cluster's. Keys of the same cluster stay usable for a repetition.
+    // The keys count as present only if `sealing.key` exists, so write that file last. If the new
+    // keys belong to another cluster, also remove that file first. Keys of the same cluster are not
+    // removed, so that an interrupted command can be repeated.
     let is_other_cluster = std::fs::read(dir.join("ca.key")).ok().as_ref() != files.get("ca.key");
     let mut stale =
         SECRET_FILES.iter().filter(|name| is_other_cluster || !files.contains_key(**name));
@@ -76,7 +79,8 @@ pub(crate) fn install_keys(dir: &Path, files: &KeyFiles) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A key may be a link, as in a mounted Secret.
+/// Reads all files in a `pki` directory. This follows symbolic links, because a key may be a link,
+/// as in a mounted Secret.
 fn read_files(dir: &Path) -> anyhow::Result<KeyFiles> {
     let mut files = KeyFiles::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {

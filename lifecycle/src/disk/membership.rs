@@ -1,4 +1,6 @@
-//! `DATA/master.json`: the result of a join. A start with it needs neither URL nor token.
+//! Stores the result of a master's join in `DATA/master.json`.
+//!
+//! With this file, later starts need neither a URL nor a token.
 
 use std::path::Path;
 
@@ -8,19 +10,21 @@ use skiff_ip::Cidrs;
 
 pub(crate) const FILE: &str = "master.json";
 
-/// Id of a cluster's first master, and of a restored one.
+/// The member id of a cluster's first master. A master that is restored from a backup gets the same
+/// id.
 pub(crate) const FIRST_MEMBER_ID: u64 = 1;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Membership {
-    /// Id that the group has assigned.
+    /// The member id that the Raft group has assigned to this master.
     pub(crate) id: u64,
     pub(crate) cluster_cidr: Cidrs,
     pub(crate) service_cidr: Cidrs,
-    /// Hash of the token of the join. Earlier releases kept none.
+    /// The hash of the token with which this master has joined. Earlier releases did not save it.
     pub(crate) token_hash: Option<String>,
-    /// The master that has admitted this one, for the time until the store knows its group.
+    /// The URL of the master through which this master has joined. It is needed until the store
+    /// knows the members of its Raft group.
     pub(crate) url: Option<String>,
 }
 

@@ -1,7 +1,8 @@
-//! A master's files in its data directory.
+//! Reads and writes a master's files in its data directory.
 //!
-//! `record` and `membership` tell of its role, `keys` are those of its cluster, and [`former`]
-//! holds what repairs have replaced.
+//! The modules `record` and `membership` store the master's role in its cluster. The module `keys`
+//! handles the cluster's keys. The module [`former`] keeps the old states that repairs have
+//! replaced.
 
 pub mod former;
 pub(crate) mod keys;
@@ -15,18 +16,22 @@ use anyhow::Context;
 use skiff_files::Access;
 use skiff_ip::Family;
 
-/// Exists until a repair has replaced the store. No release opens the store meanwhile.
+/// A marker file that exists while a repair is replacing the store. No release of Skiff opens the
+/// store while this file exists.
 pub(crate) const RESTORING: &str = "store/RESTORING";
-/// Has the address of the master that continues the cluster in another group.
+/// A marker file for an outdated store. It contains the address of the master that continues the
+/// cluster in another Raft group.
 pub(crate) const REPLACED: &str = "store/REPLACED";
-/// Exists from a forced group until a start without the flag.
+/// A marker file that exists from a start with `--force-new-group` until the next start without
+/// that flag.
 pub(crate) const FORCED: &str = "store/FORCED";
-/// Marks a store that has served only `--api-only`.
+/// A marker file for a store that was last started with `--api-only`.
 pub(crate) const API_ONLY: &str = "store/API-ONLY";
-/// Marks IPv6 as the primary family. The store knows that too, but opens only with an address.
+/// A marker file that exists if IPv6 is the cluster's primary IP family. The store has this
+/// information too, but the master must choose its address before it can open the store.
 pub(crate) const PRIMARY_IPV6: &str = "primary-ipv6";
 
-/// Directory of the store in the data directory.
+/// Returns the path of the store's directory inside the data directory.
 pub fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("store")
 }
@@ -36,29 +41,32 @@ pub fn has_store(data_dir: &Path) -> bool {
     may_exist(&data_dir.join("store/FORMAT")) || may_exist(&data_dir.join("store/log"))
 }
 
-/// Whether a store or a record tells of a cluster.
+/// Whether the data directory belongs to a cluster, because it has a store or the record
+/// `store.json`.
 pub fn has_cluster(data_dir: &Path) -> bool {
     has_store(data_dir) || may_exist(&data_dir.join(record::FILE))
 }
 
-/// Whether the store has an id, and has never received its cluster.
+/// Whether the store has a member id from a join, but has never received the cluster's data.
 pub(crate) fn is_joining(data_dir: &Path) -> bool {
     skiff_store::awaits_group(&store_dir(data_dir))
         && record::Record::read(data_dir).is_none_or(|record| record.cluster.is_none())
 }
 
-/// Whether this master has an id from a join.
+/// Whether this master has received a member id by joining a cluster.
 pub fn has_joined(data_dir: &Path) -> bool {
     may_exist(&data_dir.join(membership::FILE))
 }
 
-/// Whether the directory has a cluster that `--api-only` has not created. Tests create and delete
-/// objects at will, and their pods skip an admission plug-in.
+/// Whether the data directory has a cluster that `--api-only` has not created. The distinction
+/// matters because tests create and delete objects freely, and their pods skip an admission
+/// plug-in.
 pub fn has_real_cluster(data_dir: &Path) -> bool {
     has_cluster(data_dir) && !data_dir.join(API_ONLY).exists()
 }
 
-/// Whether two directories record the same member of one group, as a copy and its original do.
+/// Whether two data directories record the same member of the same Raft group, as a copy and its
+/// original do.
 pub fn is_same_member(data_dir: &Path, other_dir: &Path) -> bool {
     let member =
         |dir| record::Record::read(dir).map(|record| (record.cluster, record.group, record.member));
@@ -77,24 +85,26 @@ pub(crate) fn set_family(data_dir: &Path, family: Family) -> anyhow::Result<()> 
     }
 }
 
-/// The name of the directory's node, if it has one.
+/// Returns the name of the node that uses this data directory, or `None` if there is no such node.
 pub(crate) fn node_name(data_dir: &Path) -> anyhow::Result<Option<String>> {
     Ok(read_trimmed(&data_dir.join("agent/node-name"))?.filter(|name| !name.is_empty()))
 }
 
-/// Whether the directory's node has the files of pods.
+/// Whether the data directory contains files of pods, which a node has created.
 pub(crate) fn has_pods(data_dir: &Path) -> bool {
     let mut entries = std::fs::read_dir(data_dir.join("pods")).into_iter().flatten().flatten();
     entries
         .any(|pod| skiff_files::data_dir::is_ours(&format!("pods/{}", pod.file_name().display())))
 }
 
-/// Unreadable never means absent.
+/// Whether `path` exists. A path that cannot be checked counts as existing, so that an unreadable
+/// file is never treated as missing.
 pub(crate) fn may_exist(path: &Path) -> bool {
     path.try_exists().unwrap_or(true)
 }
 
-/// The trimmed text of a file; `None` if it is missing.
+/// Reads a text file, and trims the white space around its content. Returns `None` if the file does
+/// not exist.
 pub(crate) fn read_trimmed(path: &Path) -> anyhow::Result<Option<String>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned())),
@@ -103,13 +113,13 @@ pub(crate) fn read_trimmed(path: &Path) -> anyhow::Result<Option<String>> {
     }
 }
 
-/// Writes a file atomically, unless it has that content.
+/// Writes a file atomically. Does nothing if the file already has this content.
 pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let written = skiff_files::ensure(path, content, Access::Public);
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Removes a file or a tree durably, if it exists.
+/// Removes a file or a directory tree if it exists, and syncs the removal to disk.
 pub(crate) fn remove_durably(path: &Path) -> anyhow::Result<()> {
     if path.symlink_metadata().is_err() {
         return Ok(());

@@ -1,5 +1,6 @@
-//! `DATA/store.json`: records a master's store and group, so that their loss is noticed and can
-//! be repaired.
+//! Records a master's store and Raft group in `DATA/store.json`.
+//!
+//! With this record, Skiff notices that the store was lost, and can repair the master.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,10 +15,11 @@ use super::{has_cluster, has_joined, write_atomically};
 
 pub(crate) const FILE: &str = "store.json";
 
-/// File that tells a record that was removed on purpose from one that never existed.
+/// A marker file that exists if this master has ever had a record. It distinguishes a record that
+/// was removed on purpose from a record that never existed.
 pub(crate) const KNOWN_MARKER: &str = "store.known";
 
-/// Place of a cluster's state.
+/// The kind of store that contains a cluster's state.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Backend {
@@ -25,37 +27,42 @@ pub(crate) enum Backend {
     Etcd,
 }
 
-/// The record. Earlier releases write only some of its fields.
+/// The content of `store.json`, which describes a master's store and Raft group. Earlier releases
+/// write only some of the fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
     pub(crate) member: u64,
-    /// The group's number, in hexadecimal digits.
+    /// The id of the Raft group, in hexadecimal digits.
     pub(crate) group: String,
     pub(crate) backend: Option<Backend>,
-    /// See [`Stamp::cluster`].
+    /// The id of the cluster. See [`Stamp::cluster`].
     pub(crate) cluster: Option<String>,
-    /// Revision at the last start, clean stop or change of members.
+    /// The store's revision at the last start, clean stop or change of members.
     pub(crate) revision: u64,
-    /// The data directory, which a copy does not have.
+    /// The path of the data directory. A copy of the directory can be recognized, because it has a
+    /// different path.
     pub(crate) path: Option<String>,
     /// This master's address at its last start.
     pub(crate) address: Option<SocketAddr>,
-    /// Addresses of the group's members by id, with this master's own.
+    /// The addresses of all members of the Raft group by member id, including this master.
     pub(crate) members: BTreeMap<u64, String>,
-    /// Addresses from `skiff member set-address`, until the group records a change.
+    /// New addresses of members, from `skiff member set-address`. An entry is kept until the Raft
+    /// group records a change of that member's address.
     pub(crate) moved: BTreeMap<u64, String>,
 }
 
 impl Record {
-    /// `None` if this master has never had a cluster. An unreadable record, or a store without
-    /// one, still tells of a cluster.
+    /// Reads the record. Returns `None` if this master has never had a cluster. If the record is
+    /// unreadable, or if a store has no record, the master did have a cluster, so this returns an
+    /// empty record.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         if has_cluster(data_dir) {
             let text = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
             return Some(serde_json::from_slice(&text).unwrap_or_default());
         }
-        // Early releases wrote no record for etcd. Such a master has served without a store.
+        // Early releases wrote no record for a master on etcd. Such a master has the files of a
+        // master that has run, but it has no built-in store.
         let has = |name| data_dir.join(name).symlink_metadata().is_ok();
         let has_used_etcd = has("admin.kubeconfig")
             && has("pki")
@@ -65,7 +72,7 @@ impl Record {
         has_used_etcd.then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
     }
 
-    /// The record of a restored store, until its first start.
+    /// Creates the record that a restored store has until its first start.
     pub(crate) fn for_restored_store(revision: u64, address: Option<SocketAddr>) -> Self {
         let backend = Some(Backend::BuiltIn);
         let members = [(FIRST_MEMBER_ID, String::new())].into();
@@ -76,12 +83,13 @@ impl Record {
         self.member == FIRST_MEMBER_ID && self.group.is_empty()
     }
 
-    /// Whether the group has no other member.
+    /// Whether this master is the only member of its Raft group.
     pub(crate) fn is_alone(&self) -> bool {
         self.members.keys().eq([&self.member])
     }
 
-    /// Takes over the identity and the members of an open store.
+    /// Copies the member id, the Raft group, the cluster id, the revision and the members from an
+    /// open store into this record.
     pub(crate) fn update_from_store(&mut self, store: &Store) {
         self.member = store.stats().member;
         self.group = format!("{:016x}", store.group());
@@ -94,7 +102,8 @@ impl Record {
         self.members = members;
     }
 
-    /// Records the store of a running master, and its address at a start.
+    /// Updates the record on disk from the store of a running master. At a start, `address` is the
+    /// master's present address, which is recorded too.
     pub(crate) fn update_on_disk(
         data_dir: &Path,
         store: &Store,
@@ -106,7 +115,8 @@ impl Record {
         record.address = address.or(record.address);
         record.path = data_dir.canonicalize().ok().map(|path| path.display().to_string());
         match record.save(data_dir) {
-            // The old record still guards, and a master must start on a nearly full disk.
+            // Only warn, because a master must be able to start on a nearly full disk. The old
+            // record still reveals the loss of the store.
             Err(error) if old_record.is_some() => {
                 tracing::warn!(error = format!("{error:#}"), "the store's marker is outdated");
                 Ok(())
@@ -120,12 +130,13 @@ impl Record {
         write_atomically(&data_dir.join(KNOWN_MARKER), b"")
     }
 
-    /// Whether a master with this stamp is of the recorded group.
+    /// Whether the master that has sent `stamp` is in the recorded Raft group.
     pub(crate) fn matches_group(&self, stamp: &Stamp) -> bool {
         self.group == format!("{:016x}", stamp.group()) && self.matches_cluster(stamp)
     }
 
-    /// Whether a master with this stamp may be of the recorded cluster.
+    /// Whether the master that has sent `stamp` may belong to the recorded cluster. This is also
+    /// true if no cluster is recorded.
     pub(crate) fn matches_cluster(&self, stamp: &Stamp) -> bool {
         self.cluster.as_ref().is_none_or(|recorded| *recorded == stamp.cluster)
     }
@@ -135,13 +146,14 @@ impl Record {
         self.address.or_else(|| self.members.get(&self.member)?.parse().ok())
     }
 
-    /// The addresses at which the other masters may be.
+    /// Returns the addresses at which the other masters may be listening.
     pub(crate) fn peer_addresses(&self) -> impl Iterator<Item = String> {
         let others = self.members.iter().filter(|(id, _)| **id != self.member);
         others.chain(&self.moved).map(|(_, address)| address.clone())
     }
 
-    /// Whether the recorded directory is another one, and still has a cluster.
+    /// Whether `data_dir` is a copy of another data directory. That is the case if the record has
+    /// the path of a different directory, and that directory still has a cluster.
     pub(crate) fn is_copy(&self, data_dir: &Path) -> bool {
         let original = self.path.as_ref().map(PathBuf::from);
         original.is_some_and(|original| {

@@ -1,6 +1,9 @@
-//! `skiff member set-address`: tells a master where the others are, after most of them have moved.
+//! Implements `skiff member set-address`, which tells a master the new addresses of the other
+//! masters.
 //!
-//! Only the record changes. The next start dials these addresses, and gives them to the group.
+//! The command is needed after most masters have changed their addresses. It changes only the
+//! record `store.json`. At its next start, the master connects to the new addresses, and passes
+//! them on to the Raft group.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,12 +16,14 @@ use crate::disk::record::Record;
 use crate::survey::MasterSurvey;
 use crate::{join, peers};
 
-/// The id of the master in `data_dir`.
+/// Returns the member id of the master in `data_dir`, or `None` if that master has never had a
+/// cluster.
 pub fn own_id(data_dir: &Path) -> Option<u64> {
     Record::read(data_dir).map(|record| record.member)
 }
 
-/// Records addresses by id. A master without a given port keeps its own.
+/// Records new addresses of masters. Each entry of `given` has a member id, an IP address and an
+/// optional port. If no port is given, that master keeps its old port.
 pub async fn set_addresses(
     master: Master<'_>,
     given: &[(u64, IpAddr, Option<u16>)],

@@ -1,4 +1,6 @@
-//! Takes a master out of its group before it is erased, so that its vote is not missed.
+//! Removes a master from its Raft group before the master is erased.
+//!
+//! Otherwise the group would still count the master's vote when it determines the quorum.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,14 +18,17 @@ use crate::peers::{self, PeerResponse};
 use crate::start::{self, Settings};
 use crate::survey::MasterSurvey;
 
-/// Time for a removal, which may have to wait for an election or for another master that leaves.
+/// The timeout for removing a member. A removal may have to wait for an election, or for another
+/// master that is leaving.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 const NOTHING_TO_DO: Outcome = Outcome::Done(Vec::new());
 
-/// Leaves the group, if this master has one with others and is no copy. The error has the command
-/// for the survivors.
+/// Removes this master from its Raft group. Does nothing if the master has no group with other
+/// members, or if its data directory is a copy.
+///
+/// If the removal fails, the error contains the command to run on one of the remaining masters.
 pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     let Master { data_dir, is_running } = master;
     let facts = MasterSurvey::from_files(data_dir, false).facts;
@@ -39,7 +44,9 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
         survey.own_record.member = saved.id;
     }
     let id = survey.own_record.member.max(membership::FIRST_MEMBER_ID);
-    // A founder's old image is outdated within the group in which it has a vote.
+    // An outdated store normally belongs to a replaced Raft group, which it need not leave. The
+    // exception is an old disk image of the first master. Its store lists no other member and
+    // counts as outdated, but the master still has a vote in the present group.
     let is_replaced = survey.facts.store == Store::Outdated && !survey.own_record.is_alone();
     let is_alone = survey.facts.store != Store::Outdated && survey.own_record.is_alone();
     if is_replaced || is_alone {
@@ -67,7 +74,8 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     if survey.facts.is_copy || survey.facts.peers == Peers::Successor {
         return Ok(NOTHING_TO_DO);
     }
-    // A master that has received nothing does not know its group, and has no vote there.
+    // A joining master that has received no data does not know its Raft group, and has no vote
+    // there. So accept any master that does not list this id as a voter.
     let is_in_own_group = |response: &&PeerResponse| {
         if is_joining {
             !response.has_voter(id)
@@ -76,7 +84,8 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
         }
     };
     let others = Vec::from_iter(survey.responses.iter().filter(is_in_own_group).cloned());
-    // Nothing tells a copy of an earlier release's directory, so that leaves only to save the quorum.
+    // Earlier releases did not record the directory's path, so a copy of such a directory cannot be
+    // recognized. Such a master leaves only if the other masters would otherwise have no quorum.
     let is_known_original = is_running || is_joining || survey.own_record.path.is_some();
     if !is_known_original && survey.facts.peers == Peers::Quorum {
         return Err(possible_copy_error("its record names no directory"));
@@ -87,8 +96,8 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     Ok(Outcome::Done(vec![format!("master {id} has left its group")]))
 }
 
-/// Leaves the group after a join that has failed, and sets the master's files aside. A node in the
-/// directory stays as it was. The directory is locked.
+/// Undoes a failed join: leaves the Raft group, and sets the master's files aside. The files of a
+/// node in the same data directory are not changed. The caller must have locked the directory.
 pub async fn undo_join(data_dir: &Path) -> anyhow::Result<()> {
     leave(Master { data_dir, is_running: false }).await?;
     former::set_aside(data_dir, true)?;
@@ -108,7 +117,8 @@ async fn remove_from_group(
     if missing == 0 || survey.own_response.is_some() {
         return request_removal(&clients, id).await;
     }
-    // The others need this master's vote for its removal, and reach its store through its API server.
+    // The other masters need this master's vote for its own removal. They reach its store through
+    // its API server, so start both for a moment.
     let address = survey.own_record.address().context("its address is unknown")?;
     let statuses = others.iter().flat_map(|other| &other.status);
     let mut members = statuses.flat_map(|status| &status.group.members);
@@ -121,12 +131,13 @@ async fn remove_from_group(
     let api = skiff_apiserver::serve(opened.api, opened.pki, opened.store.clone()).await?;
     let removed = request_removal(&clients, id).await;
     api.shutdown().await;
-    // The store of a removed member ends with an error.
+    // Ignore the result, because the store of a removed member always closes with an error.
     let _ = opened.store.close().await;
     removed
 }
 
-/// Asks the survivors in turn, until one of them has applied the removal.
+/// Requests the removal of the member `id` from each remaining master in turn, until one of them no
+/// longer lists that member.
 async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
     let mut last_error = anyhow!("no answer");
     let attempts = async {
@@ -142,7 +153,8 @@ async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
                 Err(_) => failures_in_a_row += 1,
             }
             if let Err(error) = removed {
-                // The user may still interrupt, and start the master that is missed.
+                // Report each new error at once, so that the user can interrupt the command and
+                // start a master that is down.
                 if error.to_string() != last_error.to_string() {
                     tracing::warn!("master {id} has not left its group yet: {error}");
                 }

@@ -1,7 +1,10 @@
-//! Repairs a master's data directory, so that its next ordinary start works.
+//! Repairs a master's data directory, so that the master's next ordinary start works.
 //!
-//! Each repair runs up to twice. While the master runs, it only checks, so that a refusal stops
-//! nothing. With the directory locked, it checks again and acts. It can be interrupted and repeated.
+//! Each repair runs up to twice. While the master is running, the repair only makes its checks, so
+//! that a refused repair does not stop the master. When the master is stopped and the directory is
+//! locked, the repair checks again and then acts.
+//!
+//! A repair can be interrupted and repeated.
 
 mod addresses;
 mod leave;
@@ -21,29 +24,30 @@ pub use recover::recover;
 pub use rejoin::Rejoin;
 pub use restore::{ETCD_FLAGS, KeySource, Restore};
 
-/// The master under repair.
+/// The master that is being repaired.
 #[derive(Debug, Clone, Copy)]
 pub struct Master<'a> {
-    /// Its data directory.
+    /// The master's data directory.
     pub data_dir: &'a Path,
-    /// Whether it runs. Otherwise the caller has locked the directory.
+    /// Whether the master is running. If it is not, the caller has locked the data directory.
     pub is_running: bool,
 }
 
 /// The result of a repair that is not refused.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The master has to stop for it.
+    /// The master must be stopped before the repair can continue.
     NeedsStop,
-    /// The repair is done or needless. The lines tell the user so.
+    /// The repair is done, or was not necessary. The strings are the lines to show to the user.
     Done(Vec<String>),
 }
 
-/// Advice for the masters that a new group leaves behind.
+/// The advice for the other masters, which are not members of the new Raft group after a recovery
+/// or a restore.
 const REJOIN_OTHERS_ADVICE: &str =
     "if the cluster has other masters, run `skiff member rejoin` on each once this one serves";
 
-/// Refuses a directory that has never had a master.
+/// Fails if no master has ever used this data directory.
 pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
     let facts = MasterSurvey::from_files(data_dir, false).facts;
     ensure!(
@@ -55,6 +59,7 @@ pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the line that tells the user where the former state or the former keys were set aside.
 fn set_aside_message(former: Option<PathBuf>) -> Option<String> {
     former.map(|dir| {
         let kept = if crate::disk::has_store(&dir) { "state is" } else { "keys are" };

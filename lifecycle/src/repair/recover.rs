@@ -1,4 +1,5 @@
-//! `skiff member recover`: a survivor continues alone after the loss of the quorum.
+//! Implements `skiff member recover`, with which a surviving master continues alone after the
+//! quorum is lost.
 
 use anyhow::Context;
 
@@ -8,7 +9,7 @@ use crate::disk::record::Record;
 use crate::disk::{self, FORCED, REPLACED, former, store_dir};
 use crate::survey::MasterSurvey;
 
-/// Makes this master the only member of a new group.
+/// Makes this master the only member of a new Raft group.
 pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Result<Outcome> {
     let Some(mut survey) = MasterSurvey::for_repair(data_dir, is_running).await else {
         return Ok(Outcome::NeedsStop);
@@ -24,7 +25,8 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
     disk::remove_durably(&data_dir.join(FORCED))?;
     let keys = survey.keys.context("the keys are missing")?;
     let store = keys.open_store(&store_dir(data_dir), true).await?;
-    // With a clock that is behind, the new revision may be below the recorded one.
+    // Reset the recorded revision. The new revision is derived from the clock, so it may be lower
+    // than the recorded revision if the clock is behind.
     Record { revision: 0, ..survey.own_record }.save(data_dir)?;
     Record::update_on_disk(data_dir, &store, None)?;
     store.close().await?;

@@ -1,10 +1,12 @@
-//! `skiff member rejoin`: a master sets its store aside, and gets the state of the others.
+//! Implements `skiff member rejoin`, with which a master sets its store aside and gets the state of
+//! the other masters.
 //!
-//! It joins under a new id, because the votes of the old one may be lost. Its files change only
-//! after the others have admitted it.
+//! The master joins with a new member id, because the record of how the old member has voted may be
+//! lost. The master's files change only after the other masters have admitted it.
 //!
-//! The old member is removed only while the others have a quorum. It must have this master's id in
-//! the same group, or this machine's address and a port that is free here.
+//! The old member is removed only while the other masters have a quorum. A member counts as the old
+//! member in two cases: it has this master's id in the same Raft group, or it has this machine's
+//! address and a port that is free on this machine.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
@@ -17,24 +19,27 @@ use crate::peers::{self, PeerResponse};
 use crate::survey::MasterSurvey;
 use crate::{disk, join};
 
-/// The arguments of a rejoin, and the master's installed settings.
+/// The arguments of `skiff member rejoin`, together with the settings of the installed master.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Rejoin {
-    /// URLs of masters, with commas. Without them, the known masters are asked.
+    /// The URLs of other masters, separated by commas. Without URLs, the masters that the data
+    /// directory records are queried.
     pub urls: Option<String>,
-    /// A token for masters. Without it, this master's keys are used.
+    /// A join token for masters. Without a token, this master authenticates with its own keys.
     pub token: Option<String>,
-    /// The master's name, unless it has a node.
+    /// The name for this master. If the data directory also has a node, the node's name is used
+    /// instead.
     pub name: String,
-    /// Its address, if the settings have one.
+    /// This master's IP address, if its settings specify an address.
     pub ip: Option<IpAddr>,
-    /// Its port, if the settings have one.
+    /// This master's port, if its settings specify a port.
     pub port: Option<u16>,
 }
 
 impl Rejoin {
-    /// Checks, and with a stopped master joins.
+    /// Checks whether the rejoin is allowed. If the master is stopped, this also performs the
+    /// rejoin.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let Master { data_dir, is_running } = master;
         let Some(mut survey) = MasterSurvey::for_repair(data_dir, is_running).await else {
@@ -64,7 +69,8 @@ impl Rejoin {
         let address = self.choose_free_address(&survey, target)?;
         let node = disk::node_name(data_dir)?;
         let join_error = || format!("{} does not let us join", target.url);
-        // A restore uses ids again, so the old id counts only within its group.
+        // Remove the old member id only within the same Raft group. After a restore, the same id
+        // may belong to a different master.
         let old_id = survey.own_record.member;
         let is_same_group = target.is_in_group_of(&survey.own_record);
         if is_same_group && target.lists_member(old_id) {
@@ -104,7 +110,8 @@ impl Rejoin {
         Ok(Outcome::Done(lines))
     }
 
-    /// Asks a master with this one's keys, which learn more than a token, or else with the token.
+    /// Queries the master whose URL the user has given. This tries this master's own keys first,
+    /// because they give access to more information than a token. Otherwise it uses the token.
     async fn query_given_master(
         &self,
         survey: &MasterSurvey<'_>,
@@ -123,7 +130,8 @@ impl Rejoin {
         peers::query_master_with_token(url, token, true).await
     }
 
-    /// The address of the next start. A member that the group has there cannot be running.
+    /// Chooses the address on which this master will listen at its next start, and checks that the
+    /// address is free. So a member that the Raft group lists at this address cannot be running.
     fn choose_free_address(
         &self,
         survey: &MasterSurvey,

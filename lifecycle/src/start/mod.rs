@@ -1,4 +1,5 @@
-//! Starts a master: decides on its role, and opens its keys and its store.
+//! Starts a master: decides whether it bootstraps, joins or resumes a cluster, and opens its keys
+//! and its store.
 
 mod settings;
 #[cfg(test)]
@@ -23,19 +24,23 @@ use crate::survey::MasterSurvey;
 use crate::{join, peers};
 pub use settings::{Opened, Settings};
 
-/// Founds, joins or resumes a cluster. A directory that is refused gets no new keys.
+/// Bootstraps, joins or resumes a cluster, and returns the master's keys and open store. If the
+/// start is refused, no new keys are created in the data directory.
 pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     let data_dir = &settings.api.data_dir;
     let flags = flags_for_decision(settings);
 
-    // The open store can reach no quorum yet, because peers answer through the API server.
+    // Examine the store before the API server starts. The store cannot reach a quorum yet, because
+    // other masters reach it only through the API server.
     let mut survey = MasterSurvey::from_files(data_dir, flags.uses_etcd);
     if survey.facts.recorded == Recorded::Etcd && !disk::has_cluster(data_dir) {
-        // An early release has left the record out. After a failure, the next start tries again.
+        // An early release did not write the record, so write it now. If that fails, the next start
+        // tries again.
         let _ = survey.own_record.save(data_dir);
     }
     survey.facts.has_pods = settings.runs_node && disk::has_pods(data_dir);
-    // A copy may take the place of an original that is stopped.
+    // A copy of a data directory is refused only while its original is running. It may take the
+    // place of an original that is stopped.
     survey.facts.is_copy = survey.is_clone_of_running_master(settings.address()).await;
     let mut examined = None;
     if survey.can_open_store && !survey.facts.is_copy {
@@ -52,7 +57,8 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
 
     let plan = survey.decide(Intent::Start(flags));
     if let Some((_, store)) = examined.take_if(|_| !matches!(plan, Ok(Plan::Resume))) {
-        // A refusal is the useful error, and another plan opens the store again.
+        // Ignore an error on closing. After a refusal, the refusal is the more useful error, and
+        // any other plan opens the store again.
         let _ = store.close().await;
     }
     match plan? {
@@ -72,13 +78,16 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     settings.record_and_complete(pki, store)
 }
 
-/// Records the store of a master that has reached its cluster, or stops.
+/// Updates the record `store.json` from the store. A master calls this when it has reached its
+/// cluster, and when it stops.
 pub fn record(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     Record::update_on_disk(data_dir, store, None)
 }
 
-/// Records each change of the members. Returns the error that ends the master: a failure of its
-/// store, or the successor that the leader's health checks have found.
+/// Updates the record `store.json` whenever the members of the Raft group change.
+///
+/// Returns only with an error that must stop the master. Either the store has failed, or the
+/// leader's health checks have found a newer Raft group that continues this cluster.
 pub async fn watch(
     data_dir: PathBuf,
     store: Store,
@@ -94,7 +103,7 @@ pub async fn watch(
             () = &mut publishing => {}
             error = store.failed() => return add_repair_advice(error.into(), &data_dir),
             Ok(()) = members_rx.changed(), if !store.is_etcd() => {
-                // It warns by itself.
+                // Ignore the result, because `update_on_disk` logs its own warning.
                 let _ = Record::update_on_disk(&data_dir, &store, None);
             }
             Ok(()) = successor_rx.changed() => {
@@ -109,8 +118,9 @@ pub async fn watch(
     }
 }
 
-/// Gives the group the addresses of `skiff member set-address` once it has a quorum: its leader may
-/// be a master that does not know them. A member corrects a wrong one itself.
+/// Passes the addresses from `skiff member set-address` on to the Raft group, as soon as the group
+/// has a quorum. This is needed because the leader may be a master that does not know the new
+/// addresses. If an address is wrong, the affected member corrects it itself.
 async fn publish_moved_addresses(record: &Record, store: &Store) {
     for (&id, address) in
         record.moved.iter().filter(|(id, new)| record.members.get(id) != Some(new))
@@ -154,13 +164,14 @@ fn flags_for_decision(settings: &Settings) -> Flags {
     Flags { join, forces, uses_etcd: settings.etcd.is_some() }
 }
 
-/// Asks the store's peers and the masters of `--join`.
+/// Queries the other members of the store's Raft group, and the masters that `--join` specifies.
 async fn query_peers_at_start(survey: &mut MasterSurvey<'_>, settings: &Settings, flags: Flags) {
     if flags.uses_etcd {
         return;
     }
     survey.peer_addresses.extend(settings.moved.iter().map(|(_, address)| address.clone()));
-    // The answer to a token does not tell of a quorum.
+    // Skip the masters of `--join` if a new group is forced. That decision depends on their quorum,
+    // and the response to a join token does not show the quorum.
     let queries_join_urls = survey.facts.has_joined && !flags.forces;
     let urls = settings
         .join
@@ -212,7 +223,7 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds the decision's advice to an error of the store.
+/// Adds advice about the right repair to an error of the store.
 fn add_repair_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
     let mut survey = MasterSurvey::from_files(data_dir, false);
     let store_error = match to_repairable_error(error, data_dir) {
@@ -226,7 +237,8 @@ fn add_repair_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
     }
 }
 
-/// The error of a store that another store would cure. Other errors are passed on.
+/// Returns `Ok` with the store's error if replacing the store would fix that error. Any other error
+/// is returned as `Err`. If the disk is full, that error gets advice on how to make room.
 fn to_repairable_error(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<StoreError> {
     let is_disk_full = |cause: &(dyn std::error::Error + 'static)| {
         cause.downcast_ref().map(std::io::Error::kind) == Some(std::io::ErrorKind::StorageFull)

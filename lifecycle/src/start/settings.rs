@@ -1,4 +1,8 @@
-//! Opens a master's keys and store with its settings, and completes them from its cluster.
+//! Defines the settings with which a master starts, and opens the master's keys and store with
+//! these settings.
+//!
+//! Settings that belong to the whole cluster, such as the address ranges, are completed from the
+//! store.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,57 +21,58 @@ use crate::disk::record::Record;
 use crate::disk::{self, API_ONLY, store_dir};
 use crate::ranges::{Ranges, Wanted};
 
-/// Part of the machine's memory that the store's watch history may take.
+/// The store's watch history may use at most the machine's memory divided by this number.
 const HISTORY_MEMORY_DIVISOR: u64 = 32;
 
-/// The settings of a master's start.
+/// The settings with which a master starts.
 #[non_exhaustive]
 pub struct Settings {
     /// The API server's settings, except the address ranges.
     pub api: Config,
-    /// The master's name, and that of its node.
+    /// The name of this master. Its node has the same name.
     pub name: String,
     /// Whether the process also runs a node.
     pub runs_node: bool,
-    /// `--api-only`.
+    /// Whether `--api-only` is given.
     pub is_api_only: bool,
-    /// The URLs of `--join`, with commas.
+    /// The URLs from `--join`, separated by commas.
     pub join: Option<String>,
-    /// `--token`.
+    /// The join token from `--token`.
     pub token: Option<String>,
-    /// `--force-new-group`.
+    /// Whether `--force-new-group` is given.
     pub forces: bool,
-    /// New addresses of other masters, by id.
+    /// New addresses of other masters, each with the master's member id.
     pub moved: Vec<(u64, String)>,
-    /// The endpoints of an external etcd, and its TLS.
+    /// The endpoints of an external etcd, and the TLS settings for connecting to it. `None` for the
+    /// built-in store.
     pub etcd: Option<(Vec<String>, Option<EtcdTls>)>,
-    /// The ranges that flags name.
+    /// The address ranges that are given in flags.
     pub ranges: Wanted,
-    /// The ranges that the machine uses.
+    /// The address ranges that this machine already uses, which a new cluster should avoid.
     pub used: Vec<Used>,
     /// The machine's addresses, for the server's certificate.
     pub addresses: Vec<IpAddr>,
-    /// The machine's memory.
+    /// The size of the machine's memory, if it is known.
     pub memory_bytes: Option<u64>,
-    /// The least election time-out.
+    /// The minimum timeout for Raft elections.
     pub election_timeout: Duration,
 }
 
-/// The parts from which an API server starts.
+/// The settings, keys and open store with which the API server can start.
 #[non_exhaustive]
 pub struct Opened {
-    /// Its settings, with the cluster's ranges.
+    /// The API server's settings, including the cluster's address ranges.
     pub api: Config,
-    /// Its keys.
+    /// The cluster's certificates and keys.
     pub pki: Arc<Pki>,
-    /// Its store.
+    /// The master's open store.
     pub store: Store,
-    /// The settings that it publishes to the nodes.
+    /// The cluster's settings, which the master publishes for the nodes.
     pub info: ClusterSettings,
 }
 
 impl Settings {
-    /// The settings of a start without flags.
+    /// Creates the settings for a start without any flags.
     pub fn new(api: Config, name: String) -> Self {
         Self {
             api,
@@ -91,7 +96,8 @@ impl Settings {
         SocketAddr::new(self.api.advertise, self.api.bind.port())
     }
 
-    /// Opens the built-in store as a member of its group, or connects to etcd. Creates missing keys.
+    /// Opens the built-in store as a member of its Raft group, or connects to etcd. Also creates
+    /// any keys that are missing.
     pub(super) async fn open_store(
         &self,
         force_new_group: bool,
@@ -133,7 +139,8 @@ impl Settings {
         Ok((pki, Store::open_with_timeout(config, &others, self.election_timeout).await?))
     }
 
-    /// Records an accepted store, and takes over the ranges of its cluster.
+    /// Completes a start after the store has been accepted. This updates the record `store.json`,
+    /// and takes the address ranges from the store's cluster.
     pub(super) fn record_and_complete(
         &self,
         mut pki: Arc<Pki>,
@@ -145,7 +152,8 @@ impl Settings {
         } else {
             disk::remove_durably(&data_dir.join(API_ONLY))?;
         }
-        // A member votes before it has a cluster; etcd is recorded once it holds one.
+        // Record a built-in store at once, because a Raft member can vote before it has a cluster.
+        // An etcd is recorded later, when it contains a cluster.
         if !store.is_etcd() {
             Record::update_on_disk(data_dir, &store, Some(self.address()))?;
         } else if Record::read(data_dir).is_none() {
@@ -155,7 +163,8 @@ impl Settings {
         let api = self.api_config_with_ranges(stored_settings.as_ref().map(Ranges::of))?;
         tracing::info!(pods = %api.cluster_cidr, services = %api.service_cidr, "address ranges");
         if api.service_cidr.family() == Family::V6 {
-            // The endpoints of the Service `kubernetes` are the masters' addresses.
+            // This master needs an IPv6 address, because the masters' addresses are the endpoints
+            // of the Service `kubernetes`.
             ensure!(
                 api.advertise.is_ipv6(),
                 "the cluster's primary family is IPv6, but this master has {}; give an IPv6 address with --node-ip",
@@ -164,7 +173,8 @@ impl Settings {
             disk::set_family(data_dir, Family::V6)?;
         }
         if api.api_service_ip() != self.api_config_with_ranges(None)?.api_service_ip() {
-            // The certificate includes that address.
+            // Issue the server's certificate again, because it must include the cluster IP of the
+            // Service `kubernetes`.
             pki = skiff_apiserver::open_pki_with(&api, self.addresses.clone())?;
         }
         let info = ClusterSettings {
@@ -177,10 +187,12 @@ impl Settings {
         Ok(Opened { api, pki, store, info })
     }
 
-    /// The API server's settings in a cluster that has `stored`, or in a new one.
+    /// Returns the API server's settings with the address ranges filled in. `stored` contains the
+    /// ranges of an existing cluster, and is `None` for a new cluster.
     fn api_config_with_ranges(&self, stored: Option<Ranges>) -> anyhow::Result<Config> {
         let mut wanted = self.ranges;
-        // All masters have the same ranges. The flags of a joined one can only add an IP family.
+        // All masters must have the same ranges. So the flags of a master that has joined can only
+        // add an IP family.
         if let Some(saved) = Membership::read(&self.api.data_dir)? {
             let extend = |saved_ranges: Cidrs, flag: Option<Cidrs>| {
                 saved_ranges.with(flag.and_then(Cidrs::secondary))

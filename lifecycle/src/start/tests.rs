@@ -49,7 +49,7 @@ async fn a_record_that_cannot_be_written_does_not_end_the_start() {
     let dir = data.path();
     start_and_stop(dir, |_| {}).await.unwrap();
     fs::write(dir.join("store.json"), "{}").unwrap();
-    // Blocks the temporary file.
+    // A directory with the name of the temporary file makes the write of the record fail.
     fs::create_dir(dir.join(format!("store.json.{}.new", std::process::id()))).unwrap();
     start_and_stop(dir, |_| {}).await.unwrap();
     assert_eq!(fs::read(dir.join("store.json")).unwrap(), b"{}");

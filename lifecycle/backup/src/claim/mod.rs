@@ -1,8 +1,11 @@
 //! Restores one claim from a backup into a running cluster.
 //!
-//! After its checks, it marks the volume as being imported, so that no pod starts on it. Then it
-//! creates the missing `objects`, replaces the claim's `pods`, sends the files and removes the
-//! mark. The mark outlives an interruption, and the same command takes it over.
+//! After its checks, the restore marks the volume with a transfer annotation, so that no pod starts
+//! on the volume. Then it creates the missing API objects (`objects`), replaces the claim's pods
+//! (`pods`), sends the files, and removes the annotation.
+//!
+//! If the command is interrupted, the annotation remains. Running the same command again takes over
+//! the transfer.
 
 mod objects;
 mod place;
@@ -30,10 +33,13 @@ use crate::volumes::{Agent, Endangered, argument, attempt, relocate, unmark, upd
 use objects::ClaimObjects;
 use place::VolumePlacement;
 
-/// Time for a controller or a node to react.
+/// The longest time to wait for a controller or a node to react to a change.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Restores `NAMESPACE/CLAIM` or `pv/NAME`: on `node`, else on its own node if that is ready.
+/// Restores the files of `name`, which is `NAMESPACE/CLAIM` or `pv/NAME`, from a backup.
+///
+/// If `node` is given, the files are restored on that node. Otherwise they are restored on the
+/// volume's own node, if that node is ready.
 pub async fn restore(
     client: &Client,
     backup: &Catalog,
@@ -42,14 +48,16 @@ pub async fn restore(
     overwrite: bool,
     messages: Messages,
 ) -> anyhow::Result<()> {
-    // The rescue of a deleted claim comes first. It must not wait for the check of a large archive,
-    // nor depend on a good one, and the advice of other checks may make the user stop a pod.
+    // First rescue the files of a claim that is being deleted. The rescue must not wait for the
+    // verification of a large archive, and it must also work if the archive is damaged. Besides,
+    // the advice of later checks may make the user stop a pod, which erases the files.
     let endangered = match find_present_volume(client, name).await? {
         Some(volume) => Endangered::find(client, &volume).await?,
         None => Endangered::default(),
     };
     let mut facts = Facts {
-        // These two are the safe assumptions until the archive and the nodes have been read.
+        // Until the archive and the nodes have been read, assume the safe case: the archive is
+        // empty, and the volume has files.
         archive_has_files: false,
         volume_has_files: true,
         overwrite,
@@ -90,7 +98,8 @@ pub async fn restore(
     }
     place.plan.warn_if_empty(name, messages).await;
 
-    // With this prefix, the agent widens a file system for files that had fitted their limit.
+    // The saved files were within the volume's size limit, but they may not fit into a new file
+    // system of that size. The prefix `backup-` lets the agent enlarge the file system.
     let prefix = if size_limit(saved_volume).is_some() { "backup-" } else { "" };
     let transfer = Transfer::Import { attempt: format!("{prefix}{}", attempt()) };
     objects.ensure_marked_and_bound(client, &place.node, &transfer, messages).await?;
@@ -103,10 +112,13 @@ pub async fn restore(
         pods::replace_blocking_pods(client, &objects.volume, &place, messages).await?;
         let switch_to_target_node = |current: &mut PersistentVolume| {
             unmark(&mut current.clone(), &transfer)?;
-            // Even without the mark, no pod may take it for a new volume.
+            // Record that the volume had a directory. Then no pod can treat it as a new, empty
+            // volume, even if the transfer annotation is removed.
             current.annotations_mut().entry(CREATED.into()).or_insert("true".into());
             current.annotations_mut().remove(COPIES);
-            // After a kill, `volume cancel` names this copy. Beside other files it would delete it.
+            // Record the copy on the former node, so that `volume cancel` can report it if this
+            // command is killed. Do so only if the target node has no files, because
+            // `volume cancel` would otherwise delete the copy.
             let copy = place.former_node().ok().filter(|_| place.is_empty);
             current.annotations_mut().extend(copy.map(|node| (COPIES.into(), node.name_any())));
             relocate(current, &place.node)
@@ -133,7 +145,8 @@ pub async fn restore(
         anyhow!("{error:#}; its pods wait until you repeat the command or run `skiffctl volume cancel pv/{volume}`")
     })?;
     let release = |current: &mut PersistentVolume| {
-        // No earlier pod has the new directory.
+        // The import has created a new directory, which no earlier pod can be using. So the volume
+        // need not wait for such pods.
         if is_filled {
             current.annotations_mut().remove(HELD_BY);
         }
@@ -173,11 +186,13 @@ async fn find_present_volume(
     Ok(all_volumes.into_iter().find(is_named))
 }
 
-/// Explains that the restore does not replace the files that a node has.
+/// Returns the message that explains that a node already has files of the volume, and that the
+/// restore does not replace them.
 fn node_has_files_message(node: &str, facts: Facts) -> String {
     format!("node {node} has files of it; {}", facts.advice_about_kept_files("--overwrite"))
 }
 
+/// Finds the PersistentVolume and the archive of `NAMESPACE/CLAIM` or `pv/NAME` in a backup.
 fn find_in_backup<'a>(
     backup: &'a Catalog,
     name: &str,
@@ -198,13 +213,16 @@ fn find_in_backup<'a>(
     found.context("the backup lacks its files; use another one, whose --list shows their size")
 }
 
+/// Sends a volume's archive to an agent, and tries again after temporary errors. Returns the
+/// archive's length, or `None` if the volume already has files and keeps them.
 async fn import_with_retries(
     agent: &Agent,
     transfer: &Transfer,
     overwrite: bool,
     archive: &TarMember,
 ) -> anyhow::Result<Option<u64>> {
-    // An agent refuses an archive without `./` for a volume that has existed.
+    // If a volume has existed before, its agent refuses an archive without the entry `./`. So build
+    // an empty archive with that entry, to send for a volume that was never used.
     let mut empty = tar::Builder::new(Vec::new());
     let mut root = tar::Header::new_gnu();
     root.set_entry_type(tar::EntryType::Directory);
@@ -219,7 +237,8 @@ async fn import_with_retries(
 
     let mut pauses = Delays::new(Duration::from_millis(250), Duration::from_secs(4)).take(8);
     let may_enlarge = transfer.to_string().contains("backup-");
-    // A pod's mounts outlast its object for a moment.
+    // Two errors are temporary. A pod's mounts remain for a moment after the pod is deleted, and a
+    // full file system is enlarged if the transfer allows that.
     let is_temporary =
         |text: String| text.contains("still uses") || may_enlarge && text.contains("No space");
     loop {
@@ -236,7 +255,8 @@ async fn import_with_retries(
     }
 }
 
-/// Waits until an object is done or gone. Returns whether that happened in time.
+/// Waits until `is_done` is true for the object `name`, or until the object no longer exists.
+/// Returns `false` if the time `limit` has passed first.
 async fn wait_until_done_or_deleted<K>(
     api: Api<K>,
     name: &str,

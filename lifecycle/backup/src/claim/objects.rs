@@ -1,7 +1,9 @@
-//! Finds the volume that gets a claim's files, and creates the objects that were deleted.
+//! Finds the volume into which a claim's files are restored, and creates the deleted API objects
+//! again.
 //!
-//! A new volume precedes its claim, and has the mark from the start. With one from the
-//! provisioner, the claim's waiting pods would start before the files are there.
+//! A new volume is created before its claim, and has the transfer annotation from the start. If the
+//! provisioner created the volume instead, the claim's waiting pods would start before the files
+//! are there.
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
@@ -23,23 +25,30 @@ use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
 use crate::volumes::replacement::Facts;
 use crate::volumes::{is_rescued, reclaim_policy, relocate, update};
 
+/// The error message for a claim whose volume Skiff does not store on a node, such as a CSI volume.
 const UNSUPPORTED_VOLUME_ERROR: &str = "Skiff does not keep the claim's present volume on a node, so it cannot \
                        fill that volume. Without that claim, this command would create the claim \
                        of the backup, but deleting a claim can erase its files, so save them first";
 
-/// The objects of a claim. Those without a uid have to be created.
+/// The namespace, claim and volume that a restore needs. An object without a UID does not exist in
+/// the cluster yet, and has to be created.
 pub(super) struct ClaimObjects {
     namespace: Option<Namespace>,
     claim: Option<PersistentVolumeClaim>,
     pub(super) volume: PersistentVolume,
-    /// Whether the cluster had the volume.
+    /// Whether the volume already existed in the cluster when the restore began.
     pub(super) existed: bool,
-    /// The rescued volume of an earlier claim of this name, if the present claim has another volume.
+    /// The name of a volume that was rescued when an earlier claim of the same name was deleted. It
+    /// is set only if the present claim has a different volume.
     rescued: Option<String>,
 }
 
 impl ClaimObjects {
-    /// With `is_named`, the user means this very volume, and no other one of its claim.
+    /// Reads the claim's objects from the cluster, and prepares the missing objects from the
+    /// backup.
+    ///
+    /// `is_named` is true if the user has specified the volume as `pv/NAME`. Then only the volume
+    /// `saved` may be restored, even if its claim now has another volume.
     pub(super) async fn read(
         client: &Client,
         backup: &Catalog,
@@ -128,8 +137,9 @@ impl ClaimObjects {
         Ok(Self { namespace, claim, volume, existed, rescued })
     }
 
-    /// Refuses a claim or a namespace that is being deleted, because it cannot be created again
-    /// until it is gone. Call this only when no files are [endangered](crate::volumes::Endangered).
+    /// Fails if the claim or its namespace is being deleted, because neither can be created again
+    /// until the deletion has finished. Call this only when no files are
+    /// [endangered](crate::volumes::Endangered).
     pub(super) fn check_not_being_deleted(&self, argument: &str) -> anyhow::Result<()> {
         let namespace = self.namespace.iter().map(|namespace| ("namespace", namespace.meta()));
         let claim = self.claim.iter().map(|claim| ("claim", claim.meta()));
@@ -144,8 +154,9 @@ impl ClaimObjects {
         Ok(())
     }
 
-    /// Makes sure that the user does not overlook the rescued files of a deleted claim. A
-    /// StatefulSet, for example, creates a new and empty claim as soon as the old one is gone.
+    /// Makes sure that the user does not overlook the rescued files of a deleted claim. This can
+    /// happen because a StatefulSet, for example, creates a new and empty claim as soon as the old
+    /// claim is deleted.
     pub(super) fn check_no_newer_files(
         &self,
         facts: Facts,
@@ -177,14 +188,16 @@ impl ClaimObjects {
         )
     }
 
-    /// Whether the volume would be usable without this command, if it has files.
+    /// Whether the API objects need no repair: the volume and its claim exist, and no transfer
+    /// blocks the volume.
     pub(super) fn need_no_repair(&self) -> bool {
         self.existed
             && blocked(&self.volume).is_none()
             && self.claim.as_ref().is_none_or(|claim| claim.uid().is_some())
     }
 
-    /// Leaves a bound claim whose volume is marked. A new volume is on `node`.
+    /// Marks the volume with the annotation of `transfer`, creates the missing objects, and waits
+    /// until the claim is bound. If the volume has to be created, it is placed on `node`.
     pub(super) async fn ensure_marked_and_bound(
         &mut self,
         client: &Client,
@@ -207,7 +220,8 @@ impl ClaimObjects {
                 .await
                 .context("cannot create the claim")?;
         }
-        // Only the provisioner can make a volume of another class or size.
+        // If an unbound claim requests another class or size than the saved volume has, let the
+        // provisioner create the volume on the chosen node.
         if let Some(pending) =
             self.claim.as_ref().filter(|claim| volume_name_of_claim(claim).is_none())
             && mismatch(&self.volume, pending).is_err()
@@ -255,8 +269,9 @@ impl ClaimObjects {
     }
 }
 
-/// The volume that was rescued when the backup's `claim`, or a later one of its name, was deleted.
-/// The volume of an even earlier claim does not count, because the backup has the newer files.
+/// Returns the name of the volume that was rescued when the backup's `claim`, or a later claim of
+/// the same name, was deleted. The volume of an even earlier claim does not count, because the
+/// backup has newer files than that volume.
 fn find_rescued_volume(
     claim: &PersistentVolumeClaim,
     all: &[PersistentVolume],
@@ -273,11 +288,16 @@ fn find_rescued_volume(
         is_rescued(volume) && was_of_this_claim && !is_of_earlier_claim && home(volume).is_some()
     };
     let candidates = all.iter().filter(is_candidate);
-    // The first claim that was deleted is the one whose files follow those of the backup.
+    // Take the oldest volume. It belongs to the claim that was deleted first, so its files are the
+    // continuation of the files in the backup.
     candidates.min_by_key(|volume| volume.creation_timestamp()).map(ResourceExt::name_any)
 }
 
-/// The volume for a deleted claim: that of an interrupted attempt, the retained one, or a new one.
+/// Chooses the name of the volume for a claim that has to be created again.
+///
+/// The first choice is the volume of an interrupted restore. The second choice is the name `saved`,
+/// if that name is free or its volume was retained for this claim. Otherwise the volume gets a new
+/// name.
 fn plan_volume_name(
     claim: &PersistentVolumeClaim,
     saved: String,
@@ -311,7 +331,11 @@ fn claim_for_recreation(saved: &PersistentVolumeClaim) -> PersistentVolumeClaim 
     }
 }
 
-/// Metadata without passing state, and without owners, whose absence would delete the object.
+/// Returns the metadata with which a saved object is created again.
+///
+/// The annotations of bindings and transfers are removed, because they describe a temporary state.
+/// The owner references are removed too, because the garbage collector would delete an object whose
+/// owners no longer exist.
 fn metadata_for_recreation(saved: &ObjectMeta) -> ObjectMeta {
     let ObjectMeta { name, namespace, labels, mut annotations, .. } = saved.clone();
     let binding_annotations = [BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE];
@@ -334,7 +358,7 @@ async fn check_provisioner_is_built_in(
     Ok(())
 }
 
-/// Waits for the claim's volume.
+/// Waits until the claim is bound. Returns the name of the claim's volume.
 async fn wait_until_bound(
     client: &Client,
     claim: &PersistentVolumeClaim,

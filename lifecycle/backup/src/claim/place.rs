@@ -1,4 +1,4 @@
-//! Chooses the node for a restored volume, and checks that no files are lost by it.
+//! Chooses the node on which a volume is restored, and checks that this choice loses no files.
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
@@ -15,21 +15,26 @@ use crate::Messages;
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, home_among, node_named, pods_of, relocate, update};
 
+/// The node on which a volume is restored, and what the restore will do with the volume's files.
 pub(super) struct VolumePlacement {
     pub(super) node: Node,
     /// The nodes that are ready.
     pub(super) ready: Vec<Node>,
-    /// The volume's node so far, if that is another one.
+    /// The name of the node that had the volume until now, if the restore moves the volume to
+    /// another node.
     pub(super) former: Option<String>,
-    /// Whether the node has no files of the volume.
+    /// Whether the chosen node has no files of the volume.
     pub(super) is_empty: bool,
-    /// Whether the node has files that stay, so that only the objects need a repair.
+    /// Whether the chosen node has files of the volume that are kept. In that case, only the API
+    /// objects need a repair.
     pub(super) keeps_files: bool,
-    /// What happens to the volume's files.
+    /// The decision whether the archive replaces the volume's files.
     pub(super) plan: Plan,
 }
 
 impl VolumePlacement {
+    /// Chooses the node for the restore. Fails if the restore could lose files, or if the node has
+    /// no room for `bytes`.
     pub(super) async fn choose_and_check(
         client: &Client,
         objects: &ClaimObjects,
@@ -47,7 +52,8 @@ impl VolumePlacement {
         if let Ok(home) = home_among(volume, &ready)
             && volumes::names(client, home).await.is_none()
         {
-            // A node that has just died counts as ready for a while.
+            // The volume's node does not respond. A node that has just died still counts as ready
+            // for a while, so wait to see whether it becomes not ready.
             let name = home.name_any();
             if wait_until_done_or_deleted(
                 Api::all(client.clone()),
@@ -100,7 +106,8 @@ impl VolumePlacement {
             Err(_) if overwrite => false,
             Err(error) => return Err(error),
         };
-        // A restore onto another node also deletes the files on the volume's present node.
+        // The files on the volume's present node count too, because a restore onto another node
+        // deletes them.
         let plan =
             plan_replacement(Facts { volume_has_files: !is_empty || home_has_files, ..facts });
         let keeps_files = plan == Plan::Keep && !is_empty && (stays_on_home || !objects.existed);
@@ -108,7 +115,8 @@ impl VolumePlacement {
             !(keeps_files && objects.need_no_repair()),
             node_has_files_message(&target_name, facts)
         );
-        // Without the volume's object, nothing says which of two nodes has the newer files.
+        // If the PersistentVolume was deleted, nothing records which of two nodes has the newer
+        // files. Then the user has to choose the node.
         let is_node_certain = keeps_files && (objects.existed || requested_node.is_some());
         if !overwrite && !is_node_certain {
             let present_node = home(volume).unwrap_or_default();
@@ -135,12 +143,13 @@ impl VolumePlacement {
         Ok(Self { node: node.clone(), ready, former, is_empty, keeps_files, plan })
     }
 
-    /// The former node, if it is ready.
+    /// Returns the node that had the volume until now. Fails if there is no such node, or if that
+    /// node is not ready.
     pub(super) fn former_node(&self) -> anyhow::Result<&Node> {
         node_named(&self.ready, self.former.as_deref().unwrap_or_default())
     }
 
-    /// Names the reasons for which a local volume's pods cannot follow it.
+    /// Warns the user if the pods of a local volume may be unable to run on the volume's new node.
     pub(super) async fn warn_if_pods_cannot_follow(
         &self,
         client: &Client,
@@ -167,7 +176,8 @@ impl VolumePlacement {
         Ok(())
     }
 
-    /// Deletes the directory on the former node, which was empty or is to be overwritten.
+    /// Deletes the volume's directory on the former node. That directory is empty, or the user has
+    /// asked to overwrite its files.
     pub(super) async fn remove_copy_on_former_node(
         &self,
         client: &Client,
@@ -188,7 +198,9 @@ impl VolumePlacement {
     }
 }
 
-/// The node with the other volumes of its pods, else its node in the backup, else any open one.
+/// Chooses a ready node for a volume. The first choice is the node that has the other local volumes
+/// of the volume's pods. The second choice is the volume's node in the backup. Otherwise any node
+/// that accepts the pods is used.
 async fn choose_node_for_volume<'a>(
     client: &Client,
     volume: &PersistentVolume,

@@ -1,4 +1,6 @@
-//! Replaces the pods that have a volume's former directory, or are bound to a dead node.
+//! Replaces the pods that would block the restore of a volume.
+//!
+//! These pods use the volume's former directory, or they are bound to a dead node.
 
 use std::time::Duration;
 
@@ -14,8 +16,10 @@ use super::{REACTION_TIMEOUT, wait_until_done_or_deleted};
 use crate::Messages;
 use crate::volumes::{self, is_running, pods_of};
 
-/// The pods that have to go, and whether each has containers that need their grace period.
-/// Refuses to stop a pod that nothing would create again.
+/// Returns the pods that must be deleted before the volume is restored. The `bool` says whether the
+/// pod has started on a ready node, so that its containers need their grace period.
+///
+/// Fails if such a started pod has no controller that would create it again.
 pub(super) async fn find_blocking_pods(
     client: &Client,
     volume: &PersistentVolume,
@@ -39,7 +43,8 @@ pub(super) async fn find_blocking_pods(
             "pod {name} uses it, and no controller would create that pod again; end it with \
              `skiffctl delete pod {name} -n {namespace}`, and repeat this"
         );
-        // A pod that waits for the lost volume starts when it is back.
+        // A pod that waits on the chosen node for its lost volume need not be replaced. It starts
+        // as soon as the volume is back.
         if has_started || !is_lost || node != place.node.name_any() {
             blocking.push((pod, is_alive));
         }
@@ -47,7 +52,8 @@ pub(super) async fn find_blocking_pods(
     Ok(blocking)
 }
 
-/// Deletes those pods and waits for their end. The volume's mark keeps their successors waiting.
+/// Deletes the pods that block the restore, and waits until they no longer exist. The volume's
+/// transfer annotation keeps the replacement pods from starting.
 pub(super) async fn replace_blocking_pods(
     client: &Client,
     volume: &PersistentVolume,

@@ -1,4 +1,6 @@
-//! Requests for a volume's data, through the API server to the agent of a node.
+//! Reads and writes the files of a volume, through requests to the agent of the volume's node.
+//!
+//! The API server forwards these requests to the agent.
 
 use std::io::Write;
 use std::time::Duration;
@@ -17,21 +19,23 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufRead
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-/// Silence after which an agent counts as gone. One that works reports twice a second.
+/// If an agent sends nothing for this long, the connection counts as lost. A working agent reports
+/// its progress twice a second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Receives the number of bytes so far.
+/// A callback that receives the number of bytes that have been transferred so far.
 type ProgressCallback<'a> = &'a (dyn Fn(u64) + Sync);
 
-/// The result of an export.
+/// The result of exporting a volume as a tar file.
 pub struct Exported {
-    /// The length of the tar.
+    /// The size of the tar file in bytes.
     pub bytes: u64,
-    /// The files that changed meanwhile, as a list for the user.
+    /// A list, for the user, of the files that changed during the export. `None` if no file
+    /// changed.
     pub changes: Option<String>,
 }
 
-/// One volume on one node.
+/// A client for the agent of one node. All its requests are about one volume.
 pub struct Agent {
     client: Client,
     node: String,
@@ -39,18 +43,21 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Refuses a node that is not ready, for which each request would take long to fail.
+    /// Creates a client for `volume` on `node`. Fails if the node is not ready, because each
+    /// request to such a node would take a long time to fail.
     pub fn new(client: &Client, node: &Node, volume: &PersistentVolume) -> anyhow::Result<Self> {
         ensure!(skiff_api::node::is_ready(node), "node {} is not ready", node.name_any());
         Ok(Self { client: client.clone(), node: node.name_any(), volume: volume.name_any() })
     }
 
-    /// The approximate size of the data; zero only without any file.
+    /// Returns the approximate size of the volume's files in bytes. The result is zero only if the
+    /// volume has no files.
     pub async fn usage(&self) -> anyhow::Result<u64> {
         self.request_and_await_report(Request::get(self.action_url("/usage", None)), &|_| {}).await
     }
 
-    /// Whether there is any file. Unlike [`Self::usage`], this does not visit them all.
+    /// Whether the volume has any file on this node. Unlike [`Self::usage`], this does not visit
+    /// all files.
     pub async fn has_files(&self) -> anyhow::Result<bool> {
         Ok(self
             .request_and_await_report(Request::get(self.action_url("/hasFiles", None)), &|_| {})
@@ -58,7 +65,8 @@ impl Agent {
             > 0)
     }
 
-    /// Lets the node copy the volume from its present one, durably. Returns the bytes.
+    /// Tells this node to copy the volume from the node that has it now, and to sync the copy to
+    /// disk. Returns the number of bytes that were copied.
     pub async fn fetch(
         &self,
         transfer: &Transfer,
@@ -71,14 +79,15 @@ impl Agent {
         .await
     }
 
-    /// Deletes the copy that a move has left on the node.
+    /// Deletes the copy of the volume that a move has left on this node.
     pub async fn remove_copy(&self) -> anyhow::Result<()> {
         self.request_and_await_report(Request::delete(self.action_url("/copy", None)), &|_| {})
             .await
             .map(drop)
     }
 
-    /// Writes the volume as a tar. Only a failure of `out` is an [`std::io::Error`].
+    /// Writes the volume's files to `out` as a tar file. The error is an [`std::io::Error`] only if
+    /// writing to `out` has failed.
     pub async fn export(
         &self,
         out: &mut dyn Write,
@@ -90,7 +99,8 @@ impl Agent {
         let mut written = 0;
         while let Ok(Ok(Some(piece))) = timeout(SILENCE_TIMEOUT, pieces.try_next()).await {
             unwritten.extend_from_slice(&piece);
-            // A list of changes may precede the report.
+            // Hold back the end of the stream. The stream ends with the agent's report, and a list
+            // of changed files may come before that report.
             let ready = unwritten.len().saturating_sub(2 * TRAILER_BYTES);
             out.write_all(&unwritten[..ready])?;
             unwritten.drain(..ready);
@@ -104,7 +114,8 @@ impl Agent {
             Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
             _ => return Err(self.connection_lost_error()),
         }
-        // The list ends with spaces, a tar with zeros.
+        // Find out whether a list of changed files came before the report. Such a list ends with
+        // spaces, but a tar file ends with zeros.
         if last.ends_with(b" ") {
             let changes = String::from_utf8_lossy(last.trim_ascii_end()).into_owned();
             return Ok(Exported { bytes: written, changes: Some(changes) });
@@ -113,8 +124,8 @@ impl Agent {
         Ok(Exported { bytes, changes: None })
     }
 
-    /// Makes an archive the volume's content. Returns its length; `None` if the volume has data
-    /// and keeps it.
+    /// Makes an archive the content of the volume. Returns the length of the archive, or `None` if
+    /// the volume already has files and keeps them.
     pub async fn import(
         &self,
         transfer: &Transfer,
@@ -129,7 +140,8 @@ impl Agent {
             tokio::io::split(TokioIo::new(hyper::upgrade::on(response).await?));
         let send = async {
             let mut buffer = vec![0; 256 << 10];
-            // If the node stops reading, its report has the reason.
+            // If the node stops reading, ignore the write error, because the node's report contains
+            // the reason.
             while let count @ 1.. = archive.read(&mut buffer).await? {
                 if output.write_all(&buffer[..count]).await.is_err() {
                     break;
@@ -144,6 +156,8 @@ impl Agent {
         }
     }
 
+    /// Sends a request to the agent, and waits for the final report. Returns the number of bytes in
+    /// that report.
     async fn request_and_await_report(
         &self,
         request: request::Builder,
@@ -154,7 +168,8 @@ impl Agent {
         self.read_reports(reports, progress).await?.context("the volume has data already")
     }
 
-    /// Reads reports up to the last one.
+    /// Reads the agent's progress reports until the final report arrives. Returns the number of
+    /// bytes in the final report, or `None` if the volume has kept its files.
     async fn read_reports(
         &self,
         reports: impl AsyncRead + Unpin,
@@ -183,7 +198,8 @@ impl Agent {
             404 => bail!("node {} cannot transfer volumes; upgrade Skiff there", self.node),
             _ => {}
         }
-        // The API server answers with a Status, the agent with text.
+        // An error from the API server is a `Status` object, but an error from the agent is plain
+        // text.
         let body = response.into_body().collect_bytes().await?;
         let status: Value = serde_json::from_slice(&body).unwrap_or_default();
         let text = String::from_utf8_lossy(&body);

@@ -1,11 +1,12 @@
 //! Finds and rescues the files that would be erased if the pods of a volume stopped.
 //!
 //! A claim that is deleted stays `Terminating`, with all its files, for as long as a pod uses it.
-//! When that pod stops, the reclaim policy `Delete` erases the files. A user who has deleted a claim
-//! by mistake often turns to a restore at this very moment, and a restore needs the pods to stop.
-//! So the volume first gets the policy `Retain`, with which it outlives its claim.
+//! When that pod stops, the reclaim policy `Delete` erases the files. A user who has deleted a
+//! claim by mistake often runs a restore at exactly this time, and a restore needs the pods to
+//! stop. So the volume first gets the policy `Retain`, which keeps the volume after its claim is
+//! deleted.
 //!
-//! The usual way to stop pods is to scale their workload to 0. That has a danger of its own: a
+//! The usual way to stop pods is to scale their workload to 0. That is dangerous too, because a
 //! StatefulSet with `whenScaled: Delete` then deletes the claims of all its replicas.
 
 use anyhow::{Context, anyhow};
@@ -29,12 +30,14 @@ const RESERVE_PATCH: &str = r#"{"spec":{"claimRef":{"uid":null}}}"#;
 pub struct Endangered(Vec<PersistentVolume>);
 
 impl Endangered {
-    /// Finds the volumes that are in danger if a restore or an import into `volume` goes on.
+    /// Finds the volumes whose files would be erased if a restore or an import into `volume`
+    /// continued.
     pub async fn find(client: &Client, volume: &PersistentVolume) -> anyhow::Result<Self> {
         Self::find_volumes_in_danger(client, volume, false).await
     }
 
-    /// Finds the volumes that are in danger if the user scales the workload of `volume` to 0.
+    /// Finds the volumes whose files would be erased if the user scaled the workload of `volume` to
+    /// 0.
     pub async fn by_scaling_down(
         client: &Client,
         volume: &PersistentVolume,
@@ -57,9 +60,9 @@ impl Endangered {
         let mut claims = default_if_forbidden(listed).context("cannot list the claims")?;
         let pods = pods_of(client, volume).await?;
 
-        // If the volume's own claim is being deleted, the user has to scale its workload to 0, and
-        // the same accident may have hit the claims of other pods. Otherwise only the volume's own
-        // pods stop, but they may use further claims.
+        // If the volume's own claim is being deleted, the user has to scale the whole workload to
+        // 0, and the claims of other pods may have been deleted by the same mistake. Otherwise only
+        // the pods that use this volume stop, but these pods may use other claims too.
         let is_own_claim_deleted =
             claims.iter().any(|claim| claim.name_any() == own_claim && is_deleted(claim));
         let stops_whole_workload = scales_down || is_own_claim_deleted;
@@ -94,7 +97,8 @@ impl Endangered {
         self.0.is_empty()
     }
 
-    /// Tells the user about the danger, and how to avert it.
+    /// Returns a warning that stopping the pods could erase files. The warning includes the command
+    /// that protects the files.
     pub fn warning(&self) -> String {
         let names: Vec<String> = self.0.iter().map(ResourceExt::name_any).collect();
         format!(
@@ -106,8 +110,9 @@ impl Endangered {
         )
     }
 
-    /// Gives the volumes the reclaim policy `Retain`. Returns the error with which the command
-    /// ends. That error tells the user how to go on, or why the rescue has failed.
+    /// Gives the volumes the reclaim policy `Retain`, which protects their files. Always returns an
+    /// error, with which the command must exit. The error tells the user how to continue, or why
+    /// the rescue has failed.
     pub async fn rescue(&self, client: &Client) -> anyhow::Error {
         let retain = |volume: &mut PersistentVolume| {
             let spec = volume.spec.get_or_insert_default();
@@ -142,7 +147,8 @@ impl Endangered {
     }
 }
 
-/// Whether [`Endangered::rescue`] has kept this volume for a claim that has not come back yet.
+/// Whether [`Endangered::rescue`] has kept this volume for a deleted claim that has not been
+/// created again yet.
 pub(crate) fn is_rescued(volume: &PersistentVolume) -> bool {
     volume.annotations().contains_key(RESCUED)
 }
@@ -157,7 +163,8 @@ async fn is_namespace_deleted(client: &Client, namespace: &str) -> anyhow::Resul
     Ok(found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()))
 }
 
-/// The StatefulSets that own one of these pods, and delete their claims when they are scaled down.
+/// Returns the StatefulSets that own one of `pods` and that delete their claims when they are
+/// scaled down.
 async fn stateful_sets_that_delete_claims(
     client: &Client,
     namespace: &str,
@@ -188,7 +195,8 @@ fn is_claim_of_replica(claim: &PersistentVolumeClaim, set: &StatefulSet) -> bool
     ordinals.any(|ordinal| ordinal.parse::<u32>().is_ok())
 }
 
-/// An import needs no permission for these look-ups, so a refusal counts as an empty answer.
+/// Turns a `403 Forbidden` error into an empty result. A user may import a volume without having
+/// permission for the look-ups in this file.
 fn default_if_forbidden<T: Default>(result: kube::Result<T>) -> kube::Result<T> {
     match result {
         Err(kube::Error::Api(status)) if status.code == 403 => Ok(T::default()),

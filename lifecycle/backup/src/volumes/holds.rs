@@ -1,4 +1,7 @@
-//! Keeps transfers from a volume on which a pod that a restore removed may still write.
+//! Delays the transfer of a volume while a pod from before a restore may still write to it.
+//!
+//! A restore removes the pods that were created after the backup, but their containers may still be
+//! running.
 
 use std::time::Duration;
 
@@ -9,10 +12,14 @@ use skiff_api::restore::Holders;
 use skiff_api::volume::home;
 use skiff_client::{Api, Delays};
 
-/// Enough for the nodes' answers, and for the usual grace period.
+/// The longest time to wait for removed pods. It is long enough for the nodes to respond, and for
+/// the usual grace period of a pod.
 const REMOVED_PODS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for the end of such pods. A silent home is no obstacle: the volume may have to leave it.
+/// Waits until no pod that a restore has removed can still write to the volume.
+///
+/// This does not wait for the volume's home node if that node does not respond, because the volume
+/// may have to be moved away from that node.
 pub async fn wait_for_removed_pods(
     client: &Client,
     volume: &PersistentVolume,

@@ -1,5 +1,7 @@
-//! Local and shared volumes as `skiffctl volume`, `skiff backup` and a restore see them: their
-//! objects here, and their data in `agent`.
+//! Reads and changes local and shared volumes for `skiffctl volume`, `skiff backup` and restores.
+//!
+//! This file works with the PersistentVolume objects. The module `agent` works with the files of
+//! the volumes.
 
 mod agent;
 mod endangered;
@@ -28,18 +30,19 @@ pub use users::{attempt, is_running, pods_of};
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
-/// The volumes whose data Skiff keeps on a node.
+/// Lists the PersistentVolumes whose files Skiff stores on a node.
 pub async fn list(client: &Client) -> anyhow::Result<Vec<PersistentVolume>> {
     let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
     Ok(all.into_iter().filter(|volume| home(volume).is_some()).collect())
 }
 
-/// All nodes.
+/// Lists all nodes of the cluster.
 pub async fn nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
     Ok(Api::<Node>::all(client.clone()).list(&ListParams::default()).await?)
 }
 
-/// The node that has the volume's data.
+/// Finds the volume's home node, which stores its files, among `nodes`. Fails if that node is not
+/// in the list.
 pub fn home_among<'a>(volume: &PersistentVolume, nodes: &'a [Node]) -> anyhow::Result<&'a Node> {
     nodes.iter().find(|node| is_home(volume, node)).with_context(|| {
         format!(
@@ -50,14 +53,16 @@ pub fn home_among<'a>(volume: &PersistentVolume, nodes: &'a [Node]) -> anyhow::R
     })
 }
 
-/// Namespace and name of the volume's claim, unless that is gone.
+/// Returns the namespace and the name of the volume's claim. Returns `None` if the volume has no
+/// claim, or if the claim was deleted.
 pub fn claim(volume: &PersistentVolume) -> Option<(&str, &str)> {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     let claim = volume.spec.as_ref()?.claim_ref.as_ref().filter(|_| phase != Some("Released"))?;
     Some((claim.namespace.as_deref()?, claim.name.as_deref()?))
 }
 
-/// The volume as messages name it.
+/// Returns the name of the volume for messages: `claim NAMESPACE/NAME`, or `volume NAME` if the
+/// volume has no claim.
 pub fn shown(volume: &PersistentVolume) -> String {
     match claim(volume) {
         Some((namespace, name)) => format!("claim {namespace}/{name}"),
@@ -65,7 +70,8 @@ pub fn shown(volume: &PersistentVolume) -> String {
     }
 }
 
-/// The volume as commands take it: `NAMESPACE/CLAIM`, or else `pv/NAME`.
+/// Returns the name of the volume as a command-line argument: `NAMESPACE/CLAIM`, or `pv/NAME` if
+/// the volume has no claim.
 pub fn argument(volume: &PersistentVolume) -> String {
     match claim(volume) {
         Some((namespace, name)) => format!("{namespace}/{name}"),
@@ -73,7 +79,8 @@ pub fn argument(volume: &PersistentVolume) -> String {
     }
 }
 
-/// Changes a volume atomically: `change` sees the very state that it replaces.
+/// Reads a PersistentVolume, applies `change` to it, and writes it back. After a conflict, all
+/// steps are repeated, so `change` always sees exactly the state that it replaces.
 pub async fn update(
     client: &Client,
     name: &str,
@@ -90,7 +97,8 @@ pub async fn update(
     }
 }
 
-/// Lets pods use the volume again, if `transfer` is still the one that it waits for.
+/// Removes the annotations of `transfer` from the volume, so that pods can use the volume again.
+/// Fails if another command has cancelled or replaced that transfer.
 pub fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Result<()> {
     let is_current = Transfer::of(volume).as_ref() == Some(transfer);
     ensure!(is_current, "another command has cancelled or taken over the transfer");
@@ -99,7 +107,8 @@ pub fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Res
     Ok(())
 }
 
-/// Makes the object say that the data is on `node`.
+/// Changes the PersistentVolume object so that it refers to a directory on `node`. This moves no
+/// files.
 pub fn relocate(volume: &mut PersistentVolume, node: &Node) -> anyhow::Result<()> {
     let name = node.name_any();
     let dir = node.annotations().get(LOCAL_VOLUMES_DIR);

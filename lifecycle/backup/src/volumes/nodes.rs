@@ -1,4 +1,4 @@
-//! Finds the node for a volume, and the volumes on a node.
+//! Looks up nodes, and asks them which volumes they have on their disks.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use skiff_api::volume::{LOCAL_VOLUMES_DIR, is_home};
 
 use super::Agent;
 
-/// Time for a node to list one directory.
+/// The timeout for a short request to a node, such as listing one directory.
 const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the node keeps volumes, takes new pods, and suits all `pods`.
+/// Whether the node can store volumes, accepts new pods, and is a suitable node for all `pods`.
 pub(super) fn accepts_volumes_and_pods(node: &Node, pods: &[Pod]) -> bool {
     let view = NodeView { name: &node.name_any(), labels: node.labels() };
     is_ready(node)
@@ -26,13 +26,14 @@ pub(super) fn accepts_volumes_and_pods(node: &Node, pods: &[Pod]) -> bool {
         && pods.iter().all(|pod| view.suits(spec(pod)))
 }
 
-/// The node that a user has named.
+/// Finds the node with the name that the user has given. Fails if there is no such node.
 pub fn node_named<'a>(nodes: &'a [Node], name: &str) -> anyhow::Result<&'a Node> {
     let found = nodes.iter().find(|node| node.name_any() == name);
     found.with_context(|| format!("there is no node {name:?}"))
 }
 
-/// The volumes on a node's disk. `None` if it does not answer, or is too old to tell.
+/// Returns the names of the volumes on a node's disk. Returns `None` if the node does not respond,
+/// or if its agent is too old to support this request.
 pub async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
     if !is_ready(node) || is_hollow(node) {
         return None;
@@ -41,7 +42,8 @@ pub async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
     serde_json::from_str(&get_text_with_timeout(client, path).await?).ok()
 }
 
-/// Asks each ready node but the volume's own whether it has files of it.
+/// Asks each ready node, except the volume's home node, whether it has files of the volume. Returns
+/// each node's name with its response.
 pub(crate) async fn query_other_nodes_for_files(
     client: &Client,
     volume: &PersistentVolume,

@@ -4,18 +4,20 @@
 //! `skiff restore --volume` and `skiffctl volume import`. A wrong decision destroys a user's files,
 //! so all three collect the same [`Facts`] and ask [`plan_replacement`].
 //!
-//! The volume's node has the last word. It checks again, under a lock, that it replaces no files
-//! unless the user has asked for that.
+//! The volume's node makes the final decision. While it holds a lock, it checks again that it
+//! replaces no files unless the user has requested that.
 
 use std::io::Read;
 use std::time::Duration;
 
 use crate::Messages;
 
-/// The time in which a user at a terminal can stop an empty archive from erasing files.
+/// The delay before an empty archive erases a volume's files. A user at a terminal can cancel the
+/// command in this time.
 const TIME_TO_CANCEL: Duration = Duration::from_secs(10);
 
-/// What a command knows before it stops a pod or changes a file.
+/// The facts that decide whether an archive may replace a volume's files. A command collects them
+/// before it stops a pod or changes a file.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
     /// Whether the archive contains anything but directories.
@@ -29,7 +31,7 @@ pub struct Facts {
     pub stopping_pods_erases_files: bool,
 }
 
-/// What a command has to do with an archive.
+/// The action that a command must take with an archive and its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plan {
     /// Protect the files of the claims that are being deleted, and do nothing else.
@@ -38,7 +40,7 @@ pub enum Plan {
     Keep,
     /// Make the archive's files the content of the volume.
     Write,
-    /// Write the archive, but tell the user that it brings no files.
+    /// Write the archive, but tell the user that it contains no files.
     WriteEmpty,
     /// Warn the user first, because an archive without files replaces the volume's files.
     Erase,
@@ -47,7 +49,7 @@ pub enum Plan {
 /// Decides whether, and how, an archive may replace the files of a volume.
 pub fn plan_replacement(facts: Facts) -> Plan {
     // A replacement stops the volume's pods, or tells the user to stop them. Neither may happen
-    // while those pods are all that keeps a deleted claim's files.
+    // while only those pods prevent the files of a deleted claim from being erased.
     if facts.stopping_pods_erases_files {
         return Plan::Rescue;
     }
@@ -61,8 +63,9 @@ pub fn plan_replacement(facts: Facts) -> Plan {
 }
 
 impl Facts {
-    /// Tells the user how to replace files that were kept. `overwrite` is the flag or the command
-    /// that does so. It is not suggested for an empty archive, because it would only erase files.
+    /// Returns advice on how to replace the files that the volume has kept. `overwrite` is the flag
+    /// or the command that replaces them. For an empty archive, `overwrite` is not suggested,
+    /// because it would only erase files.
     pub fn advice_about_kept_files(&self, overwrite: &str) -> String {
         if self.archive_has_files {
             format!("{overwrite} deletes these files and replaces them with those of the archive")
@@ -73,8 +76,8 @@ impl Facts {
 }
 
 impl Plan {
-    /// Warns the user if the archive brings no files. Call this before anything is stopped.
-    /// `volume` is the volume's name for the user.
+    /// Warns the user if the archive contains no files. Call this before any pod is stopped.
+    /// `volume` is the name of the volume that the warning shows.
     pub async fn warn_if_empty(self, volume: &str, messages: Messages) {
         match self {
             Self::WriteEmpty => (messages.warn)(&format!(
@@ -86,7 +89,7 @@ impl Plan {
                     "the archive of {volume} is empty, so --overwrite erases all files of that \
                      volume and brings none back"
                 ));
-                // A warning is of no use if the files are gone before the user has read it.
+                // Pause, so that the user can read the warning before the files are erased.
                 if messages.shows_progress {
                     let seconds = TIME_TO_CANCEL.as_secs();
                     (messages.warn)(&format!("to keep the files, press Ctrl-C within {seconds} s"));
@@ -98,8 +101,9 @@ impl Plan {
     }
 }
 
-/// Whether an uncompressed tar contains anything but directories. It reads only up to the first
-/// file. A tar that cannot be read does not count as empty, and is refused when it is unpacked.
+/// Whether an uncompressed tar file contains anything except directories. This reads only up to the
+/// first file. A tar file that cannot be read counts as having files; it is rejected later, when it
+/// is unpacked.
 pub fn tar_has_files(tar: impl Read) -> bool {
     let mut archive = tar::Archive::new(tar);
     let Ok(mut entries) = archive.entries() else { return true };

@@ -1,4 +1,7 @@
-//! Chooses the node that gets volumes, by their classes and the room on its disk.
+//! Chooses the node to which volumes are moved or restored.
+//!
+//! The choice depends on the StorageClasses of the volumes, and on the free disk space of the
+//! nodes.
 
 use std::cmp::Reverse;
 
@@ -14,8 +17,9 @@ use skiff_files::progress::size;
 
 use super::nodes::{accepts_volumes_and_pods, get_text_with_timeout};
 
-/// The nodes that are open to `pods` and that the named `classes` allow, the roomiest first.
-/// An older agent does not tell its room, so its whole disk counts.
+/// Returns the nodes that accept `pods` and that all StorageClasses in `classes` allow. The node
+/// with the most free disk space comes first. An older agent does not report its free space, so the
+/// size of its whole disk is used instead.
 pub async fn targets<'a>(
     client: &Client,
     nodes: &'a [Node],
@@ -27,7 +31,8 @@ pub async fn targets<'a>(
     for name in classes.iter().filter(|name| !name.is_empty()) {
         match Api::<StorageClass>::all(client.clone()).get(name).await {
             Ok(class) => candidates.retain(|node| class_allows_node(&class, node)),
-            // A volume outlives its class, and a move needs no right to read that.
+            // Ignore a StorageClass that is missing or forbidden. A volume can outlive its class,
+            // and a user may move a volume without permission to read the class.
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => {}
             Err(error) => return Err(error.into()),
         }
@@ -36,13 +41,14 @@ pub async fn targets<'a>(
     let mut ranked = std::collections::BTreeMap::new();
     for (node, room) in candidates.into_iter().zip(rooms) {
         let room = room.or_else(|| disk_capacity(node));
-        // Nodes on one disk, as in a lab, differ by the writes between their answers.
+        // Compare the free space in steps of 4 MiB. Nodes that share one disk, as in a lab, report
+        // slightly different values, because the disk is written between their responses.
         ranked.insert((Reverse(room.map(|bytes| bytes >> 22)), node.name_any()), node);
     }
     Ok(ranked.into_values().collect())
 }
 
-/// Refuses content of at least `bytes` for which the node has no room.
+/// Fails if the node's disk has no room for `bytes` bytes of the volume's new content.
 pub async fn check_room(
     client: &Client,
     node: &Node,
@@ -51,7 +57,8 @@ pub async fn check_room(
 ) -> anyhow::Result<()> {
     let left = query_free_bytes(client, node, volume).await.unwrap_or(u64::MAX);
     ensure!(
-        // The agent lets a tiny archive in, which may replace large files.
+        // Always allow 1 MiB. The agent accepts such a small archive even without free space,
+        // because the archive may replace large files.
         bytes <= left.max(1 << 20),
         "No space left on node {}: the files need {}, and its disk can spare {} without evicting \
          pods; free space there, or use another node",

@@ -1,4 +1,4 @@
-//! The pods and commands that use a volume.
+//! Finds the pods that use a volume, and creates ids for the attempts to transfer a volume.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use kube::api::ListParams;
@@ -9,12 +9,12 @@ use skiff_client::Api;
 
 use super::claim;
 
-/// A value that no earlier command has used.
+/// Returns a new id for one attempt to transfer a volume. No earlier command has used this id.
 pub fn attempt() -> String {
     format!("{:x}-{:x}", jiff::Timestamp::now().as_nanosecond(), std::process::id())
 }
 
-/// The pods with the volume's claim that have not ended.
+/// Lists the pods that use the volume's claim, except the pods that have succeeded or failed.
 pub async fn pods_of(client: &Client, volume: &PersistentVolume) -> anyhow::Result<Vec<Pod>> {
     let Some((namespace, name)) = claim(volume) else { return Ok(Vec::new()) };
     let mut pods =
@@ -28,7 +28,7 @@ pub async fn pods_of(client: &Client, volume: &PersistentVolume) -> anyhow::Resu
     Ok(pods)
 }
 
-/// Whether a container of the pod runs.
+/// Whether at least one container or init container of the pod is running.
 pub fn is_running(pod: &Pod) -> bool {
     let Some(status) = &pod.status else { return false };
     let containers =

@@ -1,4 +1,5 @@
-//! `skiff restore`: creates a group of one from a backup, or from a state that was set aside.
+//! Implements `skiff restore`, which creates a Raft group with one member from a backup, or from a
+//! former state that was set aside.
 
 mod replaced;
 mod settings;
@@ -28,19 +29,21 @@ pub use settings::ETCD_FLAGS;
 pub use source::KeySource;
 use source::RestoreSource;
 
-/// A restore whose input is verified.
+/// A restore whose backup and keys have been verified, and that is ready to run.
 pub struct Restore {
-    /// Whether it may set a store or other keys aside.
+    /// Whether the restore may set an existing store or different keys aside (`--replace`).
     pub replaces: bool,
-    /// Whether the master starts at once. Only then are the other masters asked.
+    /// Whether the master starts directly after the restore. The other masters are queried only in
+    /// that case.
     pub starts: bool,
-    /// The command's arguments, for advice.
+    /// The arguments of `skiff restore`, which advice repeats in the commands that it suggests.
     pub arguments: String,
     source: RestoreSource,
 }
 
 impl Restore {
-    /// Verifies a backup, or a directory of [`former`], with its keys. Changes nothing.
+    /// Verifies a backup file, or a state that [`former`] has set aside, and finds its keys. This
+    /// changes nothing on disk.
     pub async fn open(file: &Path, keys: KeySource<'_>, data_dir: &Path) -> anyhow::Result<Self> {
         let aside = data_dir.join(file);
         let file = if !file.exists() && file.starts_with("former") { &aside } else { file };
@@ -53,7 +56,8 @@ impl Restore {
         Ok(Self { replaces: false, starts: false, arguments: quote(file) + &flag, source })
     }
 
-    /// Checks, and with a stopped master restores.
+    /// Checks whether the restore is allowed. If the master is stopped, this also performs the
+    /// restore.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let data_dir = master.data_dir;
         let RestoreSource { backup, keys, cluster_id, .. } = &self.source;
@@ -83,7 +87,8 @@ impl Restore {
             notes.extend(leave(master).await.err().map(|error| format!("{error:#}")));
         }
 
-        // No master starts from here until the store is complete.
+        // From here on, a marker file prevents any start of the master until the new store is
+        // complete.
         let former =
             former::set_aside(data_dir, replaces_keys || survey.facts.recorded == Recorded::Etcd)?;
         notes.extend(self.restore_recovery_key(data_dir, changes_cluster && former.is_some())?);
@@ -148,16 +153,18 @@ impl Restore {
         if survey.facts.recorded == Recorded::Etcd {
             survey.facts.store = Store::Member;
         } else if survey.own_record.is_unstarted_restore() && !is_running {
-            // The command was interrupted before the start.
+            // An earlier restore was interrupted before the master started.
             survey.facts.store = Store::Unfinished;
         } else {
             survey = MasterSurvey::for_repair(data_dir, is_running).await.unwrap_or(survey);
         }
-        // Without this master's id, its own answer could not be told from another master's.
+        // Do not query the other masters if this running master does not respond. Without its id,
+        // its own response could not be distinguished from another master's.
         if is_running && survey.own_response.is_none() && disk::has_cluster(data_dir) {
             return survey;
         }
-        // A master that returns to its former cluster leaves the present one, which goes on.
+        // If a master goes back to a state of its former cluster, it leaves its present cluster.
+        // That cluster continues to run, so its masters must not block the restore.
         let returns_to_former_cluster = changes_cluster && self.source.scratch.is_some();
         survey.own_record.cluster =
             self.source.cluster_id.clone().filter(|_| returns_to_former_cluster);
@@ -173,12 +180,14 @@ impl Restore {
         survey
     }
 
-    /// The addresses of the masters at the time of the backup.
+    /// Returns the addresses that the cluster's masters had when the backup was made.
     fn master_addresses_in_backup(&self) -> impl Iterator<Item = String> {
         self.source.cluster.iter().flat_map(|cluster| &cluster.masters).map(ToString::to_string)
     }
 
-    /// Puts the backup's recovery key in force, unless the cluster has replaced it since.
+    /// Saves the backup's recovery key as this master's recovery key. If the master has a different
+    /// key by now and `replaces` is false, the master keeps its key, and this returns a note for
+    /// the user.
     fn restore_recovery_key(
         &self,
         data_dir: &Path,
@@ -195,10 +204,13 @@ impl Restore {
         }
     }
 
-    /// Writes the files beside the store. Returns a note about the node's name.
+    /// Restores the files outside the store that describe this master: its membership, its IP
+    /// family and its node's name. Returns a note for the user about the node's name, if one is
+    /// needed.
     fn restore_identity_files(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
         let RestoreSource { cluster, settings, .. } = &self.source;
-        // The file of a master that once joined stays, because its flags may still have `--join`.
+        // Keep `master.json` if this master has once joined a cluster, because the master's flags
+        // may still include `--join`.
         match Membership::read(data_dir) {
             Ok(Some(mut saved)) => {
                 if let Some(cluster) = cluster {
@@ -226,14 +238,16 @@ impl Restore {
         }))
     }
 
-    /// The name that this machine's node keeps. `None` if it can take the old master's name.
+    /// Returns the name that this machine's node must keep. Returns `None` if the node can take the
+    /// node name that is saved in the backup.
     fn node_name_to_keep(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
         if let Some(name) = disk::node_name(data_dir)? {
             return Ok(Some(name));
         }
         let last = skiff_agent::name::last(data_dir).context("cannot read the node's name")?;
         let Some(last) = last else { return Ok(None) };
-        // After `skiff down`, only volumes and the restored cluster can depend on the name.
+        // `skiff down` has removed the node. Its last name is still needed only if the machine has
+        // volumes, or if the backup contains that node.
         let has_volumes = !skiff_agent::volume::claims::on_disk(data_dir).is_empty();
         let is_needed = has_volumes || self.source.has_node(&last)?;
         Ok(is_needed.then_some(last))

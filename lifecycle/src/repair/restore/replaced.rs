@@ -1,7 +1,8 @@
-//! Reads the state that a restore replaces, to learn what was revoked since the backup.
+//! Reads the state that a restore replaces, to find out which users and join tokens were revoked
+//! since the backup.
 //!
-//! It reads the state after the restore has set it aside. So a restore that was interrupted finds
-//! the same state when it is repeated.
+//! The state is read after the restore has set it aside. So if an interrupted restore is repeated,
+//! it finds the same state again.
 
 use std::path::{Path, PathBuf};
 
@@ -17,17 +18,23 @@ use crate::disk::keys::ClusterKeys;
 use crate::disk::record::Record;
 use crate::disk::{self, former, store_dir};
 
-/// The newest readable state of the backup's cluster on this machine.
+/// The state that a restore replaces: the newest readable state of the backup's cluster on this
+/// machine.
 pub(super) struct ReplacedState {
     pub(super) later: Later,
-    /// The reason why that state may lack revocations. `None` if it was in use until the restore.
+    /// The reason why the replaced state may lack some revocations. `None` if that state was in use
+    /// until the restore.
     uncertainty: Option<String>,
     has_other_masters: bool,
 }
 
 impl ReplacedState {
-    /// `aside` is where this restore has put the present state, and `condition` is that of its
-    /// store. This never fails, because a broken store is the usual reason for a restore.
+    /// Finds the newest readable state of the backup's cluster among the states that were set
+    /// aside.
+    ///
+    /// `aside` is the directory into which this restore has moved the present state, and
+    /// `condition` is the state that its store was in. This function never fails, because a broken
+    /// store is the usual reason for a restore.
     pub(super) async fn find_newest(
         data_dir: &Path,
         source: &RestoreSource,
@@ -42,7 +49,8 @@ impl ReplacedState {
                 Ok(Some(state)) => {
                     let is_behind =
                         matches!(condition, Store::Older | Store::Outdated | Store::Removed);
-                    // A restore that never ran may have been interrupted before it printed its list.
+                    // Do not count an earlier restore that was never started as the newest state.
+                    // It may have been interrupted before it printed its list of valid access.
                     let is_newest = is_present && !is_behind && !record.is_unstarted_restore();
                     let uncertainty =
                         format!("the state in {} may not be the newest", dir.display());
@@ -61,7 +69,7 @@ impl ReplacedState {
         Self { later: Later::default(), uncertainty: Some(uncertainty), has_other_masters: false }
     }
 
-    /// The lines that tell the user who has access to the restored cluster.
+    /// Returns the lines that tell the user who has access to the restored cluster.
     pub(super) fn access_report(&self, plan: &Plan, data_dir: &Path) -> Vec<String> {
         let mut lines = plan.report_revoked(data_dir);
         if let Some(uncertainty) = &self.uncertainty {
@@ -79,13 +87,15 @@ impl ReplacedState {
     }
 }
 
-/// Reads a state that was set aside. `None` if it is of another cluster than the backup.
+/// Reads the state that was set aside in the directory `aside`. Returns `None` if that state
+/// belongs to a different cluster than the backup.
 async fn read_former_state(
     aside: &Path,
     source: &RestoreSource,
     data_dir: &Path,
 ) -> anyhow::Result<Option<Snapshot>> {
-    // The store may have been set aside after the loss of its keys.
+    // Use the backup's keys as well as the former keys, because the store may have been set aside
+    // after its keys were lost.
     let mut keys = source.keys.clone();
     let former_keys = ClusterKeys::read(&pki::dir(aside)).ok().flatten();
     keys.others.extend(former_keys.iter().flat_map(ClusterKeys::all_sealing_keys));
@@ -102,7 +112,8 @@ async fn read_former_state(
     Ok((cluster_id == source.cluster_id).then_some(state))
 }
 
-/// The way for a data directory whose disk has no room for the copy.
+/// Copies a former store into `$TMPDIR`, and reads it there. This is the fallback if the disk of
+/// the data directory has no room for the copy.
 async fn read_copy_in_tmpdir(
     aside: &Path,
     keys: &ClusterKeys,
@@ -113,12 +124,13 @@ async fn read_copy_in_tmpdir(
     read_store_copy(&copy, keys).await
 }
 
-/// Returns the cluster's id and the state of a copied store.
+/// Opens a copy of a store, and returns the cluster's id and the store's data.
 async fn read_store_copy(
     copy: &Path,
     keys: &ClusterKeys,
 ) -> anyhow::Result<(Option<String>, Snapshot)> {
-    // A new group of one applies the whole log. A member of the old group would wait for a quorum.
+    // Force a new Raft group with one member, which applies the whole log at once. A member of the
+    // old group would wait for a quorum.
     let store = keys.open_store(copy, true).await?;
     let cluster_id = Stamp::of(&store).map(|stamp| stamp.cluster);
     let state = store.snapshot();

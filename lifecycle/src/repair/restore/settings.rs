@@ -1,18 +1,20 @@
-//! Adapts the settings in a backup to the machine that restores it.
+//! Adapts the master's settings that are saved in a backup to the machine that restores the backup.
 
 use std::path::Path;
 
 use super::Restore;
 use crate::disk;
 
-/// The flags of a master on etcd. A restore creates a built-in store.
+/// The flags of a master that uses etcd. A restore drops these flags, because it creates a built-in
+/// store.
 pub const ETCD_FLAGS: [&str; 4] = ["store", "etcd-cafile", "etcd-certfile", "etcd-keyfile"];
 
-/// The file in the data directory that gets the old master's audit policy.
+/// The file in the data directory to which a restore writes the audit policy from the backup.
 const AUDIT_POLICY: &str = "audit-policy.yaml.restored";
 
 impl Restore {
-    /// The command of the master that has made the backup; `up` if that is unknown.
+    /// Returns the subcommand with which the backed-up master was started: `server` or `up`. The
+    /// result is `up` if the subcommand is unknown.
     pub fn command(&self) -> &'static str {
         if self.source.settings.as_ref().is_some_and(|settings| settings.command == "server") {
             "server"
@@ -21,8 +23,10 @@ impl Restore {
         }
     }
 
-    /// That master's flags by name, if a recovery key has opened them. Creates the files and
-    /// directories without which a start with them would fail.
+    /// Returns the flags of the backed-up master as pairs of name and value. The list is empty
+    /// unless the backup was opened with a recovery key.
+    ///
+    /// This also creates the files and directories that a start with these flags needs.
     pub fn flags(&self, data_dir: &Path) -> anyhow::Result<Vec<(String, String)>> {
         let Some(settings) = &self.source.settings else { return Ok(Vec::new()) };
         let mut flags = Vec::new();
@@ -30,7 +34,8 @@ impl Restore {
             let name = variable.trim_start_matches("SKIFF_").to_lowercase().replace('_', "-");
             let mut value = value.clone();
             match (name.as_str(), &settings.audit_policy) {
-                // The data directory keeps the node's name, also through `skiff down`.
+                // Skip the etcd flags and the node's name. The data directory stores that name, and
+                // keeps it even after `skiff down`.
                 (name, _) if name == "node-name" || ETCD_FLAGS.contains(&name) => continue,
                 ("audit-policy-file", Some(policy)) if !Path::new(&value).exists() => {
                     disk::write_atomically(&data_dir.join(AUDIT_POLICY), policy.as_bytes())?;

@@ -1,4 +1,5 @@
-//! Verifies the input of a restore, and finds its keys. Changes nothing.
+//! Verifies the backup or former state that a restore reads, and finds the keys that decrypt it.
+//! This changes nothing on disk.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -15,17 +16,18 @@ use tempfile::TempDir;
 use crate::disk::keys::ClusterKeys;
 use crate::disk::{self, former, store_dir};
 
-/// The backup in the temporary directory, below one that only its owner can enter.
+/// The path, inside a temporary directory, of the backup that is made from a former state. Only the
+/// owner can enter the directory `store`, so the backup stays private.
 const TEMPORARY_BACKUP_PATH: &str = "store/objects";
 
-/// The place of the keys that open a backup.
+/// The location of the keys that decrypt a backup.
 #[derive(Debug, Clone, Copy)]
 pub enum KeySource<'a> {
-    /// The data directory.
+    /// The keys are in this master's own data directory.
     Own,
-    /// A copy of `pki`.
+    /// The keys are in this copy of the cluster's `pki` directory.
     Pki(&'a Path),
-    /// The backup itself, under the recovery key in this file.
+    /// The keys are in the backup itself, encrypted with the recovery key that is in this file.
     RecoveryKey(&'a Path),
 }
 
@@ -34,16 +36,18 @@ pub(super) struct RestoreSource {
     pub(super) backup: Verified,
     pub(super) keys: ClusterKeys,
     pub(super) recovery_key: Option<RecoveryKey>,
-    /// The settings of the master that has made the backup, if a recovery key has opened them.
+    /// The settings of the master that has made the backup. `None` unless the backup was opened
+    /// with a recovery key.
     pub(super) settings: Option<recovery::Settings>,
     pub(super) cluster_id: Option<String>,
     pub(super) cluster: Option<ClusterSettings>,
-    /// Holds the backup of a state that was set aside.
+    /// The temporary directory with a backup that was made from a former state. `None` if the user
+    /// has given a backup file.
     pub(super) scratch: Option<TempDir>,
 }
 
 impl RestoreSource {
-    /// Opens a backup, or a directory of [`former`].
+    /// Opens and verifies a backup file, or a state that [`former`] has set aside.
     pub(super) async fn open(
         file: &Path,
         source: KeySource<'_>,
@@ -51,7 +55,8 @@ impl RestoreSource {
     ) -> anyhow::Result<Self> {
         let dir = match source {
             KeySource::Pki(dir) => dir.to_owned(),
-            // A store may have been set aside after the loss of its keys.
+            // Use the keys of a former state only if it has any. Its store may have been set aside
+            // after the keys were lost.
             _ if matches!(ClusterKeys::read(&pki::dir(file)), Ok(Some(_))) => pki::dir(file),
             _ => pki::dir(data_dir),
         };
@@ -98,7 +103,7 @@ impl RestoreSource {
         Ok(Self { backup, keys, recovery_key, settings, cluster_id, cluster, scratch })
     }
 
-    /// Whether the backup has a Node of this name.
+    /// Whether the backup contains a Node object with this name.
     pub(super) fn has_node(&self, name: &str) -> Result<bool, BackupError> {
         let node = object_keys::object("", "nodes", "", name);
         let mut is_found = false;
@@ -107,8 +112,12 @@ impl RestoreSource {
     }
 }
 
-/// Of two sets of one cluster's keys, takes the later one, so that a restore undoes no rotation.
-/// The other set supplies files that are missing or cut off. The result decrypts what either does.
+/// Merges the keys that were given for the restore with the keys in the data directory, if both
+/// belong to the same cluster.
+///
+/// The newer set of keys is preferred, so that a restore does not undo a key rotation. The older
+/// set supplies files that are missing or truncated. The result can decrypt everything that either
+/// set can decrypt.
 fn merge_keys(given: ClusterKeys, local: Option<ClusterKeys>) -> ClusterKeys {
     let is_same_cluster =
         |local: &ClusterKeys| local.files.get("ca.key") == given.files.get("ca.key");
@@ -125,7 +134,7 @@ fn merge_keys(given: ClusterKeys, local: Option<ClusterKeys>) -> ClusterKeys {
     ClusterKeys { others, ..later }
 }
 
-/// The id and the settings of the cluster in a backup.
+/// Reads the cluster's id and the cluster's settings from a plain backup.
 fn read_cluster_id_and_settings(
     objects: &Path,
 ) -> Result<(Option<String>, Option<ClusterSettings>), BackupError> {
@@ -146,7 +155,8 @@ fn read_cluster_id_and_settings(
     Ok((id, settings))
 }
 
-/// Makes a backup of a state that was set aside, from a copy, in a temporary directory.
+/// Makes a backup of a former state that was set aside. This works on a copy of the store, and
+/// returns the temporary directory that contains the backup.
 async fn back_up_former_state(
     aside: &Path,
     keys: &Path,

@@ -13,7 +13,8 @@ use crate::disk::keys::ClusterKeys;
 
 const TOKEN: &str = "/core/secrets/kube-system/bootstrap-token-abcdef";
 
-/// A data directory with keys, a store with one secret, and the file `backup`.
+/// Creates a data directory with keys, a store that contains one encrypted value, and a backup in
+/// the file `backup`.
 async fn data_dir_with_backup(secret: &'static str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     pki::encryption_key(dir.path()).unwrap();
@@ -128,7 +129,8 @@ async fn a_replaced_state_comes_back_after_any_interruption_of_its_move() {
     }
 }
 
-/// A data directory whose file `backup` has a join token that was revoked afterwards.
+/// Creates a data directory whose file `backup` contains a join token that was revoked after the
+/// backup.
 async fn cluster_with_revoked_token() -> TempDir {
     let dir = data_dir_with_backup("own").await;
     let store = open_test_store(dir.path()).await;
@@ -145,7 +147,8 @@ async fn cluster_with_revoked_token() -> TempDir {
     dir
 }
 
-/// Restores the directory's own backup. Returns the output, and whether the token is back.
+/// Restores the backup in the data directory. Returns the output of the restore, and whether the
+/// revoked token exists again.
 async fn restore_and_check_token(dir: &Path) -> (String, bool) {
     let outcome = restore(&dir.join("backup"), dir, None, true).await.unwrap();
     let store = open_test_store(dir).await;
