@@ -19,7 +19,7 @@ pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     let versions = tokio::time::timeout(TIMEOUT, client.list_core_api_versions()).await??;
     let first = versions.server_address_by_client_cidrs.first();
     let mut advertised: SocketAddr =
-        first.context("it names no address")?.server_address.parse()?;
+        first.context("the master's response contains no address")?.server_address.parse()?;
     if advertised.ip() == Family::of(advertised.ip()).offline() {
         advertised.set_ip([127, 0, 0, 1].into());
     }
@@ -63,8 +63,8 @@ pub fn is_useless(ip: IpAddr) -> bool {
 fn unreachable_address_warning(ip: IpAddr) -> Option<String> {
     is_useless(ip).then(|| {
         format!(
-            "other machines cannot reach this one at {ip}, which they may have themselves; add \
-             a network between them, or give another address with --node-ip"
+            "other machines cannot reach this machine at {ip}, because they may have the same \
+             address; add a network between the machines, or give another address with --node-ip"
         )
     })
 }
@@ -77,8 +77,9 @@ fn other_networks_advice(advertised: IpAddr, reachable: &[(String, IpAddr)]) -> 
     let others: Vec<_> = others.map(|(name, ip)| format!("  --node-ip {ip}   ({name})")).collect();
     (!others.is_empty()).then(|| {
         format!(
-            "All nodes must reach {advertised} ({interface}). To use another network, such as a private \
-             one,\nstart each master with its address there, and join to that. This one has:\n\n{}",
+            "All nodes must reach {advertised} ({interface}). To use another network, such as a \
+             private one,\nstart each master with its address in that network, and join to that \
+             address.\nThis master has these other addresses:\n\n{}",
             others.join("\n")
         )
     })

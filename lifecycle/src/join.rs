@@ -78,7 +78,7 @@ pub(crate) async fn try_each_master<T>(
     for url in expand_url_list(list) {
         match attempt(&url).await {
             Ok(answer) => return Ok((url, answer)),
-            Err(error) => refusals.push(format!("{url} does not let us join: {error:#}")),
+            Err(error) => refusals.push(format!("cannot join through {url}: {error:#}")),
         }
     }
     Err(NotJoined(refusals))
@@ -96,17 +96,22 @@ pub(crate) async fn send_join_request(
         let request = http::Request::post(JOIN_PATH)
             .header(http::header::CONTENT_TYPE, "application/json")
             .body(serde_json::to_vec(request)?)?;
-        match timeout(JOIN_TIMEOUT, client.request(request)).await.context("no answer")? {
+        match timeout(JOIN_TIMEOUT, client.request(request))
+            .await
+            .context("the master did not respond in time")?
+        {
             Err(kube::Error::Api(status)) => match status.code {
                 401 | 403 | 503 | 504 if Instant::now() < give_up => {
                     tokio::time::sleep(RETRY_INTERVAL).await
                 }
                 401 | 403 => bail!(
-                    "the token has expired or is for nodes ({}); make one with `skiff token create --master`",
+                    "the token has expired or is only for nodes ({}); create a new token with \
+                     `skiff token create --master`",
                     status.message
                 ),
                 503 | 504 => bail!(
-                    "{}; if its quorum is lost for good, run `skiff member recover` there first",
+                    "{}; if that master has permanently lost its quorum, run \
+                     `skiff member recover` there first",
                     status.message
                 ),
                 _ => bail!(status.message),

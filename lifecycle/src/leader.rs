@@ -76,7 +76,7 @@ impl Leader {
         leadership: &mut watch::Receiver<Leadership>,
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
-        info!(term, "leading: starting controllers and scheduler");
+        info!(term, "this master is the leader: starting the controllers and the scheduler");
         let loopback_client = || self.api.unreviewed_client(UserInfo::loopback().in_term(term));
         let dns = MasterDns {
             address: SocketAddr::new(self.address, master_dns::PORT),
@@ -97,7 +97,7 @@ impl Leader {
         tokio::pin!(work);
         tokio::select! {
             result = &mut work => return result.map(drop),
-            () = wait_for_lost_leadership(leadership, term) => info!(term, "no longer leading"),
+            () = wait_for_lost_leadership(leadership, term) => info!(term, "this master is no longer the leader"),
         }
         // Stop explaining scheduling decisions, because that is now the task of the next leader.
         self.api.set_scheduler(None);

@@ -53,7 +53,8 @@ pub fn client(
     user: &Issued,
     program: &'static str,
 ) -> anyhow::Result<Client> {
-    let ca = CertificateDer::from_pem_slice(ca_pem.as_bytes()).context("the CA is damaged")?;
+    let ca = CertificateDer::from_pem_slice(ca_pem.as_bytes())
+        .context("the CA certificate is damaged")?;
     let certificate = CertificateDer::from_pem_slice(user.certificate_pem.as_bytes())?;
     let key = PrivateKeyDer::from_pem_slice(user.key_pem.as_bytes())?;
     let provider = rustls::crypto::ring::default_provider();
@@ -72,8 +73,10 @@ pub async fn members(
     let request =
         http::Request::builder().method(method).uri(format!("{MEMBERS_PATH}{path_suffix}"));
     let response = timeout(TIMEOUT, client.request(request.body(Vec::new())?)).await;
-    match response.ok().context("the master does not answer")? {
-        Err(kube::Error::Api(status)) => bail!("the master refuses: {}", status.message),
+    match response.ok().context("the master does not answer in time")? {
+        Err(kube::Error::Api(status)) => {
+            bail!("the master refuses the request: {}", status.message)
+        }
         response => Ok(response?),
     }
 }
@@ -126,14 +129,14 @@ pub(crate) async fn query_master_with_token(
 ) -> anyhow::Result<PeerResponse> {
     let query = async {
         let response = PeerResponse::query(url, skiff_agent::token_client(url, token).await?).await;
-        let expired =
-            "the token is not accepted; make one there with `skiff token create --master`";
+        let expired = "the token is not accepted; create a new token on that master with \
+             `skiff token create --master`";
         Ok(PeerResponse { is_given_by_user: true, ..response.context(expired)? })
     };
     timeout(if is_thorough { THOROUGH_TIMEOUT } else { QUICK_TIMEOUT }, query)
         .await
         .ok()
-        .context("no answer")?
+        .context("the master did not respond in time")?
 }
 
 impl PeerResponse {

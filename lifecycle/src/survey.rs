@@ -368,7 +368,10 @@ impl<'a> MasterSurvey<'a> {
         if let Err(error) =
             disk::write_atomically(&self.data_dir.join(REPLACED), address.as_bytes())
         {
-            tracing::error!("{error:#}; disable this master's service");
+            tracing::error!(
+                "{error:#}; this master is outdated and must not start again, so disable its \
+                 service"
+            );
         }
         self.facts.store = State::Outdated;
         self.successor = Some(address.to_owned());

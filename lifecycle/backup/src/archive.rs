@@ -116,7 +116,8 @@ impl Archive {
         if !has_volumes(path) {
             return Ok(File::open(path)?);
         }
-        let member = self.objects.as_ref().context("this backup is truncated: use another one")?;
+        let member =
+            self.objects.as_ref().context("this backup is truncated: use another backup")?;
         let copy_to = |dir: &Path| {
             Thresholds::around(dir).room_for_objects(dir)?.check(member.length)?;
             let mut copy = tempfile::tempfile_in(dir)?;
@@ -126,7 +127,9 @@ impl Archive {
         let copy_beside_backup =
             |error| copy_to(&std::path::absolute(path)?.with_file_name("")).or(Err(error));
         let copy = copy_to(&dir).or_else(copy_beside_backup);
-        copy.with_context(|| format!("cannot unpack its objects in $TMPDIR, {}", dir.display()))
+        copy.with_context(|| {
+            format!("cannot unpack the backup's objects in $TMPDIR, {}", dir.display())
+        })
     }
 }
 

@@ -108,9 +108,9 @@ impl Backup {
                         progress.show(member.start + bytes);
                     }
                 };
-                member
-                    .verify_checksum(&show)
-                    .with_context(|| format!("the disk has damaged volume {name}"))?;
+                member.verify_checksum(&show).with_context(|| {
+                    format!("the disk has damaged the saved copy of volume {name}")
+                })?;
             }
             drop(progress);
             if !written.failures.is_empty() {
@@ -176,7 +176,7 @@ impl Backup {
     async fn download_objects(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
         let response = self.client.request_stream(request).await;
-        let mut response = response.context("the master gave no backup")?;
+        let mut response = response.context("cannot get a backup from the master")?;
         // Start at the beginning of the file, because an earlier attempt may have run out of disk
         // space halfway.
         let mut part = self.objects.as_file();
@@ -190,7 +190,8 @@ impl Backup {
         let length = part.stream_position()?;
         part.set_len(length)?;
         let file = readable(&self.objects);
-        let contents = skiff_store::inspect(file).context("the backup did not arrive whole")?;
+        let contents =
+            skiff_store::inspect(file).context("the backup was not received completely")?;
         let recovery_key = skiff_store::recovery_key_id(file)?;
         Ok(Written { contents, bytes: 0, recovery_key, failures: Vec::new(), file: None })
     }
@@ -201,7 +202,10 @@ impl Backup {
         let fix = match self.output {
             _ if io_error_kind(&error) != ErrorKind::StorageFull => return error,
             Output::File(_) => "make room, or write the backup to another disk",
-            Output::Stream(_) => "its parts pass through $TMPDIR, so set that to a larger disk",
+            Output::Stream(_) => {
+                "the backup's temporary files are written to $TMPDIR, so set that variable to a \
+                 directory on a larger disk"
+            }
         };
         io::Error::new(ErrorKind::StorageFull, format!("{error:#}; {fix}")).into()
     }
@@ -328,7 +332,7 @@ fn keep_old_backup_if_needed(
     skiff_files::sync_parent(&kept_path)?;
     let names = lost.join(", ");
     (messages.warn)(&format!(
-        "the former backup stays as {}, because the new one lacks its files of {names}",
+        "the former backup is kept as {}, because the new backup lacks the files of {names}",
         kept_path.display()
     ));
     let is_intact = |archive: Archive| {
@@ -339,7 +343,10 @@ fn keep_old_backup_if_needed(
     if kept_for_same_claims.len() > 1 && Archive::open(&kept_path).is_ok_and(is_intact) {
         for superseded in kept_for_same_claims.iter().skip(1) {
             std::fs::remove_file(superseded)?;
-            (messages.warn)(&format!("it replaces {}", superseded.display()));
+            (messages.warn)(&format!(
+                "the kept backup replaces {}, which was deleted",
+                superseded.display()
+            ));
         }
     }
     Ok(())

@@ -105,7 +105,7 @@ impl ArchiveSender {
     async fn restore_all_volumes(self, names: Vec<String>) {
         join_all(Vec::from_iter(names.iter().map(|name| self.restore_with_retries(name)))).await;
         if let Err(error) = skiff_files::remove_tree(&self.dir) {
-            warn!(%error, dir = %self.dir.display(), "cannot remove the rest of a restore");
+            warn!(%error, dir = %self.dir.display(), "cannot remove the staging directory of a restore");
         }
     }
 
@@ -113,7 +113,11 @@ impl ArchiveSender {
         for pause in Delays::new(Duration::from_millis(500), Duration::from_secs(15)) {
             sleep(pause).await;
             let Err(error) = self.restore_volume(name).await else { return };
-            warn!(volume = name, error = format!("{error:#}"), "volume not restored yet");
+            warn!(
+                volume = name,
+                error = format!("{error:#}"),
+                "cannot restore a volume yet, will try again"
+            );
         }
     }
 
@@ -127,9 +131,11 @@ impl ArchiveSender {
             let sent = self.send_archive_and_release(&volume).await;
             let (severity, reason, message) = match &sent {
                 Ok(facts) => describe_restore_result(*facts, &volume),
-                Err(error) => {
-                    (Severity::Warning, "VolumeRestoreFailed", format!("waits: {error:#}"))
-                }
+                Err(error) => (
+                    Severity::Warning,
+                    "VolumeRestoreFailed",
+                    format!("waits for its restore: {error:#}"),
+                ),
             };
             let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
             let regarding = claim.unwrap_or_else(|| volume.object_ref(&()));
@@ -180,7 +186,7 @@ impl ArchiveSender {
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;
         let release = |current: &mut PersistentVolume| {
-            ensure!(is_home(current, home), "it has got another node meanwhile");
+            ensure!(is_home(current, home), "the volume was moved to another node in the meantime");
             // The import has created a new directory, which no pod from before the restore can be
             // using. So the volume need not wait for such pods.
             if is_imported && was_lost {
@@ -241,19 +247,27 @@ impl ArchiveSender {
         if home.is_some() && volume.annotations().get(RESTORE_ON) == home.as_ref() {
             return Ok(());
         }
-        let alternative = if home_has_files { "those on its own node" } else { "the backup's" };
+        let alternative = if home_has_files {
+            "the files on the volume's own node"
+        } else {
+            "the backup's files"
+        };
         for (node, has_files) in
             volumes::query_other_nodes_for_files(&self.tunnels, volume, nodes).await
         {
             match has_files {
                 Ok(true) => bail!(
-                    "node {node} has files of it, which may be newer; keep them with `skiffctl \
-                     volume move pv/{name} --to {node} --adopt`, or take {alternative} with \
-                     `skiffctl volume move pv/{name} --to {}`",
+                    "node {node} has files of this volume, which may be newer; keep them with \
+                     `skiffctl volume move pv/{name} --to {node} \
+                     --adopt`, or take {alternative} with `skiffctl volume move pv/{name} --to \
+                     {}`",
                     home.as_deref().unwrap_or("NODE")
                 ),
                 Err(_) if !home_has_files && self.start.elapsed() < SILENT_NODE_TIMEOUT => {
-                    bail!("node {node} has not said yet whether it has newer files")
+                    bail!(
+                        "node {node} has not reported yet whether it has newer files of this \
+                         volume"
+                    )
                 }
                 _ => {}
             }

@@ -139,7 +139,7 @@ impl GenerationJob {
             written.failures.iter().map(|error| format!("{error:#}")).collect();
         ensure!(
             failures.is_empty(),
-            "it is incomplete, but has all other volumes: {}",
+            "the backup is incomplete, but has all other volumes: {}",
             failures.join("; ")
         );
         Ok(())

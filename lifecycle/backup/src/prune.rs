@@ -67,7 +67,7 @@ impl PruningRound<'_> {
             let last_copies = match self.find_last_copies(&path, catalog.as_ref(), &mut unsaved) {
                 Ok(last_copies) => last_copies,
                 Err(error) => {
-                    warn!(%error, file = %path.display(), "cannot read an old backup, so it stays");
+                    warn!(%error, file = %path.display(), "cannot read an old backup, so it is not deleted");
                     files.push(path);
                     continue;
                 }
@@ -83,7 +83,7 @@ impl PruningRound<'_> {
                     warn!(%error, file = %path.display(), "cannot make an old backup smaller");
                 }
                 let note = explain_kept_backup(&path, catalog.as_ref(), &last_copies);
-                info!("an old backup stays: {note}");
+                info!("an old backup is kept: {note}");
                 notes.push(note);
                 files.push(path);
             }

@@ -77,8 +77,9 @@ impl Verified {
                 None => {
                     let state = if is_saved { "damaged" } else { "not" };
                     warnings.push(format!(
-                        "the files of {name} are {state} in this backup; if its node has lost \
-                         them, take another one: `skiff restore BACKUP --volume {name}`"
+                        "the files of {name} are {state} in this backup; if the volume's node \
+                         has lost them, use another backup: \
+                         `skiff restore BACKUP --volume {name}`"
                     ));
                 }
             }
@@ -153,14 +154,17 @@ impl Verified {
         let mut lines = self.warnings.clone();
         if let count @ 1.. = intact().count() {
             lines.push(format!(
-                "{count} volumes go back to their nodes once the cluster runs; one that still has \
-                 files keeps them. `skiffctl volume ls -A` shows which ones wait"
+                "{count} volumes go back to their nodes once the cluster runs; a volume that \
+                 still has files keeps them. `skiffctl volume ls -A` shows which volumes are \
+                 still waiting"
             ));
         }
         if !fits {
             let file = self.file.display();
-            lines
-                .push(format!("keep {file} in place until then: this disk has no room for a copy"));
+            lines.push(format!(
+                "keep {file} in place until the volumes are restored: this disk has no room \
+                 for a copy"
+            ));
         }
         Ok(lines)
     }
@@ -173,9 +177,10 @@ fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
         return None;
     }
     Some(format!(
-        "this backup has only objects, so it brings no files for the volumes of {}. They keep the \
-         files that their nodes still have. If files are lost, take a backup that was made with \
-         --volumes, or a scheduled .volumes.tar: `skiff restore BACKUP --volume NAMESPACE/CLAIM`",
+        "this backup has only objects, so it brings no files for the volumes of {}. These \
+         volumes keep the files that their nodes still have. If files are lost, use a backup \
+         that was made with --volumes, or a scheduled .volumes.tar: `skiff restore BACKUP \
+         --volume NAMESPACE/CLAIM`",
         claims.join(", ")
     ))
 }
@@ -205,13 +210,13 @@ pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
 /// of the linked backup file.
 pub(crate) fn find_staged_archive(dir: &Path, name: &str) -> anyhow::Result<TarMember> {
     let [path, link, damaged] = SUFFIXES.map(|suffix| dir.join(format!("{name}{suffix}")));
-    ensure!(!damaged.exists(), "its files are damaged in the backup");
+    ensure!(!damaged.exists(), "the volume's files are damaged in the backup");
     let Ok(file) = link.read_link() else {
         return Ok(TarMember { start: 0, length: path.metadata()?.len(), path });
     };
     let member = Archive::open(&file)
         .and_then(|mut archive| archive.volumes.remove(name).ok_or(ErrorKind::NotFound.into()));
-    member.with_context(|| format!("cannot read its files in {}", file.display()))
+    member.with_context(|| format!("cannot read the volume's files in {}", file.display()))
 }
 
 /// Removes the staged files of one volume from `dir`.

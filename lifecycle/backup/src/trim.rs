@@ -105,7 +105,9 @@ fn free_other_volumes_in_place(
     let file = File::options().read(true).write(true).open(path)?;
     let original = file.metadata()?;
     if original.nlink() > 1 {
-        return Err(io::Error::other("it has another hard link, and the disk cannot take a copy"));
+        return Err(io::Error::other(
+            "the backup has another hard link, and the disk has no room for a copy",
+        ));
     }
 
     let free_members = || {

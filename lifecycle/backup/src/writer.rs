@@ -211,7 +211,8 @@ impl<'a> BackupTarWriter<'a> {
         self.truncate(start)?;
         self.done.insert(volume.name_any());
         self.too_large.push(anyhow!(
-            "{} does not fit on the backup disk ({}); use a disk that can take it, or exclude it with {}",
+            "{} does not fit on the backup disk ({}); use a larger disk, or exclude the volume \
+             with {}",
             shown(&volume),
             error.root_cause(),
             exclusion_command(&volume)
@@ -309,7 +310,7 @@ impl<'a> BackupTarWriter<'a> {
         }
         let home = home_among(volume, &self.nodes).map_err(|error| {
             anyhow!(
-                "{error}; join it again, or run `skiff restore BACKUP --volume {}`",
+                "{error}; join that node again, or run `skiff restore BACKUP --volume {}`",
                 argument(volume)
             )
         })?;
@@ -331,7 +332,11 @@ impl<'a> BackupTarWriter<'a> {
         // If the volume's directory is lost, an older agent sends an empty archive, as if the
         // volume had never been used.
         let is_lost = exported.bytes == EMPTY_TAR.len() as u64 && was_created(volume);
-        ensure!(!is_lost, "its directory is missing on node {}; mount its disk", home.name_any());
+        ensure!(
+            !is_lost,
+            "the volume's directory is missing on node {}; mount the disk that contains it",
+            home.name_any()
+        );
         (self.messages.say)(&format!("saved {shown}, {} bytes", exported.bytes));
         if let Some(changes) = exported.changes {
             (self.messages.warn)(&format!("files of {shown} changed during the backup: {changes}"));

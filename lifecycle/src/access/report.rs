@@ -19,8 +19,8 @@ impl Plan {
         for RemovedSubject { subject, binding, edit_command } in &self.unbound {
             let how = edit_command.as_ref().map(|command| format!(" with `{command}`"));
             lines.push(format!(
-                "{subject} stays out of {binding}, because the removal of a user took it out; to \
-                 grant that role again, add the subject to the binding{}",
+                "{subject} stays out of {binding}, because it was taken out when a user was \
+                 removed; to grant that role again, add the subject to the binding{}",
                 how.unwrap_or_default()
             ));
         }
@@ -65,7 +65,9 @@ fn revoked_line(revoked: &RevokedCredential, flag: &str) -> String {
             )
         }
         (Credential::Token(id), true) => {
-            format!("join token {id} was created again after its revocation; the newer one is kept")
+            format!(
+                "join token {id} was created again after its revocation; the newer token is kept"
+            )
         }
     }
 }

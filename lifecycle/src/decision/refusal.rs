@@ -112,69 +112,85 @@ impl Problem {
         match self {
             Self::Unfinished => format!("the restore or rejoin into {store} did not finish"),
             Self::Missing if uses_etcd => {
-                format!("etcd holds no cluster, and {record} records one")
+                format!(
+                    "etcd holds no cluster, but {record} records that this master had a cluster"
+                )
             }
             Self::Missing => format!(
-                "{store} is missing or empty, and this master needs its state. If it lies on a disk \
-                 of its own, mount that"
+                "{store} is missing or empty, and this master needs its state. If the store is \
+                 on a separate disk, mount that disk"
             ),
             Self::NoKeys if detail.is_empty() => {
                 format!("{dir}/pki/sealing.key is missing, and {store} needs it")
             }
             Self::Unreadable => {
-                format!("{detail}. If you can correct that, start again, and nothing is lost")
+                format!(
+                    "{detail}. If you can correct this problem, start the master again, and no \
+                     data is lost"
+                )
             }
             Self::NoKeys | Self::Damaged | Self::Removed => detail.to_owned(),
             Self::Foreign => format!("{store} holds another cluster than {record} records"),
-            Self::Older => format!("{store} {detail}. If it lies on a disk of its own, mount that"),
+            Self::Older => {
+                format!("{store} {detail}. If the store is on a separate disk, mount that disk")
+            }
             Self::Outdated => format!(
-                "{store} is outdated: the master at {peer} has continued this cluster without it, \
-                 or in another group"
+                "{store} is outdated: the master at {peer} has continued this cluster without \
+                 this master, or in another Raft group"
             ),
             Self::InEtcd => {
                 format!(
-                    "this master has its state in etcd, as {record} records; name that with --store"
+                    "this master has its state in etcd, as {record} records; specify that etcd \
+                     with --store"
                 )
             }
             Self::NotInEtcd => format!(
                 "this master has its state in {dir}/store, as {record} records; leave --store out"
             ),
             Self::JoinOnEtcd => format!(
-                "the master of {dir} uses etcd, where masters need only the same `pki` and --store; \
-                 --join and the repairs of members are for the built-in store"
+                "the master of {dir} uses etcd, where masters need only the same `pki` and \
+                 --store; --join and the commands that repair members work only with the \
+                 built-in store"
             ),
-            Self::NoToken => {
-                "--join needs a token; make one on a master with `skiff token create --master`"
-                    .into()
-            }
+            Self::NoToken => "--join needs a token; create a token on a master with \
+                 `skiff token create --master`"
+                .into(),
             Self::OwnCluster => {
-                format!("{store} holds a cluster of its own; to keep it, leave --join out")
+                format!(
+                    "{store} holds a cluster of its own; to keep that cluster, leave --join out"
+                )
             }
             Self::OtherGroup => format!(
-                "the master at {peer} serves another cluster or group than that in {store}; to keep \
-                 this one, leave --join out"
+                "the master at {peer} serves another cluster or group than the one in {store}; \
+                 to keep this master's cluster, leave --join out"
             ),
             Self::NodeOfCluster => format!(
-                "the node of {dir} has pods of a cluster, which a new cluster would delete. To make \
-                 it a master of its cluster, add --join URL --token TOKEN; for a new cluster, give \
-                 another --data-dir"
+                "the node of {dir} has pods of a cluster, which a new cluster would delete. To \
+                 make this machine a master of the existing cluster, add --join URL --token \
+                 TOKEN; for a new cluster, give another --data-dir"
             ),
             Self::LivingQuorum => format!(
-                "the master at {peer} answers, and enough masters run for a quorum; a new group \
-                 would stop them and lose their writes"
+                "the master at {peer} answers, and enough masters run for a quorum; a new Raft \
+                 group would stop these masters and lose their writes"
             ),
             Self::PeerAhead => {
-                format!("the master at {peer} has no quorum either, but has later writes")
+                format!(
+                    "the master at {peer} has no quorum either, but has later writes than this \
+                     master"
+                )
             }
             Self::NoQuorum => format!(
-                "the master at {peer} has no quorum without this one; start the masters that are down"
+                "the master at {peer} has no quorum without this master; start the masters that \
+                 are down"
             ),
-            Self::NoAnswer if peer.is_empty() => format!("{dir} knows no other master"),
+            Self::NoAnswer if peer.is_empty() => {
+                format!("the master of {dir} knows no other master")
+            }
             Self::NoAnswer => format!("no master of this cluster answers at {peer}"),
             Self::Occupied => format!("{store} holds a store already, which may be in use"),
             Self::Copy => format!(
-                "{dir} is a copy of another master's directory, whose place it would take; use \
-                 the original, or join with an empty --data-dir"
+                "{dir} is a copy of another master's directory, and would take that master's \
+                 place; use the original directory, or join with an empty --data-dir"
             ),
         }
     }
@@ -191,27 +207,39 @@ impl Advice {
         let rejoin_at =
             format!("If another master runs, run {}", local_command("member rejoin URL"));
         let with_token = format!(
-            "{} with a token from `skiff token create --master` there",
+            "{} with a token from `skiff token create --master` on the other master",
             local_command("member rejoin URL --token TOKEN")
         );
         match self {
             Self::CorrectFlags => String::new(),
-            Self::Start => "This master needs no repair, only its usual start".into(),
+            Self::Start => "This master needs no repair; start it as usual".into(),
             Self::Rejoin => format!("To get the state from the other masters, run {rejoin}"),
             Self::RejoinWithToken => {
-                format!("To set it aside and join the other one, run {with_token}")
+                format!(
+                    "To set this master's state aside and join the other cluster, run \
+                     {with_token}"
+                )
             }
-            Self::RejoinOrRestore => format!("{rejoin_at}. If none is left, run {restore}"),
-            Self::RejoinOrRecover => format!("{rejoin_at}. If none is left, run {recover}"),
-            Self::Recover => format!("To go on alone with this store, run {recover}"),
+            Self::RejoinOrRestore => {
+                format!("{rejoin_at}. If no other master is left, run {restore}")
+            }
+            Self::RejoinOrRecover => {
+                format!("{rejoin_at}. If no other master is left, run {recover}")
+            }
+            Self::Recover => {
+                format!("To continue with this store as the only master, run {recover}")
+            }
             Self::RecoverThere => format!(
-                "If the quorum is lost for good, run `skiff member recover` on the master at {peer}, \
-                 and then {rejoin} here"
+                "If the quorum is lost permanently, run `skiff member recover` on the master at \
+                 {peer}, and then {rejoin} here"
             ),
-            Self::Restore => format!("To set it aside and go back to a backup, run {restore}"),
+            Self::Restore => {
+                format!("To set this master's state aside and go back to a backup, run {restore}")
+            }
             Self::StopOthers => format!(
-                "To repair only this master, run {}. To set the whole cluster back, stop the other \
-                 masters with `systemctl stop 'skiff*'`, and repeat this command",
+                "To repair only this master, run {}. To set the whole cluster back to the \
+                 backup, stop the other masters with `systemctl stop 'skiff*'`, and repeat this \
+                 command",
                 if context.has_keys {
                     rejoin
                 } else {
@@ -219,7 +247,7 @@ impl Advice {
                 }
             ),
             Self::GetKeys => format!(
-                "If another master runs, run {with_token}. If none is left, run {}",
+                "If another master runs, run {with_token}. If no other master is left, run {}",
                 local_command("restore BACKUP --recovery-key KEY --replace")
             ),
             Self::RepairEtcd => {

@@ -37,7 +37,7 @@ pub fn list(data_dir: &Path) -> Vec<PathBuf> {
 pub fn describe(dir: &Path) -> String {
     match record::Record::read(dir).filter(|_| super::has_store(dir)) {
         None => "keys only".into(),
-        Some(record) if record.is_unstarted_restore() => "a restore that never ran".into(),
+        Some(record) if record.is_unstarted_restore() => "a restore that was never started".into(),
         Some(record) => format!("master {}, revision {} or later", record.member, record.revision),
     }
 }
@@ -128,7 +128,9 @@ fn create_former_state(data_dir: &Path, with_store: bool) -> anyhow::Result<Path
         }
         skiff_files::rename(&part, &former)
     };
-    fill().with_context(|| format!("cannot keep the present state in {}", former.display()))?;
+    fill().with_context(|| {
+        format!("cannot save a copy of the present state in {}", former.display())
+    })?;
     Ok(former)
 }
 

@@ -118,7 +118,10 @@ impl Record {
             // Only warn, because a master must be able to start on a nearly full disk. The old
             // record still reveals the loss of the store.
             Err(error) if old_record.is_some() => {
-                tracing::warn!(error = format!("{error:#}"), "the store's marker is outdated");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "cannot update store.json, so the record of the store is outdated"
+                );
                 Ok(())
             }
             saved => saved,

@@ -46,22 +46,25 @@ pub async fn set_addresses(
         if id == own_record.member {
             ensure!(
                 is_local_address(ip),
-                "this machine is master {id}, and does not have the address {ip}"
+                "this machine is master {id}, but does not have the address {ip}"
             );
         } else {
             moved.insert(id, new);
         }
     }
-    let keys = keys.context("the keys are missing")?;
+    let keys = keys.context("this master's keys are missing")?;
     let responses = peers::query_masters(&keys, &moved.values().cloned().collect(), true).await;
     for (id, new) in &moved {
         let Some(response) = responses.iter().find(|response| response.address() == new) else {
-            lines.push(format!("master {id} does not answer at {new} yet; if its settings name its old address, run this command there too, with its own id"));
+            lines.push(format!(
+                "master {id} does not answer at {new} yet; if its settings contain its old \
+                 address, run this command there too, with its own id"
+            ));
             continue;
         };
         ensure!(
             response.is_in_group_of(&own_record),
-            "the master at {new} is of another cluster or group"
+            "the master at {new} belongs to another cluster or group"
         );
         let actual_id = response.member_id().unwrap_or(*id);
         ensure!(actual_id == *id, "the master at {new} has the id {actual_id}, not {id}");
@@ -76,7 +79,8 @@ pub async fn set_addresses(
     record.save(data_dir)?;
 
     lines.push(
-        "a node that knows none of the masters' addresses needs `skiff install agent --server URL`"
+        "if a node knows none of the masters' new addresses, run \
+         `skiff install agent --server URL` on that node"
             .into(),
     );
     Ok(Outcome::Done(lines))

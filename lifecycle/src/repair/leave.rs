@@ -54,13 +54,14 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     }
     let not_left_error = |why: String| {
         anyhow!(
-            "master {id} has not left its group: {why}. If there is another master, run there `skiff member remove {id}`, \
-             or `skiff member recover` if the others have no quorum"
+            "master {id} has not left its group: {why}. If there is another master, run \
+             `skiff member remove {id}` there, or `skiff member recover` if the other masters \
+             have no quorum"
         )
     };
     let possible_copy_error = |why: &str| {
         anyhow!(
-            "{} may be a copy. If it is not, {}",
+            "{} may be a copy of another master's directory. If it is not, {}",
             data_dir.display(),
             not_left_error(why.into())
         )
@@ -68,7 +69,7 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     if !is_running
         && survey.own_record.address().is_some_and(|address| !is_local_address(address.ip()))
     {
-        return Err(possible_copy_error("this machine lacks its address"));
+        return Err(possible_copy_error("this machine does not have the master's address"));
     }
     survey.query_peers(true).await;
     if survey.facts.is_copy || survey.facts.peers == Peers::Successor {
@@ -88,7 +89,7 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     // recognized. Such a master leaves only if the other masters would otherwise have no quorum.
     let is_known_original = is_running || is_joining || survey.own_record.path.is_some();
     if !is_known_original && survey.facts.peers == Peers::Quorum {
-        return Err(possible_copy_error("its record names no directory"));
+        return Err(possible_copy_error("the master's record contains no directory path"));
     }
     remove_from_group(&survey, id, &others)
         .await
@@ -119,7 +120,7 @@ async fn remove_from_group(
     }
     // The other masters need this master's vote for its own removal. They reach its store through
     // its API server, so start both for a moment.
-    let address = survey.own_record.address().context("its address is unknown")?;
+    let address = survey.own_record.address().context("this master's address is unknown")?;
     let statuses = others.iter().flat_map(|other| &other.status);
     let mut members = statuses.flat_map(|status| &status.group.members);
     let name = members.find(|member| member.id == id).map(|member| member.name.clone());
@@ -127,7 +128,8 @@ async fn remove_from_group(
         Config::new(survey.data_dir, address, address.ip()),
         name.unwrap_or_default(),
     );
-    let opened = start::open(&settings).await.ok().context("its store does not open")?;
+    let opened =
+        start::open(&settings).await.ok().context("this master's store cannot be opened")?;
     let api = skiff_apiserver::serve(opened.api, opened.pki, opened.store.clone()).await?;
     let removed = request_removal(&clients, id).await;
     api.shutdown().await;
@@ -139,7 +141,7 @@ async fn remove_from_group(
 /// Requests the removal of the member `id` from each remaining master in turn, until one of them no
 /// longer lists that member.
 async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
-    let mut last_error = anyhow!("no answer");
+    let mut last_error = anyhow!("no answer from the other masters");
     let attempts = async {
         let mut failures_in_a_row = 0;
         for client in survivors.iter().cycle() {

@@ -44,16 +44,16 @@ pub enum Outcome {
 
 /// The advice for the other masters, which are not members of the new Raft group after a recovery
 /// or a restore.
-const REJOIN_OTHERS_ADVICE: &str =
-    "if the cluster has other masters, run `skiff member rejoin` on each once this one serves";
+const REJOIN_OTHERS_ADVICE: &str = "if the cluster has other masters, run `skiff member rejoin` on each of them once this \
+     master is running";
 
 /// Fails if no master has ever used this data directory.
 pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
     let facts = MasterSurvey::from_files(data_dir, false).facts;
     ensure!(
         facts.recorded != Recorded::Nothing || facts.has_keys,
-        "{} holds no master; run this on a master, or give its --data-dir. A new machine becomes \
-         one with `skiff install up --join URL --token TOKEN`",
+        "{} holds no master; run this command on a master, or give its --data-dir. A new \
+         machine becomes a master with `skiff install up --join URL --token TOKEN`",
         data_dir.display()
     );
     Ok(())

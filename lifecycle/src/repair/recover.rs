@@ -23,7 +23,7 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
     }
     let former = former::keep_keys_and_store(data_dir)?;
     disk::remove_durably(&data_dir.join(FORCED))?;
-    let keys = survey.keys.context("the keys are missing")?;
+    let keys = survey.keys.context("this master's keys are missing")?;
     let store = keys.open_store(&store_dir(data_dir), true).await?;
     // Reset the recorded revision. The new revision is derived from the clock, so it may be lower
     // than the recorded revision if the clock is behind.
@@ -31,7 +31,8 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
     Record::update_on_disk(data_dir, &store, None)?;
     store.close().await?;
     disk::remove_durably(&data_dir.join(REPLACED))?;
-    let done = "this master continues alone; writes that it had not received are lost";
+    let done = "this master continues alone; writes that it had not received from the other masters \
+         are lost";
     let lines = [
         Some(done.to_owned()),
         set_aside_message(Some(former)),

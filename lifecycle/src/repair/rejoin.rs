@@ -58,7 +58,8 @@ impl Rejoin {
         }
         survey.query_peers(true).await;
         if survey.decide(Intent::Rejoin)? == Plan::Resume {
-            let done = "this master serves with a quorum; nothing to repair. To join another cluster, give its URL and --token";
+            let done = "this master serves with a quorum; nothing to repair. To join another cluster, \
+                 give that cluster's URL and --token";
             return Ok(Outcome::Done(vec![done.into()]));
         }
         if is_running {
@@ -68,7 +69,7 @@ impl Rejoin {
         let target = survey.decisive_response.as_ref().context("no master answers")?;
         let address = self.choose_free_address(&survey, target)?;
         let node = disk::node_name(data_dir)?;
-        let join_error = || format!("{} does not let us join", target.url);
+        let join_error = || format!("cannot join through {}", target.url);
         // Remove the old member id only within the same Raft group. After a restore, the same id
         // may belong to a different master.
         let old_id = survey.own_record.member;
@@ -124,8 +125,8 @@ impl Rejoin {
             return Ok(PeerResponse { is_given_by_user: true, ..response });
         }
         let token = self.token.as_ref().context(
-            "it does not answer, or has other keys; for another cluster add --token, from \
-             `skiff token create --master` there",
+            "that master does not answer, or has other keys than this master; to join another \
+             cluster, add --token with a token from `skiff token create --master` there",
         )?;
         peers::query_master_with_token(url, token, true).await
     }

@@ -193,7 +193,7 @@ async fn query_peers_at_start(survey: &mut MasterSurvey<'_>, settings: &Settings
     for other in
         survey.responses.iter().filter(|response| !response.is_in_group_of(&survey.own_record))
     {
-        warn!("the master at {} serves another cluster or group than this one", other.address());
+        warn!("the master at {} serves another cluster or group than this master", other.address());
     }
 }
 
@@ -217,7 +217,9 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<()> {
                 warn!("the former keys of this machine are in {}", former.display());
             }
         }
-        (Err(error), Some(id)) => warn!(%error, "going on as member {id}"),
+        (Err(error), Some(id)) => {
+            warn!(%error, "cannot repeat the join, so this master continues as member {id}")
+        }
         (Err(error), None) => return Err(error.into()),
     }
     Ok(())
@@ -247,7 +249,8 @@ fn to_repairable_error(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<
     anyhow::ensure!(
         !error.chain().any(is_disk_full),
         "{error:#}. The disk of {} is full, and no acknowledged write is lost. Make room, for \
-         example with `docker image prune`, and start again; a service does that by itself",
+         example with `docker image prune`, and start the master again; an installed service \
+         restarts by itself",
         store_dir(data_dir).display()
     );
     match error.downcast_ref() {

@@ -112,7 +112,7 @@ impl Settings {
         let pki = skiff_apiserver::open_pki_with(&api, self.addresses.clone())?;
         if let Some((endpoints, tls)) = self.etcd.clone() {
             let failed = format!(
-                "cannot use etcd at {}; is it there, and does it want TLS?",
+                "cannot use etcd at {}; check that etcd is running, and whether it requires TLS",
                 endpoints.join(",")
             );
             let config = EtcdConfig { tls, ..EtcdConfig::new(endpoints, key) };
@@ -161,13 +161,14 @@ impl Settings {
         }
         let stored_settings = skiff_apiserver::cluster_settings::stored(&store);
         let api = self.api_config_with_ranges(stored_settings.as_ref().map(Ranges::of))?;
-        tracing::info!(pods = %api.cluster_cidr, services = %api.service_cidr, "address ranges");
+        tracing::info!(pods = %api.cluster_cidr, services = %api.service_cidr, "the cluster uses these address ranges");
         if api.service_cidr.family() == Family::V6 {
             // This master needs an IPv6 address, because the masters' addresses are the endpoints
             // of the Service `kubernetes`.
             ensure!(
                 api.advertise.is_ipv6(),
-                "the cluster's primary family is IPv6, but this master has {}; give an IPv6 address with --node-ip",
+                "the cluster's primary family is IPv6, but this master has the address {}; give \
+                 an IPv6 address with --node-ip",
                 api.advertise
             );
             disk::set_family(data_dir, Family::V6)?;

@@ -71,8 +71,9 @@ pub async fn restore(
     let (saved_volume, archive) = find_in_backup(backup, name)?;
     let progress = Progress::on_terminal(archive.length);
     let bytes = archive.verify_checksum(&move |bytes| progress.show(bytes));
-    let bytes =
-        bytes.map_err(|error| anyhow!("its files are damaged ({error}): use another backup"))?;
+    let bytes = bytes.map_err(|error| {
+        anyhow!("the volume's files are damaged in the backup ({error}): use another backup")
+    })?;
     let mut objects = ClaimObjects::read(
         client,
         backup,
@@ -87,7 +88,7 @@ pub async fn restore(
     let needed = bytes.min(size_limit(saved_volume).unwrap_or(bytes));
     ensure!(
         limit.is_none_or(|limit| limit >= needed),
-        "its files need {}; expand the claim first",
+        "the files in the backup need {}; expand the claim first",
         size(needed)
     );
     let place = VolumePlacement::choose_and_check(client, &objects, node, facts, bytes).await?;
@@ -142,7 +143,10 @@ pub async fn restore(
         let _ = update(client, &volume, switch_back).await;
     }
     let is_filled = is_filled.map_err(|error| {
-        anyhow!("{error:#}; its pods wait until you repeat the command or run `skiffctl volume cancel pv/{volume}`")
+        anyhow!(
+            "{error:#}; the volume's pods wait until you repeat the command or run \
+             `skiffctl volume cancel pv/{volume}`"
+        )
     })?;
     let release = |current: &mut PersistentVolume| {
         // The import has created a new directory, which no earlier pod can be using. So the volume
@@ -166,8 +170,9 @@ pub async fn restore(
         && place.remove_copy_on_former_node(client, &objects.volume).await.is_err()
     {
         (messages.warn)(&format!(
-            "files that node {former} may still have stay there unused; if it returns, \
-             `skiffctl volume move pv/{volume} --to {former} --adopt` goes back to them"
+            "node {former} may still have files of this volume, which stay there unused; if the \
+             node returns, `skiffctl volume move pv/{volume} --to {former} --adopt` goes back \
+             to those files"
         ));
     }
     Ok(())
@@ -189,7 +194,10 @@ async fn find_present_volume(
 /// Returns the message that explains that a node already has files of the volume, and that the
 /// restore does not replace them.
 fn node_has_files_message(node: &str, facts: Facts) -> String {
-    format!("node {node} has files of it; {}", facts.advice_about_kept_files("--overwrite"))
+    format!(
+        "node {node} has files of this volume; {}",
+        facts.advice_about_kept_files("--overwrite")
+    )
 }
 
 /// Finds the PersistentVolume and the archive of `NAMESPACE/CLAIM` or `pv/NAME` in a backup.
@@ -202,15 +210,22 @@ fn find_in_backup<'a>(
     let volume = match (&volume_of_row, name.strip_prefix("pv/")) {
         (Some(volume), _) => volume.as_deref().unwrap_or_default(),
         (None, Some(volume)) => volume,
-        (None, None) => bail!("the backup has no such claim; --list shows its NAMESPACE/CLAIM"),
+        (None, None) => bail!(
+            "the backup has no such claim; --list shows the NAMESPACE/CLAIM of each claim in \
+             the backup"
+        ),
     };
     let archives = &backup.archive.volumes;
     ensure!(
         !archives.is_empty(),
-        "the backup has only objects; use one made with --volumes, or a scheduled .volumes.tar"
+        "the backup has only objects; use a backup made with --volumes, or a scheduled \
+         .volumes.tar"
     );
     let found = backup.volume_named(volume).zip(archives.get(volume));
-    found.context("the backup lacks its files; use another one, whose --list shows their size")
+    found.context(
+        "the backup lacks the files of this volume; use another one, for which --list shows a \
+         size for the volume",
+    )
 }
 
 /// Sends a volume's archive to an agent, and tries again after temporary errors. Returns the

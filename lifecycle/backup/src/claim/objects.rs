@@ -26,9 +26,9 @@ use crate::volumes::replacement::Facts;
 use crate::volumes::{is_rescued, reclaim_policy, relocate, update};
 
 /// The error message for a claim whose volume Skiff does not store on a node, such as a CSI volume.
-const UNSUPPORTED_VOLUME_ERROR: &str = "Skiff does not keep the claim's present volume on a node, so it cannot \
-                       fill that volume. Without that claim, this command would create the claim \
-                       of the backup, but deleting a claim can erase its files, so save them first";
+const UNSUPPORTED_VOLUME_ERROR: &str = "Skiff does not keep the claim's present volume on a node, so it cannot restore files into \
+     that volume. If you delete the claim, this command creates it again from the backup. \
+     Deleting a claim can erase its files, so save them first";
 
 /// The namespace, claim and volume that a restore needs. An object without a UID does not exist in
 /// the cluster yet, and has to be created.
@@ -85,7 +85,8 @@ impl ClaimObjects {
                 && present.as_ref().is_some_and(|claim| volume_name_of_claim(claim) != Some(&name))
             {
                 let deleted_message = format!(
-                    "it is gone, and {0} is a new claim; --volume {0} fills that",
+                    "the volume no longer exists, and {0} is a new claim; to restore the files \
+                     into the new claim, use --volume {0}",
                     namespaced_claim_name(saved_claim)
                 );
                 let volume = find_volume(&name).context(deleted_message)?.clone();
@@ -124,7 +125,7 @@ impl ClaimObjects {
             Some(claim) if existed && claim.uid().is_some() => {
                 ensure!(
                     is_bound_to(&volume, claim),
-                    "the claim names a volume that is not its own"
+                    "the claim refers to a volume that is not bound to this claim"
                 );
             }
             Some(claim) => {
@@ -146,8 +147,9 @@ impl ClaimObjects {
         for (kind, metadata) in namespace.chain(claim) {
             ensure!(
                 metadata.deletion_timestamp.is_none(),
-                "{kind} {} is being deleted, which waits for its pods. Scale their workload to 0, \
-                 wait until the {kind} is gone, and run `skiff restore BACKUP --volume {argument}`",
+                "{kind} {} is being deleted, and the deletion waits for its pods to stop. Scale \
+                 their workload to 0, wait until the {kind} is gone, and run \
+                 `skiff restore BACKUP --volume {argument}`",
                 metadata.name.as_deref().unwrap_or_default()
             );
         }
@@ -376,7 +378,8 @@ async fn wait_until_bound(
             &is_bound
         )
         .await,
-        "the claim gets no volume; `skiffctl describe pvc {name} -n {namespace}` says why"
+        "the claim was not bound to a volume in time; `skiffctl describe pvc {name} -n \
+         {namespace}` shows why"
     );
     Ok(volume_name_of_claim(&claims_api_for(client, claim).get(&name).await?)
         .unwrap_or_default()

@@ -84,12 +84,15 @@ impl VolumePlacement {
         let name = volume.name_any();
         let target_name = node.name_any();
         let stays_on_home = is_home(volume, node);
-        if let (Some(silent), None, None, true) =
-            (&registered_home, ready_home, &requested_node, objects.existed)
+        if let Some(silent) = &registered_home
+            && ready_home.is_none()
+            && requested_node.is_none()
+            && objects.existed
         {
             bail!(
-                "node {silent} is not ready, but may still run its pods on newer files; bring it \
-                 back, or switch it off and run `skiff restore BACKUP --volume {} --node {target_name}`",
+                "node {silent} is not ready, but may still run the volume's pods on newer files; \
+                 bring it back, or switch it off and run \
+                 `skiff restore BACKUP --volume {} --node {target_name}`",
                 volumes::argument(volume)
             );
         }
@@ -162,7 +165,8 @@ impl VolumePlacement {
         if volumes::targets(client, candidates, &[class_of_volume(volume)], &pods).await?.is_empty()
         {
             (messages.warn)(&format!(
-                "pods may wait: node {target_name} is closed to them or to the class"
+                "pods may wait: node {target_name} does not accept them, or the volume's \
+                 StorageClass does not allow that node"
             ));
         }
         for other in local_volumes_used_by(client, &pods).await? {
@@ -214,7 +218,7 @@ async fn choose_node_for_volume<'a>(
     let candidates = volumes::targets(client, ready, &[class_of_volume(volume)], &pods).await?;
     let chosen =
         candidates.iter().find(|node| is_home(volume, node)).or(candidates.first()).copied();
-    chosen.context("no node is ready and open to its pods; name one with --node")
+    chosen.context("no node is ready and accepts the volume's pods; choose a node with --node")
 }
 
 async fn local_volumes_used_by(

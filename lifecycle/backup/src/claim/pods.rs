@@ -40,8 +40,8 @@ pub(super) async fn find_blocking_pods(
         let namespace = pod.namespace().unwrap_or_default();
         ensure!(
             !(is_alive && is_unmanaged(&pod)),
-            "pod {name} uses it, and no controller would create that pod again; end it with \
-             `skiffctl delete pod {name} -n {namespace}`, and repeat this"
+            "pod {name} uses the volume, and no controller would create that pod again; delete \
+             it with `skiffctl delete pod {name} -n {namespace}`, and repeat this command"
         );
         // A pod that waits on the chosen node for its lost volume need not be replaced. It starts
         // as soon as the volume is back.
@@ -68,7 +68,10 @@ pub(super) async fn replace_blocking_pods(
         if is_unmanaged(&pod) {
             let (file, path) = tempfile::NamedTempFile::with_suffix(".json")?.keep()?;
             serde_json::to_writer(file, &pod_for_recreation(pod.clone()))?;
-            (messages.say)(&format!("until it is back, its manifest is in {}", path.display()));
+            (messages.say)(&format!(
+                "until the pod is created again, its manifest is in {}",
+                path.display()
+            ));
             manifest = Some(path);
         }
         let api = || Api::<Pod>::namespaced(client.clone(), &namespace);
@@ -86,7 +89,7 @@ pub(super) async fn replace_blocking_pods(
         let has_ended =
             wait_until_done_or_deleted(api(), &name, limit, &|current| current.uid() != pod.uid())
                 .await;
-        ensure!(has_ended, "pod {name} does not end");
+        ensure!(has_ended, "pod {name} did not terminate in time");
         if let Some(manifest) = manifest {
             let created = api().create(&PostParams::default(), &pod_for_recreation(pod)).await;
             created.with_context(|| format!("cannot create pod {name} again"))?;

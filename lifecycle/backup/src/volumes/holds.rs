@@ -40,6 +40,7 @@ pub async fn wait_for_removed_pods(
         Ok(())
     };
     let ended = tokio::time::timeout(REMOVED_PODS_TIMEOUT, ended).await;
-    ended
-        .map_err(|_| anyhow!("{}; then repeat this", holders.unwrap_or_default().explain(&name)))?
+    ended.map_err(|_| {
+        anyhow!("{}; then repeat this command", holders.unwrap_or_default().explain(&name))
+    })?
 }

@@ -112,7 +112,7 @@ pub fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Res
 pub fn relocate(volume: &mut PersistentVolume, node: &Node) -> anyhow::Result<()> {
     let name = node.name_any();
     let dir = node.annotations().get(LOCAL_VOLUMES_DIR);
-    let dir = dir.with_context(|| format!("node {name} keeps no volumes"))?;
+    let dir = dir.with_context(|| format!("node {name} does not store volumes"))?;
     let path = format!("{dir}/{}", volume.name_any());
     if let Some(home) = volume.annotations_mut().get_mut(HOME) {
         home.clone_from(&name);

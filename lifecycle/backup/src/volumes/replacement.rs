@@ -81,8 +81,8 @@ impl Plan {
     pub async fn warn_if_empty(self, volume: &str, messages: Messages) {
         match self {
             Self::WriteEmpty => (messages.warn)(&format!(
-                "the archive of {volume} is empty, so it brings no files; if you expected files, \
-                 use an older one"
+                "the archive of {volume} is empty, so it brings no files; if you expected \
+                 files, use an older archive"
             )),
             Self::Erase => {
                 (messages.warn)(&format!(

@@ -73,7 +73,8 @@ impl Restore {
         )?;
         ensure!(
             self.replaces || !replaces_keys || survey.facts.store == Store::Unfinished,
-            "{} exists already, with other keys. To set them aside, run `skiff restore {} --replace`",
+            "{} exists already, with other keys. To set these keys aside, run \
+             `skiff restore {} --replace`",
             own_keys.display(),
             self.arguments
         );
@@ -83,7 +84,10 @@ impl Restore {
         }
         let mut notes = Vec::new();
         if changes_cluster && self.starts {
-            notes.push("this is another cluster than the one that this master had".to_owned());
+            notes.push(
+                "the backup belongs to another cluster than the one that this master had"
+                    .to_owned(),
+            );
             notes.extend(leave(master).await.err().map(|error| format!("{error:#}")));
         }
 
@@ -119,7 +123,11 @@ impl Restore {
         if let Some(former) =
             former.as_ref().filter(|dir| !survey.facts.has_keys && disk::has_store(dir))
         {
-            notes.push(format!("if only the keys were lost, `skiff restore {} --replace` now brings the later state back", quote(former)));
+            notes.push(format!(
+                "if only the keys were lost, `skiff restore {} --replace` now brings back the \
+                 state that is newer than the backup",
+                quote(former)
+            ));
         }
         let had_other_masters = before.members.len() > 1 && !changes_cluster;
         if had_other_masters || self.master_addresses_in_backup().count() > 1 {
@@ -129,8 +137,11 @@ impl Restore {
             notes.push(REJOIN_OTHERS_ADVICE.to_owned());
         }
         let can_undo = former.as_ref().is_some_and(|dir| disk::has_store(dir));
-        let undo =
-            if can_undo { "; to go back, restore that directory with --replace" } else { "" };
+        let undo = if can_undo {
+            "; to undo this restore, restore that directory with --replace"
+        } else {
+            ""
+        };
         let done =
             format!("restored {count} objects of revision {revision} into {}", data_dir.display());
         let mut lines = vec![done];
@@ -234,7 +245,11 @@ impl Restore {
             return Ok(Some(format!("this machine takes the place of the node {saved_name}")));
         };
         Ok((present_name != *saved_name).then(|| {
-            format!("this machine stays the node {present_name}; if {saved_name} is gone, `skiffctl volume move --from {saved_name} --to {present_name}` brings its volumes here")
+            format!(
+                "this machine stays the node {present_name}; if the node {saved_name} is gone, \
+                 `skiffctl volume move --from {saved_name} --to {present_name}` brings its \
+                 volumes here"
+            )
         }))
     }
 

@@ -120,7 +120,7 @@ async fn read_copy_in_tmpdir(
 ) -> anyhow::Result<(Option<String>, Snapshot)> {
     let scratch = tempfile::tempdir()?;
     let copy = store_dir(scratch.path());
-    former::copy_store(&store_dir(aside), &copy).context("cannot copy it to $TMPDIR")?;
+    former::copy_store(&store_dir(aside), &copy).context("cannot copy the store to $TMPDIR")?;
     read_store_copy(&copy, keys).await
 }
 

@@ -71,8 +71,13 @@ impl RestoreSource {
         let objects = backup.objects();
 
         let key_advice = match skiff_store::recovery_key_id(objects)? {
-            Some(id) => format!("give the recovery key {id} with --recovery-key KEY, or a copy of that cluster's pki with --pki"),
-            None => "name a copy of that cluster's pki directory with --pki, from after the last key rotation before the backup".into(),
+            Some(id) => format!(
+                "give the recovery key {id} with --recovery-key KEY, or a copy of that \
+                 cluster's pki directory with --pki"
+            ),
+            None => "give a copy of that cluster's pki directory with --pki; the copy must have \
+                 been made after the last key rotation before the backup"
+                .into(),
         };
         let (keys, settings, recovery_key) = match source {
             KeySource::RecoveryKey(key) if scratch.is_none() => {
@@ -90,12 +95,18 @@ impl RestoreSource {
         };
         let dir = dir.display();
         let keys = keys.with_context(|| {
-            format!("{dir} holds no sealing.key, and a backup opens only with that of its cluster; {key_advice}")
+            format!(
+                "{dir} holds no sealing.key, and a backup opens only with the sealing key of \
+                 its cluster; {key_advice}"
+            )
         })?;
         let keys = merge_keys(keys, ClusterKeys::read(&pki::dir(data_dir)).ok().flatten());
         match skiff_store::verify(objects, &keys.all_sealing_keys()) {
             Err(BackupError::Key) => {
-                bail!("it was made under another sealing key than {dir}/sealing.key; {key_advice}")
+                bail!(
+                    "the backup was made with another sealing key than {dir}/sealing.key; \
+                     {key_advice}"
+                )
             }
             verified => verified?,
         };
@@ -165,12 +176,15 @@ async fn back_up_former_state(
     former::finish_store_move(data_dir)?;
     ensure!(
         disk::has_store(aside),
-        "it is a directory without a store; name a backup file, or a state that `skiff status` lists"
+        "the path is a directory without a store; give a backup file, or a former state that \
+         `skiff status` lists"
     );
-    let keys = ClusterKeys::read(keys)?.context("its keys are missing; name them with --pki")?;
+    let keys = ClusterKeys::read(keys)?
+        .context("the keys of this former state are missing; give their directory with --pki")?;
     let scratch = tempfile::tempdir()?;
     let dir = store_dir(scratch.path());
-    former::copy_store(&store_dir(aside), &dir).context("cannot copy its store to $TMPDIR")?;
+    former::copy_store(&store_dir(aside), &dir)
+        .context("cannot copy the former store to $TMPDIR")?;
     let store = keys.open_store(&dir, true).await?;
     let mut file = std::fs::File::create(scratch.path().join(TEMPORARY_BACKUP_PATH))?;
     for piece in store.backup().await? {
