@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::kind::Kind;
 pub use crate::marks::Mark;
-use crate::marks::{Change, Marks, Milestone};
-use crate::object::{Object, Reference, items};
+use crate::marks::{Milestone, ObjectHistory, SpecChange};
+use crate::object::{Object, Reference, array_items};
 
 /// Number of changes of its spec that are kept for an object.
-const KEPT_CHANGES: usize = 5;
+const MAX_SPEC_CHANGES: usize = 5;
 
 /// Identifies an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,19 +43,19 @@ pub struct Version<'a> {
 pub struct Cluster {
     objects: BTreeMap<Key, Box<Object>>,
     /// The kinds that the observer does not get.
-    hidden: Vec<Kind>,
+    hidden_kinds: Vec<Kind>,
 }
 
 impl Cluster {
     /// An empty cluster for an observer that gets only these kinds.
     pub fn of(kinds: &[Kind]) -> Self {
         let hidden = Kind::ALL.iter().copied().filter(|kind| !kinds.contains(kind)).collect();
-        Self { hidden, ..Self::default() }
+        Self { hidden_kinds: hidden, ..Self::default() }
     }
 
     /// Whether the observer gets this kind. If not, the absence of an object proves nothing.
     pub fn may_read(&self, kind: Kind) -> bool {
-        !self.hidden.contains(&kind)
+        !self.hidden_kinds.contains(&kind)
     }
 
     /// The revision of the known version of an object.
@@ -69,32 +69,38 @@ impl Cluster {
         let old = self.objects.remove(key);
         let mut object = Box::new(Object::parse(key.kind, json)?);
         let old = old.filter(|old| old.metadata.uid == object.metadata.uid);
-        let is_witnessed = old.is_some() || created.revision == modified.revision;
-        let mut marks = Marks { created, rerouted: modified.clone(), ..Marks::default() };
+        let can_date_milestones = old.is_some() || created.revision == modified.revision;
+        let mut marks = ObjectHistory {
+            created,
+            endpoints_changed: modified.clone(),
+            ..ObjectHistory::default()
+        };
         if let Some(old) = old {
-            let is_same = old
+            let has_same_endpoints = old
                 .ready_endpoints()
-                .map(|one| &one.addresses)
-                .eq(object.ready_endpoints().map(|one| &one.addresses));
+                .map(|endpoint| &endpoint.addresses)
+                .eq(object.ready_endpoints().map(|endpoint| &endpoint.addresses));
             marks = old.marks;
-            if !is_same {
-                marks.rerouted = modified.clone();
+            if !has_same_endpoints {
+                marks.endpoints_changed = modified.clone();
             }
-            let has_changed = old.metadata.generation != object.metadata.generation
+            let has_spec_changed = old.metadata.generation != object.metadata.generation
                 || old.options != object.options;
-            if has_changed && !object.is_deleting() {
+            if has_spec_changed && !object.is_terminating() {
                 let scaled_to = object.spec.replicas.filter(|new| Some(*new) != old.spec.replicas);
-                marks.changes.push(Change { mark: modified.clone(), scaled_to });
-                marks.changes.drain(..marks.changes.len().saturating_sub(KEPT_CHANGES));
+                marks.spec_changes.push(SpecChange { mark: modified.clone(), scaled_to });
+                marks
+                    .spec_changes
+                    .drain(..marks.spec_changes.len().saturating_sub(MAX_SPEC_CHANGES));
             }
         }
-        let mut earlier = std::mem::take(&mut marks.reached);
-        for milestone in milestones(&object) {
-            let now = || is_witnessed.then(|| modified.clone());
-            let mark = earlier.remove(&milestone).unwrap_or_else(now);
-            marks.reached.entry(milestone).or_insert(mark);
+        let mut earlier_milestones = std::mem::take(&mut marks.milestones);
+        for milestone in reached_milestones(&object) {
+            let this_write = || can_date_milestones.then(|| modified.clone());
+            let mark = earlier_milestones.remove(&milestone).unwrap_or_else(this_write);
+            marks.milestones.entry(milestone).or_insert(mark);
         }
-        object.marks = Marks { modified, ..marks };
+        object.marks = ObjectHistory { modified, ..marks };
         self.objects.insert(key.clone(), object);
         Ok(())
     }
@@ -111,10 +117,11 @@ impl Cluster {
 
     /// The ready nodes that have an agent to ask.
     pub fn agents(&self) -> impl Iterator<Item = &str> {
-        let has_address =
-            |node: &&Object| items(&node.status.addresses).any(|one| one["type"] == "InternalIP");
+        let has_address = |node: &&Object| {
+            array_items(&node.status.addresses).any(|address| address["type"] == "InternalIP")
+        };
         self.list(Kind::Node, "")
-            .filter(|node| node.is("Ready"))
+            .filter(|node| node.has_true_condition("Ready"))
             .filter(has_address)
             .map(Object::name)
     }
@@ -122,23 +129,28 @@ impl Cluster {
     /// The top-level workloads and pods whose traces depend on an object.
     pub fn affected(&self, key: &Key) -> Vec<Key> {
         let Some(object) = self.get(key) else { return Vec::new() };
-        let resolve = |to: &Reference| self.find(Kind::named(&to.kind)?, &key.namespace, &to.name);
+        let find_referenced = |reference: &Reference| {
+            self.find(Kind::named(&reference.kind)?, &key.namespace, &reference.name)
+        };
         let subjects = match key.kind {
-            Kind::Event => Vec::from_iter(resolve(&object.involved_object)),
-            Kind::EndpointSlice => {
-                object.ready_endpoints().filter_map(|one| resolve(&one.target_ref)).collect()
-            }
+            Kind::Event => Vec::from_iter(find_referenced(&object.involved_object)),
+            Kind::EndpointSlice => object
+                .ready_endpoints()
+                .filter_map(|endpoint| find_referenced(&endpoint.target_ref))
+                .collect(),
             _ => vec![object],
         };
-        let tops = subjects.into_iter().map(|subject| self.top(subject));
-        tops.filter(|top| {
-            top.kind.is_traceable()
-                && top.kind.is_drawn()
-                && top.kind != Kind::Service
-                && !top.kind.is_route()
-        })
-        .map(|top| Key::new(top.kind, &key.namespace, top.name()))
-        .collect()
+        let is_workload_or_pod = |owner: &&Object| {
+            owner.kind.is_traceable()
+                && owner.kind.is_drawn()
+                && owner.kind != Kind::Service
+                && !owner.kind.is_route()
+        };
+        let owners = subjects.into_iter().map(|subject| self.top_level_owner(subject));
+        owners
+            .filter(is_workload_or_pod)
+            .map(|owner| Key::new(owner.kind, &key.namespace, owner.name()))
+            .collect()
     }
 
     pub(crate) fn get(&self, key: &Key) -> Option<&Object> {
@@ -162,52 +174,63 @@ impl Cluster {
             .map(|(_, object)| &**object)
     }
 
-    pub(crate) fn owner(&self, object: &Object) -> Option<&Object> {
-        let owner = object.controller()?;
+    pub(crate) fn controlling_owner(&self, object: &Object) -> Option<&Object> {
+        let owner = object.controller_reference()?;
         self.find(Kind::named(&owner.kind)?, &object.metadata.namespace, &owner.name)
     }
 
     /// The top-level workload of an object, or the object itself.
-    pub(crate) fn top<'a>(&'a self, object: &'a Object) -> &'a Object {
+    pub(crate) fn top_level_owner<'a>(&'a self, object: &'a Object) -> &'a Object {
         // The limit ends circles of owners.
-        std::iter::successors(Some(object), |one| self.owner(one)).take(3).last().unwrap_or(object)
+        std::iter::successors(Some(object), |child| self.controlling_owner(child))
+            .take(3)
+            .last()
+            .unwrap_or(object)
     }
 
-    pub(crate) fn children<'a>(
+    pub(crate) fn owned_objects<'a>(
         &'a self,
         owner: &'a Object,
         kind: Kind,
     ) -> impl Iterator<Item = &'a Object> {
-        self.list(kind, &owner.metadata.namespace)
-            .filter(|child| child.controller().is_some_and(|one| one.uid == owner.metadata.uid))
+        self.list(kind, &owner.metadata.namespace).filter(|child| {
+            child
+                .controller_reference()
+                .is_some_and(|reference| reference.uid == owner.metadata.uid)
+        })
     }
 
-    pub(crate) fn slices<'a>(&'a self, service: &'a Object) -> impl Iterator<Item = &'a Object> {
+    pub(crate) fn endpoint_slices_of<'a>(
+        &'a self,
+        service: &'a Object,
+    ) -> impl Iterator<Item = &'a Object> {
         self.list(Kind::EndpointSlice, &service.metadata.namespace)
             .filter(|slice| slice.service_name() == Some(service.name()))
     }
 
     /// The events about an object, the newest first. Their names begin with its name.
-    pub(crate) fn events(&self, about: &Object) -> Vec<&Object> {
-        let named = |end| {
-            Key::new(Kind::Event, &about.metadata.namespace, &format!("{}{end}", about.name()))
+    pub(crate) fn events_about(&self, object: &Object) -> Vec<&Object> {
+        let key_ending_in = |end| {
+            Key::new(Kind::Event, &object.metadata.namespace, &format!("{}{end}", object.name()))
         };
-        let events = self.objects.range(named('.')..named('/')).map(|(_, event)| &**event);
+        let events =
+            self.objects.range(key_ending_in('.')..key_ending_in('/')).map(|(_, event)| &**event);
         let mut events: Vec<_> =
-            events.filter(|event| event.involved_object.uid == about.metadata.uid).collect();
+            events.filter(|event| event.involved_object.uid == object.metadata.uid).collect();
         events.sort_by_key(|event| std::cmp::Reverse(event.marks.modified.revision));
         events
     }
 }
 
-fn milestones(object: &Object) -> Vec<Milestone> {
-    let endpoints =
-        object.ready_endpoints().map(|one| Milestone::Endpoint(one.target_ref.uid.clone()));
-    let started = (object.container_statuses())
-        .filter(|one| one.state.running.is_some() || one.state.terminated.is_some())
-        .map(|one| Milestone::Started(one.name.clone(), one.restart_count));
+fn reached_milestones(object: &Object) -> Vec<Milestone> {
+    let endpoints = object
+        .ready_endpoints()
+        .map(|endpoint| Milestone::Endpoint(endpoint.target_ref.uid.clone()));
+    let started = (object.all_container_statuses())
+        .filter(|status| status.state.running.is_some() || status.state.terminated.is_some())
+        .map(|status| Milestone::Started(status.name.clone(), status.restart_count));
     let scheduled = (!object.spec.node_name.is_empty()).then_some(Milestone::Scheduled);
-    let ready = object.is("Ready").then_some(Milestone::Ready);
+    let ready = object.has_true_condition("Ready").then_some(Milestone::Ready);
     let values = object.data.iter().map(|(key, value)| Milestone::Value(key.clone(), value.hash));
     endpoints.chain(values).chain(started).chain(scheduled).chain(ready).collect()
 }

@@ -6,7 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Deserialize;
 
 /// Longer values are files rather than passwords.
-const MAX_WORD: usize = 512;
+const MAX_SHORT_VALUE_BYTES: usize = 512;
 
 #[derive(Deserialize)]
 #[serde(from = "String")]
@@ -23,7 +23,7 @@ impl From<String> for Digest {
     fn from(value: String) -> Self {
         let mut hasher = DefaultHasher::new();
         hasher.write(value.as_bytes());
-        let text = if value.len() <= MAX_WORD { value } else { String::new() };
+        let text = if value.len() <= MAX_SHORT_VALUE_BYTES { value } else { String::new() };
         let decoded = BASE64_STANDARD.decode(&text).ok();
         let line = decoded.as_ref().and_then(|bytes| bytes.strip_suffix(b"\n"));
         Self {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::object::Object;
 
 /// Greatest number of sockets in a message.
-const LISTED: usize = 8;
+const MAX_LISTED_SOCKETS: usize = 8;
 
 /// The pods to ask about: by node and UID, with the revision of each pod.
 pub type Wanted = BTreeMap<String, BTreeMap<String, u64>>;
@@ -111,8 +111,8 @@ impl Facts {
         wanted: &Wanted,
         mut nodes: BTreeMap<String, Result<NodeFacts, String>>,
     ) -> Self {
-        for (node, answer) in &mut nodes {
-            for (uid, facts) in answer.iter_mut().flatten() {
+        for (node, response) in &mut nodes {
+            for (uid, facts) in response.iter_mut().flatten() {
                 facts.revision = wanted.get(node).and_then(|pods| pods.get(uid)).copied();
             }
         }
@@ -120,21 +120,24 @@ impl Facts {
     }
 
     /// The facts about a pod, unless it has changed since.
-    pub(crate) fn of(&self, pod: &Object) -> Option<&PodFacts> {
+    pub(crate) fn current_facts_of(&self, pod: &Object) -> Option<&PodFacts> {
         let facts = self.0.get(&pod.spec.node_name)?.as_ref().ok()?.get(&pod.metadata.uid)?;
-        facts.revision.is_none_or(|asked| asked == pod.marks.modified.revision).then_some(facts)
+        facts
+            .revision
+            .is_none_or(|revision| revision == pod.marks.modified.revision)
+            .then_some(facts)
     }
 
     /// The sockets of a pod, or the reason why they were not checked.
-    pub(crate) fn sockets(&self, pod: &Object) -> Result<&Sockets, &str> {
+    pub(crate) fn current_sockets_of(&self, pod: &Object) -> Result<&Sockets, &str> {
         let sockets = self.sockets_of(&pod.spec.node_name, &pod.metadata.uid)?;
-        self.of(pod).map(|_| sockets).ok_or("the pod has just changed")
+        self.current_facts_of(pod).map(|_| sockets).ok_or("the pod has just changed")
     }
 
     /// The sockets that a node has reported for a pod UID, or the reason why it has not.
     pub fn sockets_of(&self, node: &str, uid: &str) -> Result<&Sockets, &str> {
-        let pods =
-            self.0.get(node).ok_or("its node was not asked")?.as_ref().map_err(String::as_str)?;
+        let response = self.0.get(node).ok_or("the pod's node was not queried")?;
+        let pods = response.as_ref().map_err(String::as_str)?;
         let facts = pods.get(uid).ok_or("its node has not reported on it")?;
         facts.sockets.as_ref().ok_or(&facts.unseen)
     }
@@ -164,29 +167,29 @@ impl ImageFacts {
 impl Sockets {
     /// Finds the socket for `port` of `pod_ip`. Any protocol but `UDP` counts as TCP.
     pub fn reach(&self, protocol: &str, port: i64, pod_ip: &str) -> Reach {
-        let (own, other) = self.split(protocol);
+        let (same_protocol, other_protocol) = self.partition_by_protocol(protocol);
         let has_port = |socket: &&SocketAddr| i64::from(socket.port()) == port;
         let pod_ip = pod_ip.parse::<IpAddr>().ok();
         let accepts = |socket: &SocketAddr| match pod_ip {
             // `[::]` usually takes IPv4 too, but `0.0.0.0` takes no IPv6.
             Some(ip) if socket.ip().is_unspecified() => {
-                let is_dual = protocol == "UDP" || !self.ipv6_only.contains(&socket.port());
-                socket.is_ipv6() == ip.is_ipv6() || (socket.is_ipv6() && is_dual)
+                let is_dual_stack = protocol == "UDP" || !self.ipv6_only.contains(&socket.port());
+                socket.is_ipv6() == ip.is_ipv6() || (socket.is_ipv6() && is_dual_stack)
             }
             Some(ip) => socket.ip() == ip,
             None => !socket.ip().is_loopback(),
         };
-        match own.iter().find(has_port) {
-            Some(_) if own.iter().filter(has_port).any(accepts) => Reach::Open,
+        match same_protocol.iter().find(has_port) {
+            Some(_) if same_protocol.iter().filter(has_port).any(accepts) => Reach::Open,
             Some(socket) => Reach::Only(*socket),
-            None if other.iter().any(|socket| has_port(&socket)) => Reach::OtherProtocol,
+            None if other_protocol.iter().any(|socket| has_port(&socket)) => Reach::OtherProtocol,
             None => Reach::Closed,
         }
     }
 
     /// The ports that are open to other pods, in ascending order.
     pub fn ports(&self, protocol: &str) -> Vec<u16> {
-        let open = self.listable(protocol).filter(|socket| !socket.ip().is_loopback());
+        let open = self.listable_sockets(protocol).filter(|socket| !socket.ip().is_loopback());
         BTreeSet::from_iter(open.map(SocketAddr::port)).into_iter().collect()
     }
 
@@ -198,28 +201,36 @@ impl Sockets {
     /// Puts the result of [`Self::reach`] into words, such as "listens on 5000, not on 80".
     pub fn describe(&self, protocol: &str, port: i64, reach: Reach) -> String {
         let open = self.ports(protocol).into_iter().map(|port| port.to_string());
-        let local = self.listable(protocol).filter(|socket| socket.ip().is_loopback());
-        let mut all = Vec::from_iter(open.chain(local.map(SocketAddr::to_string)));
-        if all.len() > LISTED {
-            all.splice(LISTED.., ["…".into()]);
+        let loopback = self.listable_sockets(protocol).filter(|socket| socket.ip().is_loopback());
+        let mut listed_ports = Vec::from_iter(open.chain(loopback.map(SocketAddr::to_string)));
+        if listed_ports.len() > MAX_LISTED_SOCKETS {
+            listed_ports.splice(MAX_LISTED_SOCKETS.., ["…".into()]);
         }
-        let (own, other) = if protocol == "UDP" { ("UDP", "TCP") } else { ("TCP", "UDP") };
+        let (wanted_protocol, other_protocol) =
+            if protocol == "UDP" { ("UDP", "TCP") } else { ("TCP", "UDP") };
         match reach {
-            Reach::Open => format!("listens on {port}/{own}"),
+            Reach::Open => format!("listens on {port}/{wanted_protocol}"),
             Reach::Only(socket) => format!("listens on {socket} only"),
-            Reach::OtherProtocol => format!("listens on {port}/{other}, not on {port}/{own}"),
+            Reach::OtherProtocol => {
+                format!("listens on {port}/{other_protocol}, not on {port}/{wanted_protocol}")
+            }
             Reach::Closed if self.is_empty() => "listens on no port".into(),
-            Reach::Closed if all.is_empty() => format!("does not listen on {port}/{own}"),
-            Reach::Closed => format!("listens on {}, not on {port}", all.join(", ")),
+            Reach::Closed if listed_ports.is_empty() => {
+                format!("does not listen on {port}/{wanted_protocol}")
+            }
+            Reach::Closed => format!("listens on {}, not on {port}", listed_ports.join(", ")),
         }
     }
 
-    fn listable(&self, protocol: &str) -> impl Iterator<Item = &SocketAddr> {
-        self.split(protocol).0.iter().filter(|_| !self.of_node)
+    fn listable_sockets(&self, protocol: &str) -> impl Iterator<Item = &SocketAddr> {
+        self.partition_by_protocol(protocol).0.iter().filter(|_| !self.of_node)
     }
 
     /// The sockets of a protocol, and those of the other one.
-    fn split(&self, protocol: &str) -> (&BTreeSet<SocketAddr>, &BTreeSet<SocketAddr>) {
+    fn partition_by_protocol(
+        &self,
+        protocol: &str,
+    ) -> (&BTreeSet<SocketAddr>, &BTreeSet<SocketAddr>) {
         if protocol == "UDP" { (&self.udp, &self.tcp) } else { (&self.tcp, &self.udp) }
     }
 }

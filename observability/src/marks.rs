@@ -29,7 +29,7 @@ pub(crate) enum Milestone {
 }
 
 /// A change of an object's spec.
-pub(crate) struct Change {
+pub(crate) struct SpecChange {
     pub(crate) mark: Mark,
     /// The new number of replicas, if it changed.
     pub(crate) scaled_to: Option<i64>,
@@ -37,18 +37,18 @@ pub(crate) struct Change {
 
 /// The history of one object.
 #[derive(Default)]
-pub(crate) struct Marks {
+pub(crate) struct ObjectHistory {
     pub(crate) created: Mark,
     pub(crate) modified: Mark,
-    pub(crate) changes: Vec<Change>,
+    pub(crate) spec_changes: Vec<SpecChange>,
     /// The last write that changed the ready endpoints of a slice.
-    pub(crate) rerouted: Mark,
+    pub(crate) endpoints_changed: Mark,
     /// Milestones that hold now. `None`: reached before the first known version.
-    pub(crate) reached: HashMap<Milestone, Option<Mark>>,
+    pub(crate) milestones: HashMap<Milestone, Option<Mark>>,
 }
 
-impl Marks {
-    pub(crate) fn of(&self, milestone: &Milestone) -> Option<&Mark> {
-        self.reached.get(milestone)?.as_ref()
+impl ObjectHistory {
+    pub(crate) fn when_reached(&self, milestone: &Milestone) -> Option<&Mark> {
+        self.milestones.get(milestone)?.as_ref()
     }
 }

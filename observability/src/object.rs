@@ -16,7 +16,7 @@ use skiff_api::conditions;
 
 use crate::digest::Digest;
 use crate::kind::Kind;
-use crate::marks::Marks;
+use crate::marks::ObjectHistory;
 
 /// Declares parts of objects. Fields have their names in the API and may be absent.
 macro_rules! parts {
@@ -27,12 +27,12 @@ macro_rules! parts {
     )*};
 }
 
-pub(crate) type Strings = BTreeMap<String, String>;
+pub(crate) type StringMap = BTreeMap<String, String>;
 
 parts! {
     Object {
         #[serde(skip)] kind: Kind,
-        #[serde(skip)] marks: Marks,
+        #[serde(skip)] marks: ObjectHistory,
         metadata: Metadata,
         spec: Large<Spec>,
         status: Large<Status>,
@@ -40,13 +40,13 @@ parts! {
         endpoints: Option<Vec<Endpoint>>,
         ports: Option<Vec<Port>>,
         // Ingresses: all annotations
-        #[serde(skip)] options: Strings,
+        #[serde(skip)] options: StringMap,
         // ConfigMaps and Secrets
         data: BTreeMap<String, Digest>,
         binary_data: BTreeMap<String, Digest>,
         // Events
         involved_object: Large<Reference>,
-        last_timestamp: Time,
+        last_timestamp: OptionalTime,
         r#type: String,
         reason: String,
         message: String,
@@ -56,16 +56,16 @@ parts! {
         namespace: String,
         uid: String,
         generation: i64,
-        labels: Strings,
+        labels: StringMap,
         annotations: Annotations,
         owner_references: Vec<Reference>,
-        creation_timestamp: Time,
-        deletion_timestamp: Time,
+        creation_timestamp: OptionalTime,
+        deletion_timestamp: OptionalTime,
         finalizers: Vec<String>,
         managed_fields: Vec<Manager>,
     }
     Manager {
-        time: Time,
+        time: OptionalTime,
         fields_v1: ManagedFields,
     }
     ManagedFields {
@@ -156,7 +156,7 @@ parts! {
         metadata: TemplateMetadata,
     }
     TemplateMetadata {
-        labels: Strings,
+        labels: StringMap,
     }
     Container {
         name: String,
@@ -213,8 +213,8 @@ parts! {
         read_only_root_filesystem: bool,
     }
     Resources {
-        requests: Strings,
-        limits: Strings,
+        requests: StringMap,
+        limits: StringMap,
     }
     Probe {
         http_get: Option<ProbeTarget>,
@@ -273,8 +273,8 @@ parts! {
         listeners: Vec<Listener>,
         // Nodes
         addresses: Value,
-        capacity: Strings,
-        allocatable: Strings,
+        capacity: StringMap,
+        allocatable: StringMap,
     }
     PodIp {
         ip: String,
@@ -292,7 +292,7 @@ parts! {
         status: String,
         reason: String,
         message: String,
-        last_transition_time: Time,
+        last_transition_time: OptionalTime,
     }
     ContainerStatus {
         name: String,
@@ -311,8 +311,8 @@ parts! {
         reason: String,
         message: String,
         exit_code: i64,
-        started_at: Time,
-        finished_at: Time,
+        started_at: OptionalTime,
+        finished_at: OptionalTime,
     }
     Endpoint {
         addresses: Vec<String>,
@@ -324,7 +324,7 @@ parts! {
     }
 }
 
-type Time = Option<Timestamp>;
+type OptionalTime = Option<Timestamp>;
 
 /// A large part that many kinds lack. If it is absent, it takes no memory and reads as empty.
 #[derive(Default, Deserialize)]
@@ -364,12 +364,14 @@ impl Port {
 
 impl Object {
     pub(crate) fn parse(kind: Kind, json: &[u8]) -> serde_json::Result<Self> {
-        let mut options = Strings::new();
+        let mut ingress_annotations = StringMap::new();
         if kind == Kind::Ingress {
             let whole: Value = serde_json::from_slice(json)?;
-            options = Strings::deserialize(&whole["metadata"]["annotations"]).unwrap_or_default();
+            ingress_annotations =
+                StringMap::deserialize(&whole["metadata"]["annotations"]).unwrap_or_default();
         }
-        let mut object = Self { kind, options, ..serde_json::from_slice(json)? };
+        let mut object =
+            Self { kind, options: ingress_annotations, ..serde_json::from_slice(json)? };
         if kind == Kind::Secret {
             object.data.values_mut().for_each(|value| value.text = String::new());
         }
@@ -384,9 +386,10 @@ impl Object {
     }
 
     /// An annotation of ingress-nginx, under its present or its former prefix.
-    pub(crate) fn option(&self, name: &str) -> Option<&str> {
-        let under = |prefix| self.options.get(&format!("{prefix}ingress.kubernetes.io/{name}"));
-        under("nginx.").or_else(|| under("")).map(String::as_str)
+    pub(crate) fn nginx_annotation(&self, name: &str) -> Option<&str> {
+        let with_prefix =
+            |prefix| self.options.get(&format!("{prefix}ingress.kubernetes.io/{name}"));
+        with_prefix("nginx.").or_else(|| with_prefix("")).map(String::as_str)
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -394,11 +397,11 @@ impl Object {
     }
 
     /// Kind and name, as `kubectl` takes them.
-    pub(crate) fn title(&self) -> String {
+    pub(crate) fn kind_and_name(&self) -> String {
         format!("{}/{}", self.kind.name().to_lowercase(), self.name())
     }
 
-    pub(crate) fn controller(&self) -> Option<&Reference> {
+    pub(crate) fn controller_reference(&self) -> Option<&Reference> {
         self.metadata.owner_references.iter().find(|owner| owner.controller)
     }
 
@@ -407,42 +410,42 @@ impl Object {
     }
 
     /// Whether a condition is true.
-    pub(crate) fn is(&self, name: &str) -> bool {
+    pub(crate) fn has_true_condition(&self, name: &str) -> bool {
         conditions::is_true(&self.status.conditions, name)
     }
 
-    pub(crate) fn is_deleting(&self) -> bool {
+    pub(crate) fn is_terminating(&self) -> bool {
         self.metadata.deletion_timestamp.is_some()
     }
 
-    pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> {
+    pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
         self.spec.init_containers.iter().chain(&self.spec.containers)
     }
 
-    pub(crate) fn container_statuses(&self) -> impl Iterator<Item = &ContainerStatus> {
+    pub(crate) fn all_container_statuses(&self) -> impl Iterator<Item = &ContainerStatus> {
         self.status.init_container_statuses.iter().chain(&self.status.container_statuses)
     }
 
     /// The ConfigMaps and Secrets in a pod's variables and volumes.
-    pub(crate) fn data_sources(&self) -> impl Iterator<Item = (Kind, &Source)> {
-        let of_volumes = self.spec.volumes.iter().flat_map(Volume::data_sources);
-        self.containers().flat_map(Container::data_sources).chain(of_volumes)
+    pub(crate) fn config_map_and_secret_refs(&self) -> impl Iterator<Item = (Kind, &Source)> {
+        let of_volumes = self.spec.volumes.iter().flat_map(Volume::config_map_and_secret_refs);
+        self.all_containers().flat_map(Container::config_map_and_secret_refs).chain(of_volumes)
     }
 
-    pub(crate) fn claims(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn claim_names(&self) -> impl Iterator<Item = &str> {
         self.spec
             .volumes
             .iter()
-            .filter_map(|one| Some(&*one.persistent_volume_claim.as_ref()?.name))
+            .filter_map(|volume| Some(&*volume.persistent_volume_claim.as_ref()?.name))
     }
 
     /// The keys of a ConfigMap or Secret.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn data_keys(&self) -> impl Iterator<Item = &str> {
         self.data.keys().chain(self.binary_data.keys()).map(String::as_str)
     }
 
     pub(crate) fn ready_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.endpoints.iter().flatten().filter(|one| one.conditions.ready != Some(false))
+        self.endpoints.iter().flatten().filter(|endpoint| endpoint.conditions.ready != Some(false))
     }
 
     /// The Service of an EndpointSlice.
@@ -450,22 +453,23 @@ impl Object {
         self.metadata.labels.get("kubernetes.io/service-name").map(String::as_str)
     }
 
-    pub(crate) fn selector(&self) -> impl Iterator<Item = (&String, &str)> {
+    pub(crate) fn selector_labels(&self) -> impl Iterator<Item = (&String, &str)> {
         let pairs = self.spec.selector.as_object().into_iter().flatten();
         pairs.filter_map(|(key, value)| Some((key, value.as_str()?)))
     }
 
-    pub(crate) fn selects(&self, pod: &Self) -> bool {
-        let has =
-            |(key, value)| pod.metadata.labels.get::<String>(key).is_some_and(|own| own == value);
-        self.selector().next().is_some() && self.selector().all(has)
+    pub(crate) fn selects_pod(&self, pod: &Self) -> bool {
+        let pod_has_label = |(key, value)| {
+            pod.metadata.labels.get::<String>(key).is_some_and(|actual| actual == value)
+        };
+        self.selector_labels().next().is_some() && self.selector_labels().all(pod_has_label)
     }
 
     /// Whether a Service works without endpoints: an alias in DNS, or the cluster's DNS
     /// address, which each node answers itself.
     pub(crate) fn needs_no_endpoints(&self) -> bool {
         let is_dns = self.metadata.namespace == "kube-system" && self.name() == "kube-dns";
-        self.spec.r#type == "ExternalName" || (is_dns && self.selector().next().is_none())
+        self.spec.r#type == "ExternalName" || (is_dns && self.selector_labels().next().is_none())
     }
 
     /// The first cluster IP of a Service that has one.
@@ -474,40 +478,42 @@ impl Object {
     }
 
     /// The Services of a route in its own namespace, each with a port's number or name.
-    pub(crate) fn backends(&self) -> impl Iterator<Item = (&str, &Value)> {
-        let rules = || items(&self.spec.rules);
-        let paths = rules().flat_map(|rule| items(&rule["http"]["paths"]));
-        let of_ingress = paths.map(|path| &path["backend"]).chain([&self.spec.default_backend]);
-        let is_local = |backend: &&Value| {
+    pub(crate) fn backend_services(&self) -> impl Iterator<Item = (&str, &Value)> {
+        let rules = || array_items(&self.spec.rules);
+        let paths = rules().flat_map(|rule| array_items(&rule["http"]["paths"]));
+        let ingress_backends =
+            paths.map(|path| &path["backend"]).chain([&self.spec.default_backend]);
+        let is_local_service = |backend: &&Value| {
             backend["kind"].as_str().is_none_or(|kind| kind == "Service")
                 && backend["namespace"].as_str().is_none_or(|name| name == self.metadata.namespace)
         };
-        let of_route = rules().flat_map(|rule| items(&rule["backendRefs"])).filter(is_local);
-        let services = of_ingress.map(|backend| &backend["service"]).chain(of_route);
+        let route_backends =
+            rules().flat_map(|rule| array_items(&rule["backendRefs"])).filter(is_local_service);
+        let services = ingress_backends.map(|backend| &backend["service"]).chain(route_backends);
         services.filter_map(|service| {
+            let name = service["name"].as_str()?;
+            // An Ingress nests the port's number or name in an object. A route has a plain number.
             let port = &service["port"];
-            Some((
-                service["name"].as_str()?,
-                port.get("number").or(port.get("name")).unwrap_or(port),
-            ))
+            let number_or_name = port.get("number").or(port.get("name")).unwrap_or(port);
+            Some((name, number_or_name))
         })
     }
 }
 
 impl Container {
     /// The ConfigMaps and Secrets in its variables.
-    pub(crate) fn data_sources(&self) -> impl Iterator<Item = (Kind, &Source)> {
-        let all = self.env.iter().map(|variable| &variable.value_from).chain(&self.env_from);
-        all.filter_map(|one| either(&one.config_map, &one.secret))
+    pub(crate) fn config_map_and_secret_refs(&self) -> impl Iterator<Item = (Kind, &Source)> {
+        let references = self.env.iter().map(|variable| &variable.value_from).chain(&self.env_from);
+        references.filter_map(|sources| config_map_or_secret(&sources.config_map, &sources.secret))
     }
 }
 
 impl Volume {
-    pub(crate) fn data_sources(&self) -> impl Iterator<Item = (Kind, &Source)> {
+    pub(crate) fn config_map_and_secret_refs(&self) -> impl Iterator<Item = (Kind, &Source)> {
         let projected = self.projected.sources.iter();
         projected
-            .filter_map(|one| either(&one.config_map, &one.secret))
-            .chain(either(&self.config_map, &self.secret))
+            .filter_map(|sources| config_map_or_secret(&sources.config_map, &sources.secret))
+            .chain(config_map_or_secret(&self.config_map, &self.secret))
     }
 }
 
@@ -518,15 +524,18 @@ impl ContainerStatus {
     }
 }
 
-fn either<'a>(
+fn config_map_or_secret<'a>(
     config_map: &'a Option<Box<Source>>,
     secret: &'a Option<Box<Source>>,
 ) -> Option<(Kind, &'a Source)> {
-    Some(Kind::ConfigMap).zip(config_map.as_deref()).or(Some(Kind::Secret).zip(secret.as_deref()))
+    match config_map.as_deref() {
+        Some(source) => Some((Kind::ConfigMap, source)),
+        None => secret.as_deref().map(|source| (Kind::Secret, source)),
+    }
 }
 
 /// The items of a list; none for other values.
-pub(crate) fn items(list: &Value) -> std::slice::Iter<'_, Value> {
+pub(crate) fn array_items(list: &Value) -> std::slice::Iter<'_, Value> {
     list.as_array().map_or(&[][..], Vec::as_slice).iter()
 }
 
@@ -543,7 +552,10 @@ mod tests {
         {
             let object = Object::parse(kind, json.as_bytes()).unwrap();
             assert!(object.spec.0.is_none() && object.status.0.is_none(), "{kind:?}");
-            assert!(object.spec.containers.is_empty() && !object.is("Ready"), "{kind:?}");
+            assert!(
+                object.spec.containers.is_empty() && !object.has_true_condition("Ready"),
+                "{kind:?}"
+            );
         }
     }
 }

@@ -25,8 +25,8 @@ pub fn spans(
 ) -> BTreeMap<String, Value> {
     let mut spans = BTreeMap::new();
     let mut request = None;
-    let mut previous = None;
-    let mut previous_of = HashMap::new();
+    let mut previous_end = None;
+    let mut previous_end_by_object = HashMap::new();
     for step in &trace.steps {
         let end = match (step.state, step.time) {
             (State::Done, Some(time)) => time,
@@ -34,13 +34,21 @@ pub fn spans(
             _ => continue,
         };
         if step.stage == Stage::Request {
-            (request, previous) = (Some(step), None);
-            previous_of.clear();
+            request = Some(step);
+            previous_end = None;
+            previous_end_by_object.clear();
         }
-        let own = previous_of.insert(&step.object, end).filter(|_| step.stage < Stage::Endpoint);
-        let start = own.or(previous.replace(end)).unwrap_or(end).min(end);
+        // Before the network stages, a span starts where the previous step of the same object
+        // ended. Otherwise it starts where the previous step of any object ended.
+        let end_of_same_object = previous_end_by_object
+            .insert(&step.object, end)
+            .filter(|_| step.stage < Stage::Endpoint);
+        let end_of_any_object = previous_end.replace(end);
+        let start = end_of_same_object.or(end_of_any_object).unwrap_or(end).min(end);
         let Some(request) = request.filter(|_| end >= since) else { continue };
-        let id = |step: &Step| hash(&format!("{}{}{:?}", trace.uid, step.id, step.state), 8);
+        let span_id = |step: &Step| {
+            truncated_hex_hash(&format!("{}{}{:?}", trace.uid, step.id, step.state), 8)
+        };
         let mut attributes = vec![
             attribute("k8s.namespace.name", namespace),
             attribute("skiff.object", &step.object),
@@ -52,9 +60,9 @@ pub fn spans(
             _ => json!({"code": STATUS_ERROR, "message": step.message}),
         };
         let span = json!({
-            "traceId": hash(&format!("{}{}", trace.uid, request.id), 16),
-            "spanId": id(step),
-            "parentSpanId": if step.id == request.id { String::new() } else { id(request) },
+            "traceId": truncated_hex_hash(&format!("{}{}", trace.uid, request.id), 16),
+            "spanId": span_id(step),
+            "parentSpanId": if step.id == request.id { String::new() } else { span_id(request) },
             "name": step.stage,
             "kind": KIND_INTERNAL,
             "startTimeUnixNano": start.as_nanosecond().to_string(),
@@ -62,7 +70,7 @@ pub fn spans(
             "attributes": attributes,
             "status": status,
         });
-        spans.insert(id(step), span);
+        spans.insert(span_id(step), span);
     }
     spans
 }
@@ -79,6 +87,6 @@ pub fn attribute(key: &str, value: &str) -> Value {
     json!({"key": key, "value": {"stringValue": value}})
 }
 
-fn hash(text: &str, bytes: usize) -> String {
+fn truncated_hex_hash(text: &str, bytes: usize) -> String {
     Sha256::digest(text).iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -30,8 +30,9 @@ pub struct File {
 
 /// The file at a path below `/ui/`.
 pub fn find(path: &str) -> Option<File> {
-    let wanted = Some(path.strip_prefix("/ui/")?).filter(|name| !name.is_empty());
-    let &(name, text) = FILES.iter().find(|(name, _)| *name == wanted.unwrap_or("index.html"))?;
+    let requested = path.strip_prefix("/ui/")?;
+    let wanted = if requested.is_empty() { "index.html" } else { requested };
+    let &(name, text) = FILES.iter().find(|(name, _)| *name == wanted)?;
     let media_type = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",

@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
-use crate::object::{Object, items};
+use crate::object::{Object, array_items};
 use crate::trace::{State, pod_status};
-use crate::traffic::{self, Flows, Reports};
+use crate::traffic::{self, FlowIndex, Reports};
 
 /// One object in the picture.
 #[derive(Debug, Default, Serialize)]
@@ -46,24 +46,26 @@ pub fn item(cluster: &Cluster, key: &Key) -> Option<Item> {
     let id = |kind: &str, name: &str| format!("{kind}/{}/{name}", key.namespace);
     let owner = match key.kind {
         Kind::EndpointSlice => object.service_name().map(|name| id("Service", name)),
-        _ => object.controller().map(|owner| id(&owner.kind, &owner.name)),
+        _ => object.controller_reference().map(|owner| id(&owner.kind, &owner.name)),
     };
-    let pods = object.endpoints.iter().flatten().map(|one| id("Pod", &one.target_ref.name));
-    let targets = pods.chain(object.backends().map(|(name, _)| id("Service", name))).collect();
-    let (state, text) = status(object);
+    let pods =
+        object.endpoints.iter().flatten().map(|endpoint| id("Pod", &endpoint.target_ref.name));
+    let targets =
+        pods.chain(object.backend_services().map(|(name, _)| id("Service", name))).collect();
+    let (state, text) = state_and_status_text(object);
     Some(Item {
         state,
         text,
         owner,
         node: object.spec.node_name.clone(),
         targets,
-        images: object.spec.containers.iter().map(|one| one.image.clone()).collect(),
-        revision: revision(object).filter(|text| !text.is_empty()).cloned(),
+        images: object.spec.containers.iter().map(|container| container.image.clone()).collect(),
+        revision: template_revision(object).filter(|text| !text.is_empty()).cloned(),
         created: object.marks.created.revision,
     })
 }
 
-fn revision(object: &Object) -> Option<&String> {
+fn template_revision(object: &Object) -> Option<&String> {
     match object.kind {
         Kind::Pod => object.metadata.labels.get("controller-revision-hash"),
         Kind::StatefulSet => Some(&object.status.update_revision),
@@ -73,32 +75,32 @@ fn revision(object: &Object) -> Option<&String> {
 
 /// The packets of each Service and the requests of each route that has any, by id.
 pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
-    let flows = Flows::new(reports);
-    let counted = cluster.list(Kind::Service, "").filter_map(|service| {
-        let total = traffic::total(&flows.packets(service));
+    let flows = FlowIndex::new(reports);
+    let service_packets = cluster.list(Kind::Service, "").filter_map(|service| {
+        let total = traffic::total_packets(&flows.packets_by_endpoint(service));
         (total > 0).then(|| {
-            (id(&Key::new(Kind::Service, &service.metadata.namespace, service.name())), total)
+            let key = Key::new(Kind::Service, &service.metadata.namespace, service.name());
+            (id(&key), total)
         })
     });
-    let served =
-        traffic::requests(reports).into_iter().filter_map(|((kind, namespace, name), counts)| {
-            // The observer may not be allowed to see it.
-            let key = Key::new(Kind::named(kind)?, namespace, name);
-            cluster.get(&key).map(|_| (id(&key), counts.0))
-        });
-    counted.chain(served).collect()
+    let request_counts = traffic::request_counts_by_route(reports).into_iter();
+    let route_requests = request_counts.filter_map(|((kind, namespace, name), (requests, _))| {
+        // Skip a route that is not in `cluster`, because the user may not be allowed to see it.
+        let key = Key::new(Kind::named(kind)?, namespace, name);
+        cluster.get(&key).map(|_| (id(&key), requests))
+    });
+    service_packets.chain(route_requests).collect()
 }
 
-fn status(object: &Object) -> (State, String) {
+fn state_and_status_text(object: &Object) -> (State, String) {
     let spec = &object.spec;
     let status = &object.status;
     let done_if = |done| if done { State::Done } else { State::Waiting };
-    let progress = |have: i64, desired: i64, word| {
-        let has_failed = object.is("ReplicaFailure") || object.is("Failed");
-        (
-            if has_failed { State::Failed } else { done_if(have >= desired) },
-            format!("{}/{desired} {word}", have.min(desired)),
-        )
+    let progress = |observed: i64, desired: i64, word| {
+        let has_failed =
+            object.has_true_condition("ReplicaFailure") || object.has_true_condition("Failed");
+        let state = if has_failed { State::Failed } else { done_if(observed >= desired) };
+        (state, format!("{}/{desired} {word}", observed.min(desired)))
     };
     // A rollout is not done while pods of an earlier template are left.
     let rollout = |ready: i64, updated: i64, existing: i64, desired: i64| {
@@ -133,7 +135,8 @@ fn status(object: &Object) -> (State, String) {
         }
         // A Service is as good as the best of its slices.
         Kind::Service => {
-            let ports: Vec<_> = spec.ports.iter().take(4).map(|one| one.port.to_string()).collect();
+            let ports: Vec<_> =
+                spec.ports.iter().take(4).map(|port| port.port.to_string()).collect();
             (
                 State::Failed,
                 format!("{} · {}", object.cluster_ip().unwrap_or("headless"), ports.join(", ")),
@@ -149,11 +152,12 @@ fn status(object: &Object) -> (State, String) {
         | Kind::TLSRoute
         | Kind::TCPRoute
         | Kind::UDPRoute => {
-            let mut hosts =
-                items(&spec.rules).map(|rule| &rule["host"]).chain(items(&spec.hostnames));
+            let mut hosts = array_items(&spec.rules)
+                .map(|rule| &rule["host"])
+                .chain(array_items(&spec.hostnames));
             (route_state(object), hosts.find_map(|host| host.as_str()).unwrap_or("any host").into())
         }
-        Kind::Node if !object.is("Ready") => (State::Failed, "Not ready".into()),
+        Kind::Node if !object.has_true_condition("Ready") => (State::Failed, "Not ready".into()),
         Kind::Node if spec.unschedulable => (State::Warning, "Cordoned".into()),
         Kind::Node => (State::Done, "Ready".into()),
         // The other kinds are not drawn.
@@ -164,11 +168,13 @@ fn status(object: &Object) -> (State, String) {
 fn route_state(route: &Object) -> State {
     let status = &route.status;
     let mut conditions = status.parents.iter().flat_map(|parent| &parent.conditions);
-    if conditions
-        .any(|one| matches!(&*one.r#type, "Accepted" | "ResolvedRefs") && one.status == "False")
-    {
+    let is_rejected = conditions.any(|condition| {
+        matches!(&*condition.r#type, "Accepted" | "ResolvedRefs") && condition.status == "False"
+    });
+    if is_rejected {
         State::Failed
-    } else if status.parents.is_empty() && items(&status.load_balancer["ingress"]).len() == 0 {
+    } else if status.parents.is_empty() && array_items(&status.load_balancer["ingress"]).len() == 0
+    {
         State::Waiting
     } else {
         State::Done

@@ -7,7 +7,7 @@ use skiff_api::quantity::Quantity;
 use skiff_metrics::{Family, Labels};
 
 use crate::kind::Kind;
-use crate::object::{Object, Strings};
+use crate::object::{Object, StringMap};
 
 /// The kinds that have metrics.
 pub const KINDS: [Kind; 9] = [
@@ -27,8 +27,8 @@ pub const KINDS: [Kind; 9] = [
 pub struct Page {
     families: BTreeMap<String, Family>,
     /// The current object's kind in lower case, and the labels that identify it.
-    kind: String,
-    identity: Vec<(String, String)>,
+    current_kind: String,
+    identifying_labels: Vec<(String, String)>,
 }
 
 impl Page {
@@ -36,34 +36,40 @@ impl Page {
     pub fn add(&mut self, kind: Kind, json: &[u8]) -> serde_json::Result<()> {
         let object = Object::parse(kind, json)?;
         let meta = &object.metadata;
-        self.kind = kind.name().to_lowercase();
+        self.current_kind = kind.name().to_lowercase();
         // Prometheus uses the label `job` itself.
-        let name_label = if kind == Kind::Job { "job_name" } else { &self.kind };
-        self.identity = vec![(name_label.into(), meta.name.clone())];
+        let name_label = if kind == Kind::Job { "job_name" } else { &self.current_kind };
+        self.identifying_labels = vec![(name_label.into(), meta.name.clone())];
         if kind != Kind::Node {
-            self.identity.push(("namespace".into(), meta.namespace.clone()));
+            self.identifying_labels.push(("namespace".into(), meta.namespace.clone()));
         }
         if kind == Kind::Pod {
-            self.identity.push(("uid".into(), meta.uid.clone()));
+            self.identifying_labels.push(("uid".into(), meta.uid.clone()));
         }
-        self.sample("created", &[], &meta.creation_timestamp.unwrap_or_default().as_second());
+        self.add_sample("created", &[], &meta.creation_timestamp.unwrap_or_default().as_second());
         if matches!(kind, Kind::Pod | Kind::ReplicaSet | Kind::Job) {
-            let (kind, name, controls) = object
-                .controller()
+            let (kind, name, is_controller) = object
+                .controller_reference()
                 .map_or(("", "", ""), |owner| (&owner.kind, &owner.name, "true"));
-            self.sample(
+            self.add_sample(
                 "owner",
-                &[("owner_kind", kind), ("owner_name", name), ("owner_is_controller", controls)],
+                &[
+                    ("owner_kind", kind),
+                    ("owner_name", name),
+                    ("owner_is_controller", is_controller),
+                ],
                 &1,
             );
         }
         match kind {
-            Kind::Pod => self.pod(&object),
-            Kind::Node => self.node(&object),
-            Kind::Service => {
-                self.sample("info", &[("cluster_ip", object.cluster_ip().unwrap_or("None"))], &1)
-            }
-            _ => self.workload(&object),
+            Kind::Pod => self.add_pod_samples(&object),
+            Kind::Node => self.add_node_samples(&object),
+            Kind::Service => self.add_sample(
+                "info",
+                &[("cluster_ip", object.cluster_ip().unwrap_or("None"))],
+                &1,
+            ),
+            _ => self.add_workload_samples(&object),
         }
         Ok(())
     }
@@ -73,10 +79,11 @@ impl Page {
         skiff_metrics::page(self.families.into_values())
     }
 
-    fn pod(&mut self, pod: &Object) {
+    fn add_pod_samples(&mut self, pod: &Object) {
         let status = &pod.status;
         let node = ("node", pod.spec.node_name.as_str());
-        let (kind, name) = pod.controller().map_or(("", ""), |owner| (&owner.kind, &owner.name));
+        let (kind, name) =
+            pod.controller_reference().map_or(("", ""), |owner| (&owner.kind, &owner.name));
         let host_network = pod.spec.host_network.to_string();
         let info = [
             node,
@@ -86,41 +93,53 @@ impl Page {
             ("created_by_kind", kind),
             ("created_by_name", name),
         ];
-        self.sample("info", &info, &1);
+        self.add_sample("info", &info, &1);
         for phase in ["Pending", "Running", "Succeeded", "Failed", "Unknown"] {
-            self.flag("status_phase", &[("phase", phase)], status.phase == phase);
+            self.add_boolean_sample("status_phase", &[("phase", phase)], status.phase == phase);
         }
-        self.condition("status_ready", pod, "Ready");
-        self.condition("status_scheduled", pod, "PodScheduled");
-        for one in &pod.spec.containers {
-            let container = ("container", one.name.as_str());
-            self.sample("container_info", &[container, ("image", &one.image)], &1);
-            self.resources(
+        self.add_condition_samples("status_ready", pod, "Ready");
+        self.add_condition_samples("status_scheduled", pod, "PodScheduled");
+        for spec in &pod.spec.containers {
+            let container = ("container", spec.name.as_str());
+            self.add_sample("container_info", &[container, ("image", &spec.image)], &1);
+            self.add_resource_samples(
                 "container_resource_requests",
                 &[container, node],
-                &one.resources.requests,
+                &spec.resources.requests,
             );
-            self.resources("container_resource_limits", &[container, node], &one.resources.limits);
+            self.add_resource_samples(
+                "container_resource_limits",
+                &[container, node],
+                &spec.resources.limits,
+            );
         }
-        for one in &status.container_statuses {
-            let container = ("container", one.name.as_str());
-            let state = &one.state;
-            self.sample("container_status_restarts_total", &[container], &one.restart_count);
-            self.flag("container_status_ready", &[container], one.ready);
+        for container_status in &status.container_statuses {
+            let container = ("container", container_status.name.as_str());
+            let state = &container_status.state;
+            self.add_sample(
+                "container_status_restarts_total",
+                &[container],
+                &container_status.restart_count,
+            );
+            self.add_boolean_sample("container_status_ready", &[container], container_status.ready);
             for (name, state) in [
                 ("running", &state.running),
                 ("waiting", &state.waiting),
                 ("terminated", &state.terminated),
             ] {
-                self.flag(&format!("container_status_{name}"), &[container], state.is_some());
+                self.add_boolean_sample(
+                    &format!("container_status_{name}"),
+                    &[container],
+                    state.is_some(),
+                );
             }
             for (name, state) in [
                 ("waiting", &state.waiting),
                 ("terminated", &state.terminated),
-                ("last_terminated", &one.last_state.terminated),
+                ("last_terminated", &container_status.last_state.terminated),
             ] {
                 if let Some(state) = state {
-                    self.sample(
+                    self.add_sample(
                         &format!("container_status_{name}_reason"),
                         &[container, ("reason", &state.reason)],
                         &1,
@@ -130,15 +149,15 @@ impl Page {
         }
     }
 
-    fn node(&mut self, node: &Object) {
-        self.sample("info", &[], &1);
-        self.flag("spec_unschedulable", &[], node.spec.unschedulable);
-        self.resources("status_capacity", &[], &node.status.capacity);
-        self.resources("status_allocatable", &[], &node.status.allocatable);
-        self.conditions(node);
+    fn add_node_samples(&mut self, node: &Object) {
+        self.add_sample("info", &[], &1);
+        self.add_boolean_sample("spec_unschedulable", &[], node.spec.unschedulable);
+        self.add_resource_samples("status_capacity", &[], &node.status.capacity);
+        self.add_resource_samples("status_allocatable", &[], &node.status.allocatable);
+        self.add_all_condition_samples(node);
     }
 
-    fn workload(&mut self, object: &Object) {
+    fn add_workload_samples(&mut self, object: &Object) {
         let status = &object.status;
         let desired = object.spec.replicas.unwrap_or(1);
         let numbers: &[(&str, i64)] = match object.kind {
@@ -173,35 +192,35 @@ impl Page {
             }
             _ => &[("spec_suspend", object.spec.suspend.into())],
         };
-        numbers.iter().for_each(|(name, value)| self.sample(name, &[], value));
+        numbers.iter().for_each(|(name, value)| self.add_sample(name, &[], value));
         if object.kind.group() == "apps" {
-            self.sample("metadata_generation", &[], &object.metadata.generation);
-            self.sample("status_observed_generation", &[], &status.observed_generation);
+            self.add_sample("metadata_generation", &[], &object.metadata.generation);
+            self.add_sample("status_observed_generation", &[], &status.observed_generation);
         }
         if object.kind == Kind::Deployment {
-            self.conditions(object);
+            self.add_all_condition_samples(object);
         } else if object.kind == Kind::Job {
-            self.condition("complete", object, "Complete");
-            self.condition("failed", object, "Failed");
+            self.add_condition_samples("complete", object, "Complete");
+            self.add_condition_samples("failed", object, "Failed");
         }
     }
 
-    fn conditions(&mut self, object: &Object) {
-        for one in &object.status.conditions {
+    fn add_all_condition_samples(&mut self, object: &Object) {
+        for condition in &object.status.conditions {
             for status in ["true", "false", "unknown"] {
-                self.flag(
+                self.add_boolean_sample(
                     "status_condition",
-                    &[("condition", &one.r#type), ("status", status)],
-                    one.status.eq_ignore_ascii_case(status),
+                    &[("condition", &condition.r#type), ("status", status)],
+                    condition.status.eq_ignore_ascii_case(status),
                 );
             }
         }
     }
 
-    fn condition(&mut self, name: &str, object: &Object, condition: &str) {
+    fn add_condition_samples(&mut self, name: &str, object: &Object, condition: &str) {
         let Some(condition) = object.condition(condition) else { return };
         for status in ["true", "false", "unknown"] {
-            self.flag(
+            self.add_boolean_sample(
                 name,
                 &[("condition", status)],
                 condition.status.eq_ignore_ascii_case(status),
@@ -209,7 +228,7 @@ impl Page {
         }
     }
 
-    fn resources(&mut self, name: &str, labels: Labels<'_>, amounts: &Strings) {
+    fn add_resource_samples(&mut self, name: &str, labels: Labels<'_>, amounts: &StringMap) {
         for (resource, amount) in amounts {
             let Ok(amount) = amount.parse::<Quantity>() else { continue };
             let unit = match resource.split('-').next() {
@@ -218,7 +237,7 @@ impl Page {
                 _ => "integer",
             };
             let resource = resource.replace(['-', '.', '/'], "_");
-            self.sample(
+            self.add_sample(
                 name,
                 &[labels, &[("resource", &resource), ("unit", unit)]].concat(),
                 &amount.as_f64(),
@@ -226,12 +245,12 @@ impl Page {
         }
     }
 
-    fn flag(&mut self, name: &str, labels: Labels<'_>, value: bool) {
-        self.sample(name, labels, &u8::from(value));
+    fn add_boolean_sample(&mut self, name: &str, labels: Labels<'_>, value: bool) {
+        self.add_sample(name, labels, &u8::from(value));
     }
 
-    fn sample(&mut self, name: &str, labels: Labels<'_>, value: &dyn Display) {
-        let name = format!("kube_{}_{name}", self.kind);
+    fn add_sample(&mut self, name: &str, labels: Labels<'_>, value: &dyn Display) {
+        let name = format!("kube_{}_{name}", self.current_kind);
         let family = self.families.entry(name).or_insert_with_key(|name| {
             let help =
                 format!("From the API: {}.", name.trim_start_matches("kube_").replace('_', " "));
@@ -241,7 +260,7 @@ impl Page {
                 Family::gauge(name, &help)
             }
         });
-        let identity = self.identity.iter().map(|(label, value)| (&**label, &**value));
+        let identity = self.identifying_labels.iter().map(|(label, value)| (&**label, &**value));
         family.add(&Vec::from_iter(identity.chain(labels.iter().copied())), value);
     }
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use crate::object::{Object, items};
+use crate::object::{Object, array_items};
 
 /// Age up to which an answer says something about the present.
-const RECENT: SignedDuration = SignedDuration::from_mins(10);
+const MAX_RESPONSE_AGE: SignedDuration = SignedDuration::from_mins(10);
 
 /// Reports by node, or the reason why a node gave none.
 pub type Reports = BTreeMap<String, Result<Report, String>>;
@@ -82,7 +82,7 @@ pub(crate) struct Flow {
     packets: u64,
 }
 
-pub(crate) enum Rules {
+pub(crate) enum RuleLoadState {
     Behind,
     /// With the time of the pass, if the report reaches back that far.
     Applied(Option<Timestamp>),
@@ -91,38 +91,40 @@ pub(crate) enum Rules {
 impl Report {
     /// Whether the node has loaded the rules of these revisions.
     pub fn covers(&self, wanted: Revisions) -> bool {
-        wanted == Revisions::default() || matches!(self.rules(wanted), Rules::Applied(_))
+        wanted == Revisions::default()
+            || matches!(self.rule_load_state(wanted), RuleLoadState::Applied(_))
     }
 
-    pub(crate) fn rules(&self, wanted: Revisions) -> Rules {
+    pub(crate) fn rule_load_state(&self, wanted: Revisions) -> RuleLoadState {
         let covers = |pass: &Pass| pass.services >= wanted.services && pass.slices >= wanted.slices;
         match self.passes.iter().position(covers) {
-            None => Rules::Behind,
-            Some(0) => Rules::Applied(None),
-            Some(index) => Rules::Applied(self.time_of(&self.passes[index])),
+            None => RuleLoadState::Behind,
+            Some(0) => RuleLoadState::Applied(None),
+            Some(index) => RuleLoadState::Applied(self.time_of_pass(&self.passes[index])),
         }
     }
 
     /// Takes the times of known passes from `earlier`: each answer has another delay.
-    pub(crate) fn keep_times(&mut self, earlier: &Self) {
+    pub(crate) fn keep_pass_times_from(&mut self, earlier: &Self) {
         let known: HashMap<_, _> =
             earlier.passes.iter().map(|pass| ((pass.services, pass.slices), pass)).collect();
         for pass in &mut self.passes {
-            pass.time =
-                known.get(&(pass.services, pass.slices)).and_then(|same| earlier.time_of(same));
+            pass.time = known
+                .get(&(pass.services, pass.slices))
+                .and_then(|earlier_pass| earlier.time_of_pass(earlier_pass));
         }
     }
 
-    fn time_of(&self, pass: &Pass) -> Option<Timestamp> {
+    fn time_of_pass(&self, pass: &Pass) -> Option<Timestamp> {
         pass.time.or(self.received.checked_sub(SignedDuration::from_micros(pass.age_micros)).ok())
     }
 }
 
 /// The flows of all nodes by port and address. Only the first node on a connection's
 /// path translates it, so no packet counts twice.
-pub(crate) struct Flows<'a>(HashMap<i64, HashMap<&'a str, Vec<&'a Flow>>>);
+pub(crate) struct FlowIndex<'a>(HashMap<i64, HashMap<&'a str, Vec<&'a Flow>>>);
 
-impl<'a> Flows<'a> {
+impl<'a> FlowIndex<'a> {
     pub(crate) fn new(reports: &'a Reports) -> Self {
         let mut flows = Self(HashMap::new());
         for flow in reports.values().flatten().flat_map(|report| report.flows.iter().flatten()) {
@@ -132,27 +134,27 @@ impl<'a> Flows<'a> {
     }
 
     /// The packets of a Service by endpoint address.
-    pub(crate) fn packets(&self, service: &Object) -> BTreeMap<&'a str, u64> {
+    pub(crate) fn packets_by_endpoint(&self, service: &Object) -> BTreeMap<&'a str, u64> {
         let spec = &service.spec;
-        let balancers =
-            items(&service.status.load_balancer["ingress"]).filter_map(|one| one["ip"].as_str());
+        let load_balancer_ips = array_items(&service.status.load_balancer["ingress"])
+            .filter_map(|ingress| ingress["ip"].as_str());
         let addresses: BTreeSet<&str> = spec
             .cluster_ips
             .iter()
             .chain(&spec.external_ips)
             .map(String::as_str)
-            .chain(balancers)
+            .chain(load_balancer_ips)
             .collect();
         let (ports, node_ports): (HashSet<_>, HashSet<_>) =
-            spec.ports.iter().map(|one| (one.port, one.node_port)).unzip();
-        let on_port = |port| self.0.get(port);
-        let direct = ports
+            spec.ports.iter().map(|port| (port.port, port.node_port)).unzip();
+        let flows_on_port = |port| self.0.get(port);
+        let to_service_addresses = ports
             .difference(&node_ports)
-            .filter_map(on_port)
+            .filter_map(flows_on_port)
             .flat_map(|flows| addresses.iter().filter_map(|address| flows.get(*address)));
-        let through_nodes = node_ports.iter().filter_map(on_port).flat_map(HashMap::values);
+        let to_node_ports = node_ports.iter().filter_map(flows_on_port).flat_map(HashMap::values);
         let mut sums = BTreeMap::<&str, u64>::new();
-        for flow in direct.chain(through_nodes).flatten() {
+        for flow in to_service_addresses.chain(to_node_ports).flatten() {
             let sum = sums.entry(&flow.endpoint).or_default();
             *sum = sum.saturating_add(flow.packets);
         }
@@ -161,30 +163,40 @@ impl<'a> Flows<'a> {
 }
 
 /// The sum of packets of all endpoints.
-pub(crate) fn total(packets: &BTreeMap<&str, u64>) -> u64 {
+pub(crate) fn total_packets(packets: &BTreeMap<&str, u64>) -> u64 {
     packets.values().copied().fold(0, u64::saturating_add)
 }
 
 /// The recent answers of a route to requests after `since`, the newest first.
-pub(crate) fn recent(
+pub(crate) fn recent_responses(
     reports: &Reports,
     route: (&str, &str, &str),
     since: Option<Timestamp>,
 ) -> Vec<Answer> {
-    let mut answers = Vec::<Answer>::new();
+    let mut responses = Vec::<Answer>::new();
     for report in reports.values().flatten() {
-        let limit = since.map_or(RECENT, |since| report.received.duration_since(since).min(RECENT));
-        let served =
-            report.routes.iter().filter(|it| (&*it.kind, &*it.namespace, &*it.name) == route);
-        let all = served.flat_map(|it| it.recent.iter().flatten().rev());
-        answers.extend(all.filter(|it| SignedDuration::from_millis(it.age_millis) <= limit));
+        let max_age = match since {
+            Some(since) => report.received.duration_since(since).min(MAX_RESPONSE_AGE),
+            None => MAX_RESPONSE_AGE,
+        };
+        let route_statistics = report
+            .routes
+            .iter()
+            .filter(|served| (&*served.kind, &*served.namespace, &*served.name) == route);
+        let newest_first = route_statistics.flat_map(|served| served.recent.iter().flatten().rev());
+        responses.extend(
+            newest_first
+                .filter(|response| SignedDuration::from_millis(response.age_millis) <= max_age),
+        );
     }
-    answers.sort_by_key(|answer| answer.age_millis);
-    answers
+    responses.sort_by_key(|response| response.age_millis);
+    responses
 }
 
 /// All requests and those with a server error, by kind, namespace and name of their route.
-pub(crate) fn requests(reports: &Reports) -> HashMap<(&str, &str, &str), (u64, u64)> {
+pub(crate) fn request_counts_by_route(
+    reports: &Reports,
+) -> HashMap<(&str, &str, &str), (u64, u64)> {
     let mut sums = HashMap::<_, (u64, u64)>::new();
     for route in reports.values().flatten().flat_map(|report| &report.routes) {
         let (all, failed) =

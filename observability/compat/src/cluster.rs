@@ -53,9 +53,9 @@ impl Cluster {
     }
 
     pub fn affected(&self, key: &Key) -> Vec<Key> {
-        let released = |current::Key { kind, namespace, name }| {
+        let to_released_key = |current::Key { kind, namespace, name }| {
             Some(Key { kind: Kind::named(kind.name())?, namespace, name })
         };
-        self.0.affected(&key.current()).into_iter().filter_map(released).collect()
+        self.0.affected(&key.current()).into_iter().filter_map(to_released_key).collect()
     }
 }

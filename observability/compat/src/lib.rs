@@ -18,7 +18,7 @@ pub mod otlp {
     use serde_json::Value;
     pub use skiff_observability::otlp::request;
 
-    use crate::trace::{Trace, convert};
+    use crate::trace::{Trace, convert_via_json};
 
     pub fn spans(
         trace: &Trace,
@@ -26,7 +26,7 @@ pub mod otlp {
         since: Timestamp,
         now: Timestamp,
     ) -> BTreeMap<String, Value> {
-        skiff_observability::otlp::spans(&convert(trace), namespace, since, now)
+        skiff_observability::otlp::spans(&convert_via_json(trace), namespace, since, now)
     }
 }
 

@@ -84,16 +84,16 @@ pub struct Scope<'a>(current::Scope<'a>);
 
 impl Answers {
     pub fn update_reports(&mut self, reports: Reports) {
-        let of = |reports| current::Answers { reports, ..current::Answers::default() };
-        let mut answers = of(std::mem::take(&mut self.reports));
-        answers.update(of(reports));
+        let answers_with = |reports| current::Answers { reports, ..current::Answers::default() };
+        let mut answers = answers_with(std::mem::take(&mut self.reports));
+        answers.update(answers_with(reports));
         self.reports = answers.reports;
     }
 }
 
 impl Trace {
     pub fn absent(key: &Key) -> Self {
-        convert(&current::Trace::absent(&key.current()))
+        convert_via_json(&current::Trace::absent(&key.current()))
     }
 }
 
@@ -110,12 +110,16 @@ impl<'a> Scope<'a> {
     pub fn trace(&self, answers: &Answers) -> Trace {
         let explanations = answers.explanations.clone();
         let reports = answers.reports.clone();
-        convert(&self.0.trace(&current::Answers { explanations, reports, ..Default::default() }))
+        convert_via_json(&self.0.trace(&current::Answers {
+            explanations,
+            reports,
+            ..Default::default()
+        }))
     }
 }
 
 /// Turns one form of a trace into the other.
-pub(crate) fn convert<T: DeserializeOwned>(trace: &impl Serialize) -> T {
+pub(crate) fn convert_via_json<T: DeserializeOwned>(trace: &impl Serialize) -> T {
     serde_json::to_value(trace).and_then(serde_json::from_value).expect("both forms have one JSON")
 }
 
@@ -129,8 +133,8 @@ mod tests {
         let state = current::State::Unchecked;
         let steps = vec![current::Step { stage, state, ..Default::default() }, Default::default()];
         let sent = current::Trace { state, steps, ..Default::default() };
-        assert_eq!(convert::<current::Trace>(&sent), sent);
-        let Trace { state, steps, .. } = convert(&sent);
+        assert_eq!(convert_via_json::<current::Trace>(&sent), sent);
+        let Trace { state, steps, .. } = convert_via_json(&sent);
         assert_eq!(state, State::Done);
         assert_eq!((steps[0].stage, steps[0].state), (Stage::Endpoint, State::Waiting));
     }

@@ -25,7 +25,7 @@ impl Counts {
     /// Counts a request.
     pub fn record(&mut self, latency: Duration) {
         let bucket = (latency.as_secs_f64() * 1e6).log2() * BUCKETS_PER_DOUBLING;
-        self.add_bucket(bucket as u8, 1);
+        self.add_to_bucket(bucket as u8, 1);
     }
 
     /// Adds the counts of another period or node.
@@ -33,7 +33,7 @@ impl Counts {
         self.failures = self.failures.saturating_add(other.failures);
         self.refusals = self.refusals.saturating_add(other.refusals);
         self.connections = self.connections.saturating_add(other.connections);
-        other.latencies.iter().for_each(|&(bucket, count)| self.add_bucket(bucket, count));
+        other.latencies.iter().for_each(|&(bucket, count)| self.add_to_bucket(bucket, count));
     }
 
     /// The number of requests.
@@ -51,10 +51,10 @@ impl Counts {
         Some(((f64::from(*bucket) + 0.5) / BUCKETS_PER_DOUBLING).exp2().round() / 1e3)
     }
 
-    fn add_bucket(&mut self, bucket: u8, count: u32) {
+    fn add_to_bucket(&mut self, bucket: u8, count: u32) {
         match self.latencies.binary_search_by_key(&bucket, |&(bucket, _)| bucket) {
-            Ok(at) => self.latencies[at].1 = self.latencies[at].1.saturating_add(count),
-            Err(at) => self.latencies.insert(at, (bucket, count)),
+            Ok(index) => self.latencies[index].1 = self.latencies[index].1.saturating_add(count),
+            Err(index) => self.latencies.insert(index, (bucket, count)),
         }
     }
 }

@@ -159,9 +159,9 @@ impl Security {
         }
     }
 
-    fn and(self, other: Self) -> Self {
+    fn combined_with(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Unsent, one) | (one, Self::Unsent) => one,
+            (Self::Unsent, security) | (security, Self::Unsent) => security,
             _ if self == other => self,
             _ => Self::Mixed,
         }

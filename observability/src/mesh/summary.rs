@@ -57,66 +57,75 @@ pub struct Row {
     pub totals: Totals,
 }
 
-type Groups<'a> = BTreeMap<(Option<&'a Name>, &'a Name), Vec<&'a Series>>;
+type SeriesGroups<'a> = BTreeMap<(Option<&'a Name>, &'a Name), Vec<&'a Series>>;
 
 impl Summary {
     /// Sums the series that have an end in `namespace`; all if it is empty.
     pub fn of(all: &[Series], namespace: &str) -> Self {
-        let [mut workloads, mut edges, mut routes]: [Groups<'_>; 3] = Default::default();
+        let [mut workloads, mut edges, mut routes]: [SeriesGroups<'_>; 3] = Default::default();
         for series in all.iter().filter(|series| series.labels.touches(namespace)) {
             let labels = &series.labels;
-            let to = &series.labels.destination;
-            edges.entry((Some(&labels.source), to)).or_default().push(series);
+            let destination = &series.labels.destination;
+            edges.entry((Some(&labels.source), destination)).or_default().push(series);
             if let Some(route) = &labels.route {
-                routes.entry((Some(route), to)).or_default().push(series);
+                routes.entry((Some(route), destination)).or_default().push(series);
             }
-            if labels.reporter == Side::Destination && to.is_in(namespace) {
-                workloads.entry((None, to)).or_default().push(series);
+            if labels.reporter == Side::Destination && destination.is_in(namespace) {
+                workloads.entry((None, destination)).or_default().push(series);
             }
         }
         let [workloads, edges, routes] = [workloads, edges, routes].map(|groups| {
-            groups.into_iter().map(|((from, to), group)| row(from, to, &group)).collect()
+            groups
+                .into_iter()
+                .map(|((source, destination), group)| {
+                    sum_series_into_row(source, destination, &group)
+                })
+                .collect()
         });
         Self { workloads, edges, routes, warnings: Vec::new() }
     }
 }
 
-fn row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
+fn sum_series_into_row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
     let is_mutual_at = |series: &Series, side| {
         series.labels.security == Security::Mutual && series.labels.reporter == side
     };
     let is_active =
         |series: &Series| series.covered_seconds > 0.0 || series.totals.open_connections > 0;
     let idle = !group.iter().any(|series| is_active(series));
-    let client_reports =
-        group.iter().any(|it| is_mutual_at(it, Side::Source) && (idle || is_active(it)));
+    let client_reports = group
+        .iter()
+        .any(|series| is_mutual_at(series, Side::Source) && (idle || is_active(series)));
     // A strict workload must not look mixed because of the plain connections that it turns away.
-    let has_passed = |it: &Series| {
-        it.recent.requests() > 0 || it.recent.connections > 0 || it.totals.open_connections > 0
+    let was_forwarded = |series: &Series| {
+        series.recent.requests() > 0
+            || series.recent.connections > 0
+            || series.totals.open_connections > 0
     };
-    let any_passed = group.iter().any(|series| has_passed(series));
-    let newest = group.iter().map(|series| series.idle_seconds).fold(f64::MAX, f64::min);
+    let any_forwarded = group.iter().any(|series| was_forwarded(series));
+    let shortest_idle_seconds =
+        group.iter().map(|series| series.idle_seconds).fold(f64::MAX, f64::min);
 
     let mut row = Row::default();
     let mut recent = Counts::default();
-    let mut earlier = 0.0;
-    let mut seconds = 1f64;
+    let mut earlier_requests = 0.0;
+    let mut covered_seconds = 1f64;
     for &series in group {
         if client_reports && is_mutual_at(series, Side::Destination) {
             // Only the server can tell its guards' answers from the application's.
             recent.refusals = recent.refusals.saturating_add(series.recent.refusals);
         } else {
             recent.add(&series.recent);
-            earlier += series.earlier_requests;
+            earlier_requests += series.earlier_requests;
             row.totals.add(&series.totals);
-            seconds = seconds.max(series.covered_seconds);
+            covered_seconds = covered_seconds.max(series.covered_seconds);
         }
-        let is_current = if any_passed { has_passed(series) } else { is_active(series) };
-        if is_current || (idle && series.idle_seconds <= newest) {
-            row.security = row.security.and(series.labels.security);
-            let named = |id: &String| Some(id.clone()).filter(|id| !id.is_empty());
-            row.source_identities.extend(named(&series.labels.source_identity));
-            row.destination_identities.extend(named(&series.labels.destination_identity));
+        let is_current = if any_forwarded { was_forwarded(series) } else { is_active(series) };
+        if is_current || (idle && series.idle_seconds <= shortest_idle_seconds) {
+            row.security = row.security.combined_with(series.labels.security);
+            let non_empty = |id: &String| Some(id.clone()).filter(|id| !id.is_empty());
+            row.source_identities.extend(non_empty(&series.labels.source_identity));
+            row.destination_identities.extend(non_empty(&series.labels.destination_identity));
         }
     }
     let requests = recent.requests() as f64;
@@ -124,7 +133,7 @@ fn row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
         source: source.cloned(),
         destination: destination.clone(),
         idle,
-        requests_per_second: (earlier + requests) / seconds,
+        requests_per_second: (earlier_requests + requests) / covered_seconds,
         success_rate: (requests > 0.0).then(|| 1.0 - f64::from(recent.failures) / requests),
         p50_millis: recent.quantile_millis(0.5),
         p95_millis: recent.quantile_millis(0.95),
@@ -144,9 +153,9 @@ mod tests {
     use crate::mesh::Labels;
 
     /// Traffic of ten seconds from `front/web` to `back/db`.
-    fn series(reporter: Side, security: Security, requests: u32) -> Series {
-        let [source, destination] =
-            [("front", "web"), ("back", "db")].map(|(space, name)| Name::new(space, "Pod", name));
+    fn web_to_db_series(reporter: Side, security: Security, requests: u32) -> Series {
+        let [source, destination] = [("front", "web"), ("back", "db")]
+            .map(|(namespace, name)| Name::new(namespace, "Pod", name));
         let mut recent = Counts::default();
         (0..requests).for_each(|_| recent.record(Duration::from_millis(1)));
         let labels = Labels { reporter, source, destination, security, ..Labels::default() };
@@ -163,18 +172,20 @@ mod tests {
             ("one pod outside", [(Source, Mutual, 10), (Destination, Plain, 30)], 4.0, Mixed),
             ("plain long ago", [(Source, Mutual, 10), (Source, Plain, 0)], 1.0, Mutual),
         ] {
-            let edges = Summary::of(&both.map(|(a, b, c)| series(a, b, c)), "").edges;
-            let seen = Vec::from_iter(edges.iter().map(|it| (it.requests_per_second, it.security)));
+            let edges = Summary::of(&both.map(|(a, b, c)| web_to_db_series(a, b, c)), "").edges;
+            let seen =
+                Vec::from_iter(edges.iter().map(|edge| (edge.requests_per_second, edge.security)));
             assert_eq!(seen, [(rate, security)], "{name}");
         }
     }
 
     #[test]
     fn a_workload_shows_the_failures_that_retries_hide() {
-        let mut server = series(Destination, Mutual, 20);
-        (server.recent.failures, server.recent.refusals) = (10, 3);
+        let mut server = web_to_db_series(Destination, Mutual, 20);
+        server.recent.failures = 10;
+        server.recent.refusals = 3;
         let Summary { workloads, edges, .. } =
-            Summary::of(&[series(Source, Mutual, 10), server], "");
+            Summary::of(&[web_to_db_series(Source, Mutual, 10), server], "");
         assert_eq!((workloads[0].success_rate, workloads[0].refusals), (Some(0.5), 3));
         assert_eq!((edges[0].success_rate, edges[0].refusals), (Some(1.0), 3));
     }
@@ -182,7 +193,7 @@ mod tests {
     #[test]
     fn a_namespace_sees_its_own_workloads_and_their_edges() {
         for (namespace, expected) in [("back", (1, 1)), ("front", (0, 1)), ("other", (0, 0))] {
-            let summary = Summary::of(&[series(Destination, Mutual, 1)], namespace);
+            let summary = Summary::of(&[web_to_db_series(Destination, Mutual, 1)], namespace);
             assert_eq!((summary.workloads.len(), summary.edges.len()), expected, "{namespace}");
         }
     }

@@ -91,21 +91,23 @@ impl Filter {
     /// Tests an event. It has no credentials, so conditions cannot be used to guess them.
     pub fn matches(&self, event: &Event) -> bool {
         let labels = &event.labels;
-        let is = |pattern: &str, side| {
+        let side_matches = |pattern: &str, side| {
             let (workload, pod) = match side {
                 Side::Source => (&labels.source, &event.source_pod),
                 Side::Destination => (&labels.destination, &event.destination_pod),
             };
             workload.matches(pattern) || Name::new("", "Pod", pod).matches(pattern)
         };
-        let takes = |pattern: &str| {
-            pattern.contains('/') && labels.route.as_ref().is_some_and(|it| it.matches(pattern))
+        let route_matches = |pattern: &str| {
+            pattern.contains('/')
+                && labels.route.as_ref().is_some_and(|route| route.matches(pattern))
         };
-        let (method, path) = event.http.as_ref().map_or(("", ""), |it| (&it.method, &it.path));
+        let (method, path) =
+            event.http.as_ref().map_or(("", ""), |http| (&http.method, &http.path));
         self.covers(&labels.own().namespace)
-            && (is(&self.target, labels.reporter) || takes(&self.target))
-            && is(&self.from, Side::Source)
-            && (is(&self.to, Side::Destination) || takes(&self.to))
+            && (side_matches(&self.target, labels.reporter) || route_matches(&self.target))
+            && side_matches(&self.from, Side::Source)
+            && (side_matches(&self.to, Side::Destination) || route_matches(&self.to))
             && (self.method.is_empty() || self.method.eq_ignore_ascii_case(method))
             && path.starts_with(&self.path)
             && (event.error || !self.only_errors)

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 /// Bookkeeping that would bury the decision.
-const NOISE: [&str; 8] = [
+const BOOKKEEPING_FIELDS: [&str; 8] = [
     "managedFields",
     "resourceVersion",
     "creationTimestamp",
@@ -19,31 +19,33 @@ const NOISE: [&str; 8] = [
     "endpoints.kubernetes.io/last-change-trigger-time",
 ];
 /// Fields that tell the items of a list apart.
-const ITEM_KEYS: [&str; 4] = ["type", "name", "ip", "addresses"];
+const LIST_ITEM_KEYS: [&str; 4] = ["type", "name", "ip", "addresses"];
 
 /// The changed lines with their parents. `Null` stands for an absent object.
 pub fn between(old: &Value, new: &Value) -> Vec<String> {
     if new.is_null() {
         let name = json!({"kind": old["kind"], "metadata": {"name": old["metadata"]["name"]}});
-        return lines('-', "", &name);
+        return prefixed_yaml_lines('-', "", &name);
     }
     let [old, new] = [(old, &Value::Null), (new, old)].map(|(object, before)| {
-        let mut shown = without_noise(object);
+        let mut shown = without_bookkeeping_fields(object);
         if object["kind"] == "Secret" {
-            hide_values(&mut shown, before);
+            hide_secret_values(&mut shown, before);
         }
         shown
     });
-    fields("", &old, &new)
+    diff_fields("", &old, &new)
 }
 
-fn without_noise(value: &Value) -> Value {
+fn without_bookkeeping_fields(value: &Value) -> Value {
     match value {
-        Value::Array(items) => items.iter().map(without_noise).collect(),
+        Value::Array(items) => items.iter().map(without_bookkeeping_fields).collect(),
         Value::Object(fields) => Value::Object(
             (fields.iter())
-                .filter(|(key, value)| !NOISE.contains(&key.as_str()) && !value.is_null())
-                .map(|(key, value)| (key.clone(), without_noise(value)))
+                .filter(|(key, value)| {
+                    !BOOKKEEPING_FIELDS.contains(&key.as_str()) && !value.is_null()
+                })
+                .map(|(key, value)| (key.clone(), without_bookkeeping_fields(value)))
                 .collect(),
         ),
         scalar => scalar.clone(),
@@ -51,7 +53,7 @@ fn without_noise(value: &Value) -> Value {
 }
 
 /// Hides the values, but not the fact that one differs from that in `before`.
-fn hide_values(secret: &mut Value, before: &Value) {
+fn hide_secret_values(secret: &mut Value, before: &Value) {
     for path in ["/data", "/stringData", "/metadata/annotations"] {
         if let Some(Value::Object(values)) = secret.pointer_mut(path) {
             for (key, value) in values {
@@ -63,50 +65,54 @@ fn hide_values(secret: &mut Value, before: &Value) {
     }
 }
 
-fn fields(indent: &str, old: &Value, new: &Value) -> Vec<String> {
+fn diff_fields(indent: &str, old: &Value, new: &Value) -> Vec<String> {
     let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys());
     let mut diff = Vec::new();
     for key in BTreeSet::from_iter(keys).into_iter().filter(|key| old[key] != new[key]) {
-        let inner = match (&old[key], &new[key]) {
+        let nested_diff = match (&old[key], &new[key]) {
             (old @ Value::Object(_), new @ Value::Object(_)) => {
-                fields(&format!("{indent}  "), old, new)
+                diff_fields(&format!("{indent}  "), old, new)
             }
-            (Value::Array(old), Value::Array(new)) => items(indent, old, new),
+            (Value::Array(old), Value::Array(new)) => diff_list_items(indent, old, new),
             (old, new) => {
                 for (sign, value) in [('-', old), ('+', new)] {
                     if !value.is_null() {
-                        diff.extend(lines(sign, indent, &json!({key: value})));
+                        diff.extend(prefixed_yaml_lines(sign, indent, &json!({key: value})));
                     }
                 }
                 continue;
             }
         };
-        if !inner.is_empty() {
+        if !nested_diff.is_empty() {
             diff.push(format!("  {indent}{key}:"));
-            diff.extend(inner);
+            diff.extend(nested_diff);
         }
     }
     diff
 }
 
 /// Compares two lists without regard to their order.
-fn items(indent: &str, old: &[Value], new: &[Value]) -> Vec<String> {
+fn diff_list_items(indent: &str, old: &[Value], new: &[Value]) -> Vec<String> {
     let mut removed = Vec::from_iter(old.iter().filter(|item| !new.contains(item)));
     let mut diff = Vec::new();
     for item in new.iter().filter(|item| !old.contains(item)) {
-        let key = ITEM_KEYS.into_iter().find(|key| item.get(key).is_some());
-        let before = key.and_then(|key| removed.iter().position(|old| old[key] == item[key]));
-        if let Some((key, at)) = key.zip(before) {
-            diff.extend(lines(' ', indent, &json!([{key: item[key]}])));
-            diff.extend(fields(&format!("{indent}  "), removed.remove(at), item));
+        let key = LIST_ITEM_KEYS.into_iter().find(|key| item.get(key).is_some());
+        let old_index = key.and_then(|key| removed.iter().position(|old| old[key] == item[key]));
+        if let Some((key, index)) = key.zip(old_index) {
+            diff.extend(prefixed_yaml_lines(' ', indent, &json!([{key: item[key]}])));
+            diff.extend(diff_fields(&format!("{indent}  "), removed.remove(index), item));
         } else {
-            diff.extend(lines('+', indent, &json!([item])));
+            diff.extend(prefixed_yaml_lines('+', indent, &json!([item])));
         }
     }
-    removed.iter().flat_map(|item| lines('-', indent, &json!([item]))).chain(diff).collect()
+    removed
+        .iter()
+        .flat_map(|item| prefixed_yaml_lines('-', indent, &json!([item])))
+        .chain(diff)
+        .collect()
 }
 
-fn lines(sign: char, indent: &str, value: &Value) -> Vec<String> {
+fn prefixed_yaml_lines(sign: char, indent: &str, value: &Value) -> Vec<String> {
     let text = skiff_yaml::write(value).unwrap_or_else(|_| value.to_string());
     text.lines().map(|line| format!("{sign} {indent}{line}")).collect()
 }
@@ -117,7 +123,7 @@ mod tests {
 
     #[test]
     fn changes_stand_below_their_keys() {
-        let ready = |is| json!({"all": [{"type": "Other"}, {"type": "Ready", "is": is}]});
+        let ready = |value| json!({"all": [{"type": "Other"}, {"type": "Ready", "is": value}]});
         let secret = json!({"kind": "Secret", "data": {"token": "c2VjcmV0"}});
         let renewed = |key| json!({"kind": "Secret", "data": {"ca": "YQ==", "key": key}});
         let pod = json!({"kind": "Pod", "metadata": {"name": "web"}, "spec": {}});

@@ -34,9 +34,9 @@ pub struct Mode {
 impl Mode {
     /// A line for users who wonder why nothing happens. `None` if all parts run.
     pub fn notice(&self) -> Option<String> {
-        let way_out = "`skiff lab step` lets one action through, `skiff lab resume` all";
+        let how_to_continue = "`skiff lab step` lets one action through, `skiff lab resume` all";
         (!self.paused.is_empty())
-            .then(|| format!("The lab is paused ({}): {way_out}.", self.paused.join(", ")))
+            .then(|| format!("The lab is paused ({}): {how_to_continue}.", self.paused.join(", ")))
     }
 }
 

@@ -5,10 +5,10 @@ use skiff_api::scheduling::Explanation;
 use skiff_api::untyped::{items, text};
 
 /// Number of dependents or nodes that get a line each.
-const LISTED: usize = 6;
+const MAX_LISTED_OBJECTS: usize = 6;
 
 /// The fields from which controllers decide, with the words before their values.
-const FACTS: [(&str, &str); 17] = [
+const SUMMARY_FIELDS: [(&str, &str); 17] = [
     ("/metadata/annotations/deployment.kubernetes.io~1revision", "revision"),
     ("/spec/replicas", "desired replicas"),
     ("/status/availableReplicas", "available"),
@@ -42,18 +42,24 @@ pub fn name(object: &Value) -> String {
 
 /// One line about an object.
 pub fn summary(object: &Value) -> String {
-    let mut facts = Vec::from_iter(FACTS.iter().filter_map(|(path, words)| {
+    let mut facts = Vec::from_iter(SUMMARY_FIELDS.iter().filter_map(|(path, label)| {
         let value = object.pointer(path)?;
-        Some(format!("{words} {}", value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
+        Some(format!("{label} {}", value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
     }));
     if object["kind"] == "Pod" && object["spec"]["nodeName"].is_null() {
         facts.push("no node".into());
     }
-    let ready = items(&object["status"]["conditions"]).iter().filter(|one| one["type"] == "Ready");
+    let ready = items(&object["status"]["conditions"])
+        .iter()
+        .filter(|condition| condition["type"] == "Ready");
     facts.extend(ready.map(|ready| format!("Ready={}", text(&ready["status"]))));
-    facts.extend(selector(object).map(|(key, value)| format!("selects {key}={}", text(value))));
+    facts.extend(
+        service_selector(object).map(|(key, value)| format!("selects {key}={}", text(value))),
+    );
     let taints = items(&object["spec"]["taints"]).iter();
-    facts.extend(taints.map(|one| format!("taint {}:{}", text(&one["key"]), text(&one["effect"]))));
+    facts.extend(
+        taints.map(|taint| format!("taint {}:{}", text(&taint["key"]), text(&taint["effect"]))),
+    );
     if object["metadata"]["deletionTimestamp"].is_string() {
         facts.push("being deleted".into());
     }
@@ -70,35 +76,37 @@ pub fn with_dependents(object: &Value, list: impl Fn(&str, &str) -> Vec<Value>) 
         "ReplicaSet" | "ReplicationController" | "StatefulSet" | "DaemonSet" | "Job" => {
             ("", "pods")
         }
-        "Service" if selector(object).next().is_some() => ("", "pods"),
+        "Service" if service_selector(object).next().is_some() => ("", "pods"),
         _ => return lines,
     };
     let mut dependents = list(group, resource);
-    dependents.retain(|one| {
+    dependents.retain(|candidate| {
         if object["kind"] == "Service" {
-            return selector(object).all(|(key, value)| one["metadata"]["labels"][key] == *value);
+            return service_selector(object)
+                .all(|(key, value)| candidate["metadata"]["labels"][key] == *value);
         }
-        let owners = items(&one["metadata"]["ownerReferences"]);
+        let owners = items(&candidate["metadata"]["ownerReferences"]);
         owners.iter().any(|owner| owner["uid"] == object["metadata"]["uid"])
     });
-    lines.extend(dependents.iter().take(LISTED).map(summary));
+    lines.extend(dependents.iter().take(MAX_LISTED_OBJECTS).map(summary));
     match dependents.len() {
         0 => lines.push(format!("it has no {resource}")),
-        all if all > LISTED => lines.push(format!("… {all} {resource} in all")),
+        total if total > MAX_LISTED_OBJECTS => lines.push(format!("… {total} {resource} in all")),
         _ => {}
     }
     lines
 }
 
 /// The labels that a Service selects.
-fn selector(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn service_selector(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     let labels = object["spec"]["selector"].as_object();
     labels.filter(|_| object["kind"] == "Service").into_iter().flatten()
 }
 
 /// The containers in a status that an agent reports.
 pub fn containers(status: &Value) -> Vec<String> {
-    let all = ["initContainerStatuses", "containerStatuses"].map(|list| items(&status[list]));
+    let status_lists =
+        ["initContainerStatuses", "containerStatuses"].map(|list| items(&status[list]));
     let describe = |container: &Value| {
         let state = &container["state"];
         let state = match (state["terminated"]["exitCode"].as_i64(), state.get("waiting")) {
@@ -109,7 +117,7 @@ pub fn containers(status: &Value) -> Vec<String> {
         };
         format!("container {} {state}", text(&container["name"]))
     };
-    all.into_iter().flatten().map(describe).collect()
+    status_lists.into_iter().flatten().map(describe).collect()
 }
 
 /// The nodes that the scheduler has ranked or refused.
@@ -120,7 +128,7 @@ pub fn nodes(explanation: &Explanation) -> Vec<String> {
         let reasons = Vec::from_iter(node.reasons.iter().map(|reason| reason.message.as_str()));
         format!("Node {}: {}", node.name, reasons.join(", "))
     });
-    ranked.take(LISTED).chain(refused.take(LISTED)).collect()
+    ranked.take(MAX_LISTED_OBJECTS).chain(refused.take(MAX_LISTED_OBJECTS)).collect()
 }
 
 #[cfg(test)]

@@ -10,9 +10,12 @@ const TABLE: &str = include_str!("sources.txt");
 /// `update pods/status`. They are empty for an unknown actor.
 pub fn decided_by(actor: &str, action: &str) -> Step {
     let applies = |pattern: &str| {
-        pattern == "*" || pattern.split(' ').all(|word| action.split(' ').any(|own| own == word))
+        pattern == "*"
+            || pattern
+                .split(' ')
+                .all(|word| action.split(' ').any(|action_word| action_word == word))
     };
-    let mut rows = section(actor).skip(1).map(columns);
+    let mut rows = table_section_of(actor).skip(1).map(split_into_columns);
     let row = rows.find(|[pattern, ..]| applies(pattern)).unwrap_or_default();
     let [_, file, function, rule] = row.map(str::to_owned);
     Step { file, function, rule, ..Step::default() }
@@ -23,19 +26,21 @@ pub fn decided_by(actor: &str, action: &str) -> Step {
 pub fn subjects<'a>(controller: &str, key: &'a str) -> Vec<[&'a str; 4]> {
     let key = key.split_once('(').map_or(key, |(_, inner)| inner).trim_matches([')', '"']);
     let (namespace, name) = key.split_once('/').unwrap_or(("", key));
-    let resources = section(controller).take(1).flat_map(|heading| heading.split(' ').skip(1));
+    let resources =
+        table_section_of(controller).take(1).flat_map(|heading| heading.split(' ').skip(1));
     let resources = resources.map(|resource| resource.split_once('/').unwrap_or(("", resource)));
     resources.map(|(group, resource)| [group, resource, namespace, name]).collect()
 }
 
 /// The heading of an actor, and then its rows.
-fn section(actor: &str) -> impl Iterator<Item = &'static str> {
-    let names = |text: &'static str| text.split_whitespace().take(1).flat_map(|all| all.split(','));
-    let found = TABLE.split("\n= ").skip(1).find(|text| names(text).any(|name| name == actor));
-    found.unwrap_or_default().lines()
+fn table_section_of(actor: &str) -> impl Iterator<Item = &'static str> {
+    let names =
+        |text: &'static str| text.split_whitespace().take(1).flat_map(|actors| actors.split(','));
+    let section = TABLE.split("\n= ").skip(1).find(|text| names(text).any(|name| name == actor));
+    section.unwrap_or_default().lines()
 }
 
-fn columns(row: &str) -> [&str; 4] {
+fn split_into_columns(row: &str) -> [&str; 4] {
     let mut columns = row.split('|');
     std::array::from_fn(|_| columns.next().unwrap_or_default().trim())
 }
@@ -52,9 +57,9 @@ mod tests {
     }
 
     /// The code of a file or directory, without its tests.
-    fn code(path: PathBuf) -> String {
+    fn read_code_without_tests(path: PathBuf) -> String {
         if let Ok(entries) = fs::read_dir(&path) {
-            return entries.map(|entry| code(entry.unwrap().path())).collect();
+            return entries.map(|entry| read_code_without_tests(entry.unwrap().path())).collect();
         }
         let text = fs::read_to_string(&path).unwrap_or_else(|_| panic!("no {}", path.display()));
         text.split("\nmod tests {").take(1).collect()
@@ -63,8 +68,8 @@ mod tests {
     #[test]
     fn every_function_exists() {
         for row in TABLE.lines().filter(|row| !row.starts_with(['#', '='])) {
-            let [_, file, function, rule] = columns(row);
-            let code = code(in_repository(file));
+            let [_, file, function, rule] = split_into_columns(row);
+            let code = read_code_without_tests(in_repository(file));
             let is_defined = |next| code.contains(&format!("fn {function}{next}"));
             assert!((is_defined('(') || is_defined('<')) && rule.ends_with('.'), "{row}");
         }
@@ -72,12 +77,13 @@ mod tests {
 
     #[test]
     fn every_controller_has_a_row_for_all_its_writes() {
-        let code = code(in_repository("controllers/src"));
-        let marks =
+        let code = read_code_without_tests(in_repository("controllers/src"));
+        let name_prefixes =
             [" NAME: &'static str = \"", "CONTROLLER: &'static str = \"", " controller: \""];
-        let names = Vec::from_iter(marks.iter().flat_map(|mark| code.split(mark).skip(1)));
+        let names =
+            Vec::from_iter(name_prefixes.iter().flat_map(|prefix| code.split(prefix).skip(1)));
         assert!(names.len() > 30, "the search finds only {} controllers", names.len());
-        for name in names.iter().filter_map(|rest| rest.split('"').next()) {
+        for name in names.iter().filter_map(|text| text.split('"').next()) {
             assert_ne!(decided_by(name, "any write").file, "", "add {name} to sources.txt");
         }
     }

@@ -8,13 +8,13 @@ use skiff_api::scheduling::{Explanation, SOLVE_THIS};
 
 use super::Step;
 use super::foreign::system;
-use super::references::Lookup;
+use super::references::ReferenceLookup;
 use crate::cluster::Cluster;
 use crate::kind::Kind;
 use crate::object::Object;
 
 /// Greatest number of names in a list.
-const MAX_LISTED: usize = 8;
+const MAX_LISTED_NAMES: usize = 8;
 
 /// A cause with its remedy, which is empty if none fits.
 pub(super) struct Finding {
@@ -28,110 +28,128 @@ impl Finding {
     }
 
     /// Fails a step with a symptom and this cause.
-    pub(super) fn explains(self, step: Step, symptom: &str) -> Step {
+    pub(super) fn into_failed_step(self, step: Step, symptom: &str) -> Step {
         step.failed(&format!("{symptom}. {}", self.cause), &self.remedy)
     }
 }
 
 /// Whether a text contains one of `parts`, in any case.
-pub(super) fn has_any(text: &str, parts: &[&str]) -> bool {
+pub(super) fn contains_any_phrase(text: &str, parts: &[&str]) -> bool {
     let text = text.to_lowercase();
     parts.iter().any(|part| text.contains(&part.to_lowercase()))
 }
 
-pub(super) fn listed(items: impl IntoIterator<Item: ToString>, separator: &str) -> String {
+pub(super) fn join_first_items(
+    items: impl IntoIterator<Item: ToString>,
+    separator: &str,
+) -> String {
     let mut items = items.into_iter().map(|item| item.to_string());
-    let mut shown = Vec::from_iter(items.by_ref().take(MAX_LISTED));
+    let mut shown = Vec::from_iter(items.by_ref().take(MAX_LISTED_NAMES));
     shown.extend(items.next().map(|_| "more".to_owned()));
     shown.join(separator)
 }
 
 /// An object as the arguments of a command.
-pub(super) fn target(object: &Object) -> String {
-    format!("{} -n {}", object.title(), object.metadata.namespace)
+pub(super) fn command_arguments_for(object: &Object) -> String {
+    format!("{} -n {}", object.kind_and_name(), object.metadata.namespace)
 }
 
-pub(super) fn describe(object: &Object) -> String {
-    format!("skiffctl describe {}", target(object))
+pub(super) fn describe_command(object: &Object) -> String {
+    format!("skiffctl describe {}", command_arguments_for(object))
 }
 
 /// The end of a sentence that says how to replace a pod.
-pub(super) fn restart(cluster: &Cluster, pod: &Object) -> String {
-    let top = std::iter::successors(cluster.owner(pod), |one| cluster.owner(one)).take(2).last();
-    match top
-        .filter(|top| matches!(top.kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet))
-    {
-        Some(top) => format!("replace the pods: skiffctl rollout restart {}", target(top)),
-        None if pod.controller().is_some() => {
-            format!("replace the pod: skiffctl delete {}", target(pod))
+pub(super) fn how_to_replace_pod(cluster: &Cluster, pod: &Object) -> String {
+    let owners = std::iter::successors(cluster.controlling_owner(pod), |child| {
+        cluster.controlling_owner(child)
+    });
+    let top_level_owner = owners.take(2).last();
+    let restartable = top_level_owner.filter(|owner| {
+        matches!(owner.kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet)
+    });
+    match restartable {
+        Some(workload) => format!(
+            "replace the pods: skiffctl rollout restart {}",
+            command_arguments_for(workload)
+        ),
+        None if pod.controller_reference().is_some() => {
+            format!("replace the pod: skiffctl delete {}", command_arguments_for(pod))
         }
         None => "delete the pod and create it again.".into(),
     }
 }
 
 /// For a pod that the API server refused to create.
-pub(super) fn refused_pod(message: &str, lookup: Lookup<'_>) -> String {
-    let namespace = &lookup.user.metadata.namespace;
-    let has = |part| message.contains(part);
-    if has(messages::MUST_SPECIFY) {
+pub(super) fn rejected_pod_remedy(message: &str, lookup: ReferenceLookup<'_>) -> String {
+    let namespace = &lookup.referrer.metadata.namespace;
+    let message_has = |part| message.contains(part);
+    if message_has(messages::MUST_SPECIFY) {
         "Set these requests and limits in each container; the namespace's ResourceQuota needs them."
             .into()
-    } else if has(messages::EXCEEDED_QUOTA) {
+    } else if message_has(messages::EXCEEDED_QUOTA) {
         format!(
             "Run fewer pods or request less, or raise the ResourceQuota: skiffctl describe quota -n {namespace}"
         )
-    } else if has(messages::POD_SECURITY) {
+    } else if message_has(messages::POD_SECURITY) {
         format!(
             "Change these fields of the pod, or the label pod-security.kubernetes.io/enforce of namespace {namespace}."
         )
-    } else if has(messages::PRIORITY_CLASS) {
+    } else if message_has(messages::PRIORITY_CLASS) {
         "Create the PriorityClass, or correct priorityClassName.".into()
-    } else if has(messages::RUNTIME_CLASS) {
+    } else if message_has(messages::RUNTIME_CLASS) {
         "Create the RuntimeClass, or correct runtimeClassName.".into()
-    } else if has(messages::WEBHOOK_FAILED) {
+    } else if message_has(messages::WEBHOOK_FAILED) {
         "Start the webhook's server, or delete its configuration: skiffctl get validatingwebhookconfigurations,mutatingwebhookconfigurations".into()
-    } else if has(messages::DENIED) {
+    } else if message_has(messages::DENIED) {
         "Correct the pod template, or the policy that refuses it.".into()
     } else if messages::is_above_limit(message) {
         "Set a limit beside the request: the default limit of the namespace's LimitRange is lower."
             .into()
-    } else if has(messages::IS_INVALID) {
+    } else if message_has(messages::IS_INVALID) {
         "Correct this field in the template.".into()
-    } else if has(messages::USAGE_PER) || has(messages::RATIO_PER) {
+    } else if message_has(messages::USAGE_PER) || message_has(messages::RATIO_PER) {
         format!(
             "Keep the resources within the LimitRange: skiffctl describe limitrange -n {namespace}"
         )
     } else {
-        lookup.remedy(message).unwrap_or_default()
+        lookup.remedy_for_error(message).unwrap_or_default()
     }
 }
 
-pub(super) fn unschedulable(lookup: Lookup<'_>, why: &Explanation) -> String {
+pub(super) fn unschedulable_pod_remedy(
+    lookup: ReferenceLookup<'_>,
+    explanation: &Explanation,
+) -> String {
     // The scheduler's own way out comes first: its message may quote a provisioner.
-    let is_general = why.changes.iter().all(|change| change.starts_with(SOLVE_THIS));
-    lookup.remedy(&why.message).filter(|_| is_general).unwrap_or_else(|| {
-        let mut changes = why.changes.join(". Or ") + ".";
-        if let Some(first) = changes.get_mut(..1) {
-            first.make_ascii_uppercase();
-        }
-        unit_hint(lookup.user, &why.message).unwrap_or_default() + &changes
-    })
+    let has_no_specific_fix =
+        explanation.changes.iter().all(|change| change.starts_with(SOLVE_THIS));
+    lookup.remedy_for_error(&explanation.message).filter(|_| has_no_specific_fix).unwrap_or_else(
+        || {
+            let mut changes = explanation.changes.join(". Or ") + ".";
+            if let Some(first) = changes.get_mut(..1) {
+                first.make_ascii_uppercase();
+            }
+            missing_cpu_unit_hint(lookup.referrer, &explanation.message).unwrap_or_default()
+                + &changes
+        },
+    )
 }
 
 /// Finds `cpu: 500` in place of `500m`.
-fn unit_hint(pod: &Object, message: &str) -> Option<String> {
-    let mut cores =
-        pod.containers().filter_map(|one| one.resources.requests.get("cpu")?.parse::<u32>().ok());
+fn missing_cpu_unit_hint(pod: &Object, message: &str) -> Option<String> {
+    let mut cores = pod
+        .all_containers()
+        .filter_map(|container| container.resources.requests.get("cpu")?.parse::<u32>().ok());
     let lacks_cpu = message.contains(&format!("{INSUFFICIENT} cpu"));
     let cores = cores.find(|cores| *cores >= 100 && lacks_cpu)?;
     Some(format!("cpu: {cores} means whole cores; thousandths are written {cores}m. "))
 }
 
 /// For a pod on a node that is not ready.
-pub(super) fn lost_node(pod: &Object) -> String {
+pub(super) fn unready_node_remedy(pod: &Object) -> String {
     let node = &pod.spec.node_name;
     let check = format!("Check that its agent and Docker run: skiffctl describe node {node}");
-    if !pod.is_deleting() {
+    if !pod.is_terminating() {
         return check;
     }
     format!(
@@ -140,34 +158,34 @@ pub(super) fn lost_node(pod: &Object) -> String {
 }
 
 /// For an Event about a volume that is not attached or mounted.
-pub(super) fn volume(event: &Object, lookup: Lookup<'_>) -> String {
+pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>) -> String {
     // The volume's name is no part of the error.
     let error = messages::volume_cause_in(&event.message).unwrap_or(&event.message);
-    let node = &lookup.user.spec.node_name;
-    let has = |parts: &[&str]| has_any(error, parts);
-    if has(&[messages::MULTI_ATTACH]) {
+    let node = &lookup.referrer.spec.node_name;
+    let error_has = |parts: &[&str]| contains_any_phrase(error, parts);
+    if error_has(&[messages::MULTI_ATTACH]) {
         "Release the volume on its other node: skiffctl get volumeattachments. Pods on several nodes need a ReadWriteMany claim.".into()
     } else if event.reason == reasons::FAILED_ATTACH_VOLUME {
         format!(
             "Check that the driver's attacher and its pod on node {node} run, and read their logs: skiffctl get pods -A -o wide"
         )
-    } else if let Some(advice) = lookup.remedy(&event.message) {
+    } else if let Some(advice) = lookup.remedy_for_error(&event.message) {
         advice
-    } else if has(&[messages::UNSUPPORTED_VOLUME]) {
+    } else if error_has(&[messages::UNSUPPORTED_VOLUME]) {
         "Use another kind of volume, such as a PersistentVolumeClaim with a file system.".into()
-    } else if has(&[messages::HOST_PATH]) {
+    } else if error_has(&[messages::HOST_PATH]) {
         format!(
             "Create the path on node {node}, or correct the hostPath's path or type; DirectoryOrCreate creates a directory."
         )
-    } else if has(&[messages::DRIVER, messages::RPC_ERROR]) {
+    } else if error_has(&[messages::DRIVER, messages::RPC_ERROR]) {
         format!(
             "Check that the CSI driver runs on node {node}, and read its log: skiffctl describe csinode {node}"
         )
-    } else if has(system::NFS) {
+    } else if error_has(system::NFS) {
         format!(
             "Check that the NFS server runs and exports the path to node {node}, and run `skiff check` on that node."
         )
-    } else if has(&[messages::DOES_NOT_EXIST]) || has(system::NO_FILE) {
+    } else if error_has(&[messages::DOES_NOT_EXIST]) || error_has(system::NO_FILE) {
         format!("Create the path on node {node}, or correct it in the volume.")
     } else {
         String::new()
@@ -175,10 +193,10 @@ pub(super) fn volume(event: &Object, lookup: Lookup<'_>) -> String {
 }
 
 /// For a pod that its node rejected or ended.
-pub(super) fn ended_by_node(pod: &Object) -> String {
+pub(super) fn terminated_by_node_remedy(pod: &Object) -> String {
     match pod.status.reason.as_str() {
         reasons::DEADLINE_EXCEEDED => "Raise or remove activeDeadlineSeconds.".into(),
-        reasons::EVICTED if has_any(&pod.status.message, &[messages::EMPTY_DIR]) => "Raise the volume's sizeLimit, or write less to it.".into(),
+        reasons::EVICTED if contains_any_phrase(&pod.status.message, &[messages::EMPTY_DIR]) => "Raise the volume's sizeLimit, or write less to it.".into(),
         reasons::EVICTED if messages::is_over_disk_limit(&pod.status.message) => "Raise resources.limits.ephemeral-storage, or write to a claim.".into(),
         reasons::SYSCTL_FORBIDDEN => "Remove the sysctl from securityContext, or start the node with --allowed-unsafe-sysctls.".into(),
         reasons::TERMINATED | reasons::NODE_SHUTDOWN | reasons::PREEMPTING => "Create the pod again; a Deployment does so by itself.".into(),

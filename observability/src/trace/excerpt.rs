@@ -5,16 +5,16 @@
 
 use std::cmp::Reverse;
 
-use super::advice::has_any;
+use super::advice::contains_any_phrase;
 
 /// Greatest number of lines, without the marks for gaps, and of characters in each.
 const MAX_LINES: usize = 5;
-const MAX_CHARACTERS: usize = 240;
+const MAX_LINE_CHARACTERS: usize = 240;
 /// Stands for lines or characters that are left out.
-const GAP: &str = "…";
+const ELLIPSIS: &str = "…";
 
 /// Texts that mark an error, from the weakest to the strongest.
-const MARKERS: [&[&str]; 3] = [
+const ERROR_PHRASES: [&[&str]; 3] = [
     &[
         "fail",
         "cannot",
@@ -38,7 +38,7 @@ const MARKERS: [&[&str]; 3] = [
     &["fatal", "panic", "emerg", "critical"],
 ];
 /// Log levels, each with the highest severity that its lines can have.
-const LEVELS: &[(&str, usize)] = &[
+const MAX_SEVERITY_BY_LEVEL: &[(&str, usize)] = &[
     ("debug", 0),
     ("info", 0),
     ("notice", 0),
@@ -48,14 +48,14 @@ const LEVELS: &[(&str, usize)] = &[
     ("fatal", 3),
 ];
 /// Number of first words among which a line names its level.
-const LEVEL_WORDS: usize = 6;
+const WORDS_SEARCHED_FOR_LEVEL: usize = 6;
 
 /// The telling lines in their own order, without repetitions and safe to print.
-pub(super) fn telling_lines(log: &str) -> Vec<String> {
-    let lines = log.split(['\n', '\r']).map(printable);
+pub(super) fn most_relevant_lines(log: &str) -> Vec<String> {
+    let lines = log.split(['\n', '\r']).map(sanitize_for_terminal);
     let lines = Vec::from_iter(lines.filter(|line| !line.is_empty()));
     let mut chosen: Vec<usize> = Vec::new();
-    for index in candidates(&lines) {
+    for index in indexes_by_relevance(&lines) {
         if chosen.len() < MAX_LINES && chosen.iter().all(|&other| lines[other] != lines[index]) {
             chosen.push(index);
         }
@@ -63,49 +63,54 @@ pub(super) fn telling_lines(log: &str) -> Vec<String> {
     let mut shown = Vec::new();
     for (index, line) in lines.iter().enumerate() {
         if chosen.contains(&index) {
-            shown.push(shorten(line));
-        } else if shown.last().is_some_and(|last| last != GAP) {
-            shown.push(GAP.to_owned());
+            shown.push(truncate_long_line(line));
+        } else if shown.last().is_some_and(|last| last != ELLIPSIS) {
+            shown.push(ELLIPSIS.to_owned());
         }
     }
-    shown.pop_if(|last| last == GAP);
+    shown.pop_if(|last| last == ELLIPSIS);
     shown
 }
 
 /// The indexes of the lines that are worth showing, the best first.
-fn candidates(lines: &[String]) -> Vec<usize> {
+fn indexes_by_relevance(lines: &[String]) -> Vec<usize> {
     let Some(last) = lines.len().checked_sub(1) else { return Vec::new() };
-    let rated = lines.iter().enumerate().map(|(index, line)| (severity(line), index));
+    let rated = lines.iter().enumerate().map(|(index, line)| (error_severity(line), index));
     let mut errors = Vec::from_iter(rated.filter(|(severity, _)| *severity > 0));
     errors.sort_by_key(|error| Reverse(*error));
-    let (worst, centre) = errors.first().copied().unwrap_or((0, last));
+    let (worst_severity, worst_index) = errors.first().copied().unwrap_or((0, last));
     let mut best = Vec::from_iter(errors.iter().take(2).map(|(_, index)| *index));
     // The first of equal errors may have caused the others.
-    best.extend(errors.iter().rfind(|(severity, _)| *severity == worst).map(|(_, index)| *index));
+    best.extend(
+        errors.iter().rfind(|(severity, _)| *severity == worst_severity).map(|(_, index)| *index),
+    );
     best.push(last);
     for distance in 1..MAX_LINES {
-        best.extend(centre.checked_sub(distance));
-        best.extend(Some(centre + distance).filter(|index| *index <= last));
+        best.extend(worst_index.checked_sub(distance));
+        best.extend(Some(worst_index + distance).filter(|index| *index <= last));
     }
     best
 }
 
 /// Rates a line from 0, which is no error, to the number of [`MARKERS`].
-fn severity(line: &str) -> usize {
+fn error_severity(line: &str) -> usize {
     // Stack frames are indented, and their names often contain "error".
     if line.starts_with(' ') {
         return 0;
     }
     let words = line.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty());
-    let level = words
-        .take(LEVEL_WORDS)
-        .find_map(|word| LEVELS.iter().find(|(level, _)| word.eq_ignore_ascii_case(level)));
-    let marked = MARKERS.iter().rposition(|markers| has_any(line, markers)).map_or(0, |at| at + 1);
-    level.map_or(marked, |(_, highest)| marked.min(*highest))
+    let level = words.take(WORDS_SEARCHED_FOR_LEVEL).find_map(|word| {
+        MAX_SEVERITY_BY_LEVEL.iter().find(|(level, _)| word.eq_ignore_ascii_case(level))
+    });
+    let phrase_severity = ERROR_PHRASES
+        .iter()
+        .rposition(|phrases| contains_any_phrase(line, phrases))
+        .map_or(0, |index| index + 1);
+    level.map_or(phrase_severity, |(_, highest)| phrase_severity.min(*highest))
 }
 
 /// Drops colours, and replaces the characters that steer a terminal or reorder text.
-fn printable(line: &str) -> String {
+fn sanitize_for_terminal(line: &str) -> String {
     let mut text = String::new();
     let mut characters = line.chars().peekable();
     while let Some(character) = characters.next() {
@@ -124,9 +129,9 @@ fn printable(line: &str) -> String {
     text
 }
 
-fn shorten(line: &str) -> String {
-    match line.char_indices().nth(MAX_CHARACTERS) {
-        Some((end, _)) => format!("{}{GAP}", &line[..end]),
+fn truncate_long_line(line: &str) -> String {
+    match line.char_indices().nth(MAX_LINE_CHARACTERS) {
+        Some((end, _)) => format!("{}{ELLIPSIS}", &line[..end]),
         None => line.to_owned(),
     }
 }
@@ -144,18 +149,24 @@ mod tests {
             ("", &[]),
             ("1\n2\n3\n4\n5\n6\n\n", &["2", "3", "4", "5", "6"]),
             ("waiting for db\nwaiting for db\nwaiting for db\n", &["waiting for db"]),
-            (&noisy, &["FATAL: no database", &noise[0], &noise[1], &noise[2], GAP, &noise[49]]),
-            (frames, &["Error: a", "  at Error.b", "  at c", "  at d", GAP, "bye"]),
+            (
+                &noisy,
+                &["FATAL: no database", &noise[0], &noise[1], &noise[2], ELLIPSIS, &noise[49]],
+            ),
+            (frames, &["Error: a", "  at Error.b", "  at c", "  at d", ELLIPSIS, "bye"]),
             ("\x1b[1;31mred\x1b[0m\r\n", &["red"]),
             ("a\x1b]0;b\x07\u{9b}\u{202e}", &["a\u{fffd}]0;b\u{fffd}\u{fffd}\u{fffd}"]),
         ];
         for (log, expected) in cases {
-            assert_eq!(telling_lines(log), expected, "{log}");
+            assert_eq!(most_relevant_lines(log), expected, "{log}");
         }
     }
 
     #[test]
     fn a_long_line_is_cut_between_characters() {
-        assert_eq!(telling_lines(&"é".repeat(9999)), ["é".repeat(MAX_CHARACTERS) + GAP]);
+        assert_eq!(
+            most_relevant_lines(&"é".repeat(9999)),
+            ["é".repeat(MAX_LINE_CHARACTERS) + ELLIPSIS]
+        );
     }
 }

@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use super::tests::put;
-use super::workload_tests::{last_step, put_pod};
+use super::tests::put_object;
+use super::workload_tests::{last_step_of_pod_trace, put_pod};
 use super::{Answers, Diagnosis, Scope, State, Trace};
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 
 /// Lines of logs, each with a part of its cause or remedy.
-const LINES: &[(&str, &str)] = &[
+const LOG_LINE_CASES: &[(&str, &str)] = &[
     ("wget: bad address 'db:80'", "host db,"),
     ("nslookup: can't resolve 'db'", "host db,"),
     ("** server can't find db.n.svc.cluster.local: NXDOMAIN", "host db,"),
@@ -67,7 +67,7 @@ const LINES: &[(&str, &str)] = &[
     ("tcp:// / ‘", "Read its log"),
 ];
 
-fn cluster(has_crashed: bool) -> Cluster {
+fn cluster_with_pod(has_crashed: bool) -> Cluster {
     let container = json!({
         "securityContext": {"runAsUser": 1000},
         "volumeMounts": [{"name": "data", "mountPath": "/data"}],
@@ -79,19 +79,20 @@ fn cluster(has_crashed: bool) -> Cluster {
 
 #[test]
 fn each_error_gets_its_finding_without_a_quote() {
-    let cluster = cluster(true);
-    for (line, expected) in LINES {
-        let step = format!("{:?}", last_step(&cluster, 1, &format!("{line} swordfish\r\n")));
+    let cluster = cluster_with_pod(true);
+    for (line, expected) in LOG_LINE_CASES {
+        let step =
+            format!("{:?}", last_step_of_pod_trace(&cluster, 1, &format!("{line} swordfish\r\n")));
         assert!(step.contains(expected) && !step.contains("swordfish"), "{line}: {step}");
     }
 }
 
 #[test]
 fn a_line_may_be_cut_anywhere() {
-    let cluster = cluster(true);
-    for (line, _) in LINES {
+    let cluster = cluster_with_pod(true);
+    for (line, _) in LOG_LINE_CASES {
         for (end, _) in line.char_indices() {
-            assert_eq!(last_step(&cluster, 1, &line[..end]).state, State::Failed);
+            assert_eq!(last_step_of_pod_trace(&cluster, 1, &line[..end]).state, State::Failed);
         }
     }
 }
@@ -103,7 +104,11 @@ fn a_server_that_denies_its_clients_is_healthy() {
         ("ERROR: permission denied to create database", State::Done),
         ("mkdir /data/a: permission denied", State::Warning),
     ] {
-        assert_eq!(last_step(&cluster(false), 1, line).state, state, "{line}");
+        assert_eq!(
+            last_step_of_pod_trace(&cluster_with_pod(false), 1, line).state,
+            state,
+            "{line}"
+        );
     }
 }
 
@@ -131,8 +136,8 @@ fn the_instance_in_trouble_gets_an_excerpt_beside_its_step() {
         });
         let event = json!({"involvedObject": {"uid": "p", "fieldPath": "{c}"}});
         let mut cluster = Cluster::default();
-        put(&mut cluster, Kind::Pod, "p", [1, 1], pod);
-        put(&mut cluster, Kind::Event, "p.1", [2, 2], event);
+        put_object(&mut cluster, Kind::Pod, "p", [1, 1], pod);
+        put_object(&mut cluster, Kind::Event, "p.1", [2, 2], event);
         let scope = Scope::of(&cluster, &Key::new(Kind::Pod, "n", "p"), 1).unwrap();
         assert_eq!(scope.questions().logs[0].2, previous == Some(true), "{name}");
         assert!(scope.diagnosis(&Answers::default()).logs.is_empty(), "{name}");
@@ -140,7 +145,7 @@ fn the_instance_in_trouble_gets_an_excerpt_beside_its_step() {
         let logs = [(("p".into(), "c".into()), "swordfish\n".into())].into();
         let sent = scope.diagnosis(&Answers { logs, ..Answers::default() });
         let excerpt = sent.trace.steps.iter().find_map(|step| sent.logs.get(&step.id));
-        assert_eq!(excerpt.map(|it| it.previous), previous, "{name}");
+        assert_eq!(excerpt.map(|excerpt| excerpt.previous), previous, "{name}");
         if *state != running {
             // Released clients find the same log in the advice.
             let advised = sent.trace.steps.iter().find_map(|step| step.log());

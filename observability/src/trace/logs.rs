@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Answers, MAX_SEARCHES, Scope, Stage, State, Step, Trace, excerpt};
+use super::{Answers, MAX_LOOKUPS, Scope, Stage, State, Step, Trace, excerpt};
 use crate::object::{ContainerStatus, Object};
 
 /// A trace with excerpts of logs, as the API server sends it.
@@ -49,13 +49,13 @@ impl<'a> Scope<'a> {
     pub fn diagnosis(&self, answers: &Answers) -> Diagnosis {
         let trace = self.trace(answers);
         let mut logs = BTreeMap::new();
-        for (pod, status) in self.containers() {
-            let Some(log) = log_of(answers, pod, &status.name) else { continue };
-            let Some(step) = step_of_log(&trace, pod, status) else { continue };
-            let lines = excerpt::telling_lines(log);
+        for (pod, status) in self.followed_containers() {
+            let Some(log) = container_log(answers, pod, &status.name) else { continue };
+            let Some(step) = step_explained_by_log(&trace, pod, status) else { continue };
+            let lines = excerpt::most_relevant_lines(log);
             if !lines.is_empty() {
                 let container = status.name.clone();
-                let previous = reads_previous(pod, status);
+                let previous = needs_previous_log(pod, status);
                 logs.insert(step.id.clone(), Excerpt { container, previous, lines });
             }
         }
@@ -64,60 +64,83 @@ impl<'a> Scope<'a> {
 
     /// Identifies the instances whose logs the trace would read now.
     pub fn log_sources(&self) -> LogSources {
-        let sources = self.containers().filter_map(|(pod, one)| {
-            let state = if reads_previous(pod, one) { &one.last_state } else { &one.state };
+        let sources = self.followed_containers().filter_map(|(pod, status)| {
+            let state =
+                if needs_previous_log(pod, status) { &status.last_state } else { &status.state };
             let run = state.terminated.as_ref().or(state.running.as_ref())?;
             let source = format!("{} {:?} {:?}", pod.metadata.uid, run.started_at, run.finished_at);
-            Some(((pod.name().to_owned(), one.name.clone()), source))
+            Some(((pod.name().to_owned(), status.name.clone()), source))
         });
         sources.collect()
     }
 
     /// The logs that may show a cause: pod, container, and whether of its previous instance.
-    pub(super) fn wanted_logs(&self) -> Vec<(String, String, bool)> {
-        let telling = self.containers().filter(|(pod, one)| match &one.state.terminated {
-            Some(ended) => {
-                ended.exit_code != 0 || pod.spec.restart_policy == "Always" && !must_end(pod, one)
-            }
-            None => one.state.running.is_some() || one.is_restarted(),
-        });
-        let mut telling = Vec::from_iter(telling);
-        telling.sort_by_key(|(_, one)| one.ready);
-        let wanted = telling.into_iter().take(MAX_SEARCHES);
-        wanted
-            .map(|(pod, one)| (pod.name().to_owned(), one.name.clone(), reads_previous(pod, one)))
+    pub(super) fn logs_to_read(&self) -> Vec<(String, String, bool)> {
+        let with_useful_log =
+            self.followed_containers().filter(|(pod, status)| match &status.state.terminated {
+                Some(ended) => {
+                    ended.exit_code != 0
+                        || (pod.spec.restart_policy == "Always"
+                            && !is_regular_init_container(pod, status))
+                }
+                None => status.state.running.is_some() || status.is_restarted(),
+            });
+        let mut containers = Vec::from_iter(with_useful_log);
+        // The number of logs is limited, so the containers that are not ready come first.
+        containers.sort_by_key(|(_, status)| status.ready);
+        containers
+            .into_iter()
+            .take(MAX_LOOKUPS)
+            .map(|(pod, status)| {
+                (pod.name().to_owned(), status.name.clone(), needs_previous_log(pod, status))
+            })
             .collect()
     }
 
-    fn containers(&self) -> impl Iterator<Item = (&'a Object, &'a ContainerStatus)> {
-        self.shown().flat_map(|pod| pod.container_statuses().map(move |one| (pod, one)))
+    fn followed_containers(&self) -> impl Iterator<Item = (&'a Object, &'a ContainerStatus)> {
+        self.followed_pods()
+            .flat_map(|pod| pod.all_container_statuses().map(move |status| (pod, status)))
     }
 }
 
-pub(super) fn log_of<'a>(answers: &'a Answers, pod: &Object, container: &str) -> Option<&'a str> {
+pub(super) fn container_log<'a>(
+    answers: &'a Answers,
+    pod: &Object,
+    container: &str,
+) -> Option<&'a str> {
     answers.logs.get(&(pod.name().to_owned(), container.to_owned())).map(String::as_str)
 }
 
 /// Whether the previous instance has the telling log. A pod waits for the running instance of an
 /// init container, whatever happened before.
-pub(super) fn reads_previous(pod: &Object, status: &ContainerStatus) -> bool {
-    status.is_restarted() && !(status.state.running.is_some() && must_end(pod, status))
+pub(super) fn needs_previous_log(pod: &Object, status: &ContainerStatus) -> bool {
+    status.is_restarted()
+        && !(status.state.running.is_some() && is_regular_init_container(pod, status))
 }
 
 /// Whether it is an init container other than a sidecar.
-fn must_end(pod: &Object, status: &ContainerStatus) -> bool {
-    let mut inits = pod.spec.init_containers.iter();
-    inits.any(|one| one.name == status.name && one.restart_policy != "Always")
+fn is_regular_init_container(pod: &Object, status: &ContainerStatus) -> bool {
+    let mut init_containers = pod.spec.init_containers.iter();
+    init_containers
+        .any(|container| container.name == status.name && container.restart_policy != "Always")
 }
 
 /// The step that reports trouble of the instance whose log was read.
-fn step_of_log<'a>(trace: &'a Trace, pod: &Object, status: &ContainerStatus) -> Option<&'a Step> {
+fn step_explained_by_log<'a>(
+    trace: &'a Trace,
+    pod: &Object,
+    status: &ContainerStatus,
+) -> Option<&'a Step> {
     let is_running = status.state.running.is_some();
-    let part = match is_running && reads_previous(pod, status) {
+    let part = match is_running && needs_previous_log(pod, status) {
         true => format!("{}/earlier", status.name),
         false => status.name.clone(),
     };
     let ids = [Stage::Container, Stage::Probe].map(|stage| Step::new(stage, pod, &part).id);
-    let least = if is_running && must_end(pod, status) { State::Waiting } else { State::Warning };
-    trace.steps.iter().rfind(|step| step.state >= least && ids.contains(&step.id))
+    let minimum_state = if is_running && is_regular_init_container(pod, status) {
+        State::Waiting
+    } else {
+        State::Warning
+    };
+    trace.steps.iter().rfind(|step| step.state >= minimum_state && ids.contains(&step.id))
 }

@@ -41,11 +41,11 @@ pub use step::{Stage, State, Step, Trace};
 /// Number of pods that a trace follows unless told otherwise.
 pub const DEFAULT_PODS: usize = 3;
 /// Time for which a start, or the end of one container before another, raises no suspicion.
-const PATIENCE_SECONDS: i64 = 10;
+const NORMAL_DELAY_SECONDS: i64 = 10;
 /// Time for which a past failure is worth a warning.
-const RECENT_SECONDS: i64 = 300;
+const RECENT_FAILURE_SECONDS: i64 = 300;
 /// Greatest number of logs that a trace reads, and of missing objects that it searches for.
-const MAX_SEARCHES: usize = 8;
+const MAX_LOOKUPS: usize = 8;
 /// Greatest number of Services, and of routes, in a trace.
 const MAX_SERVICES: usize = 10;
 /// Greatest number of nodes that are asked for rules and packets.
@@ -69,9 +69,9 @@ impl Answers {
     }
 
     /// Whether an object was written lately.
-    fn is_recent(&self, object: &Object) -> bool {
+    fn was_written_recently(&self, object: &Object) -> bool {
         let written = object.marks.modified.time.or(object.last_timestamp);
-        self.seconds_since(written).is_some_and(|age| age < RECENT_SECONDS)
+        self.seconds_since(written).is_some_and(|age| age < RECENT_FAILURE_SECONDS)
     }
 }
 
@@ -90,140 +90,153 @@ impl<'a> Scope<'a> {
         let root = cluster.get(key)?;
         let list = |kind| cluster.list(kind, &root.metadata.namespace);
         let intermediate = root.kind.intermediate().and_then(|kind| {
-            cluster.children(root, kind).max_by_key(|child| {
-                (
-                    child.metadata.annotations.revision.parse::<u64>().ok(),
-                    child.marks.created.revision,
-                )
+            cluster.owned_objects(root, kind).max_by_key(|child| {
+                let rollout_revision = child.metadata.annotations.revision.parse::<u64>().ok();
+                (rollout_revision, child.marks.created.revision)
             })
         });
-        let backends = match root.kind {
+        let backend_names = match root.kind {
             Kind::Service => BTreeSet::from([root.name()]),
-            _ => root.backends().map(|(name, _)| name).collect(),
+            _ => root.backend_services().map(|(name, _)| name).collect(),
         };
-        let named = list(Kind::Service).filter(|service| backends.contains(service.name()));
-        let mut services: Vec<_> = named.take(MAX_SERVICES).collect();
+        let backends = list(Kind::Service).filter(|service| backend_names.contains(service.name()));
+        let mut services: Vec<_> = backends.take(MAX_SERVICES).collect();
         let mut pods: Vec<_> = match root.kind {
             Kind::Pod => vec![root],
             Kind::PersistentVolumeClaim
             | Kind::PodDisruptionBudget
-            | Kind::HorizontalPodAutoscaler => related::pods(cluster, root),
+            | Kind::HorizontalPodAutoscaler => related::pods_related_to(cluster, root),
             _ if services.is_empty() => {
-                cluster.children(intermediate.unwrap_or(root), Kind::Pod).collect()
+                cluster.owned_objects(intermediate.unwrap_or(root), Kind::Pod).collect()
             }
-            _ => {
-                list(Kind::Pod).filter(|pod| services.iter().any(|one| one.selects(pod))).collect()
-            }
+            _ => list(Kind::Pod)
+                .filter(|pod| services.iter().any(|service| service.selects_pod(pod)))
+                .collect(),
         };
         if root.kind != Kind::Pod {
             // A failed pod is history once another one has taken its place.
             let has_others = pods.iter().any(|pod| pod.status.phase != "Failed");
-            let is_replaced = has_others && !intermediate.unwrap_or(root).is("Failed");
-            pods.retain(|pod| !(pod.is_deleting() || is_replaced && pod.status.phase == "Failed"));
+            let is_replaced =
+                has_others && !intermediate.unwrap_or(root).has_true_condition("Failed");
+            pods.retain(|pod| {
+                !(pod.is_terminating() || is_replaced && pod.status.phase == "Failed")
+            });
         }
         pods.sort_by_cached_key(|pod| Reverse((pod_status(pod).0, pod.marks.created.revision)));
-        if backends.is_empty() {
-            let selects =
-                |service: &&Object| pods.iter().take(max_pods).any(|pod| service.selects(pod));
-            services = list(Kind::Service).filter(selects).take(MAX_SERVICES).collect();
+        if backend_names.is_empty() {
+            let selects_followed_pod =
+                |service: &&Object| pods.iter().take(max_pods).any(|pod| service.selects_pod(pod));
+            services =
+                list(Kind::Service).filter(selects_followed_pod).take(MAX_SERVICES).collect();
             // A Service of the same name that selects nothing was probably meant for these pods.
-            let is_stray = |service: &&Object| {
+            let selects_nothing = |service: &&Object| {
                 !pods.is_empty()
-                    && service.selector().next().is_some()
-                    && !list(Kind::Pod).any(|pod| service.selects(pod))
+                    && service.selector_labels().next().is_some()
+                    && !list(Kind::Pod).any(|pod| service.selects_pod(pod))
             };
-            services
-                .extend(cluster.find(Kind::Service, &key.namespace, &key.name).filter(is_stray));
+            services.extend(
+                cluster.find(Kind::Service, &key.namespace, &key.name).filter(selects_nothing),
+            );
         }
         Some(Self { cluster, root, intermediate, pods, max_pods, services })
     }
 
     /// The objects that are referred to, but are not in the namespace.
-    fn missing(&self) -> Vec<(Kind, String)> {
-        let refusal = self.intermediate.unwrap_or(self.root).condition("ReplicaFailure");
-        let refused = refusal.and_then(|condition| references::not_found(&condition.message));
-        let named = BTreeSet::from_iter(
-            self.shown().flat_map(|pod| references::of_pod(self.cluster, pod)).chain(refused),
-        );
-        let missing = named.into_iter().filter(|(kind, name)| {
+    fn missing_referenced_objects(&self) -> Vec<(Kind, String)> {
+        let failure = self.intermediate.unwrap_or(self.root).condition("ReplicaFailure");
+        let missing_at_creation =
+            failure.and_then(|condition| references::missing_object_in(&condition.message));
+        let pod_references =
+            self.followed_pods().flat_map(|pod| references::objects_needed_by(self.cluster, pod));
+        let referenced = BTreeSet::from_iter(pod_references.chain(missing_at_creation));
+        let missing = referenced.into_iter().filter(|(kind, name)| {
             self.cluster.may_read(*kind)
                 && self.cluster.find(*kind, &self.root.metadata.namespace, name).is_none()
         });
-        missing.map(|(kind, name)| (kind, name.to_owned())).take(MAX_SEARCHES).collect()
+        missing.map(|(kind, name)| (kind, name.to_owned())).take(MAX_LOOKUPS).collect()
     }
 
     /// Computes the trace.
     pub fn trace(&self, answers: &Answers) -> Trace {
-        let steps = self.steps(answers);
-        let is_served = self.has_sound_service(&steps);
-        self.conclude(steps, |step| self.blames_neighbour(step) && !self.cuts_off(step, is_served))
+        let steps = self.collect_steps(answers);
+        let has_working_service = self.has_working_service(&steps);
+        self.build_trace(steps, |step| {
+            self.is_fault_of_neighbour(step) && !self.blocks_requests(step, has_working_service)
+        })
     }
 
     /// The trace for a card, whose state no neighbour's fault changes.
-    pub(crate) fn own_trace(&self, answers: &Answers) -> Trace {
-        self.conclude(self.steps(answers), |step| self.blames_neighbour(step))
+    pub(crate) fn trace_for_card(&self, answers: &Answers) -> Trace {
+        self.build_trace(self.collect_steps(answers), |step| self.is_fault_of_neighbour(step))
     }
 
-    fn steps(&self, answers: &Answers) -> Vec<Step> {
+    fn collect_steps(&self, answers: &Answers) -> Vec<Step> {
         let mut steps = workload::steps(self, answers);
         steps.extend(progress::steps(self, answers));
         steps.extend(related::steps(self, answers));
-        for pod in self.shown() {
+        for pod in self.followed_pods() {
             steps.extend(pod::steps(self, pod, answers));
         }
-        steps.extend(pod::undeleted(self, answers));
+        steps.extend(pod::terminating_pod_step(self, answers));
         steps.extend(network::steps(self, answers));
-        order(&mut steps);
-        steps.iter_mut().for_each(|step| self.address_advice(step));
+        sort_and_time_steps(&mut steps);
+        steps.iter_mut().for_each(|step| self.prefix_advice_with_object(step));
         steps
     }
 
     /// Derives the state from the steps. Those that are set aside become warnings.
-    fn conclude(&self, steps: Vec<Step>, is_aside: impl Fn(&Step) -> bool) -> Trace {
-        let (of_neighbours, mut steps): (Vec<_>, Vec<_>) = steps.into_iter().partition(is_aside);
+    fn build_trace(&self, steps: Vec<Step>, is_neighbour_fault: impl Fn(&Step) -> bool) -> Trace {
+        let (neighbour_faults, mut steps): (Vec<_>, Vec<_>) =
+            steps.into_iter().partition(is_neighbour_fault);
         let state =
             steps.last().filter(|last| !last.is_idle()).map_or(State::Done, |last| last.state);
-        let mut summary = self.summary();
-        if let Some(step) = of_neighbours.last().filter(|_| state < State::Warning) {
+        let mut summary = self.summarize_pods();
+        if let Some(step) = neighbour_faults.last().filter(|_| state < State::Warning) {
             summary += &format!(" See the warning about {}.", step.object);
         }
         // The object's own faults stay last.
         let own_faults = steps.split_off(steps.partition_point(|step| step.state < State::Warning));
-        steps.extend(of_neighbours.into_iter().map(|step| Step { state: State::Warning, ..step }));
+        steps.extend(
+            neighbour_faults.into_iter().map(|step| Step { state: State::Warning, ..step }),
+        );
         steps.extend(own_faults);
-        let object = self.root.title();
+        let object = self.root.kind_and_name();
         let uid = self.root.metadata.uid.clone();
         Trace { object, uid, state, summary, steps }
     }
 
-    fn shown(&self) -> impl Iterator<Item = &'a Object> {
+    fn followed_pods(&self) -> impl Iterator<Item = &'a Object> {
         self.pods.iter().copied().take(self.max_pods)
     }
 
     /// The pods of a Deployment's earlier revisions.
-    fn earlier_pods(&self) -> Vec<&'a Object> {
-        let sets = self.cluster.children(self.root, Kind::ReplicaSet);
-        let earlier =
-            sets.filter(|set| self.intermediate.is_some_and(|new| new.name() != set.name()));
-        let pods = earlier.flat_map(|set| self.cluster.children(set, Kind::Pod));
-        pods.filter(|pod| {
-            !pod.is_deleting() && !skiff_api::pod::is_terminal_phase(&pod.status.phase)
-        })
-        .collect()
+    fn pods_of_old_revisions(&self) -> Vec<&'a Object> {
+        let replica_sets = self.cluster.owned_objects(self.root, Kind::ReplicaSet);
+        let old_replica_sets = replica_sets.filter(|replica_set| {
+            self.intermediate.is_some_and(|current| current.name() != replica_set.name())
+        });
+        let is_live = |pod: &&Object| {
+            !pod.is_terminating() && !skiff_api::pod::is_terminal_phase(&pod.status.phase)
+        };
+        old_replica_sets
+            .flat_map(|replica_set| self.cluster.owned_objects(replica_set, Kind::Pod))
+            .filter(is_live)
+            .collect()
     }
 
-    fn summary(&self) -> String {
-        let earlier = self.earlier_pods();
-        let all = self.pods.len() + earlier.len();
-        let ready = self.pods.iter().chain(&earlier).filter(|pod| pod.is("Ready")).count();
+    fn summarize_pods(&self) -> String {
+        let old_pods = self.pods_of_old_revisions();
+        let total = self.pods.len() + old_pods.len();
+        let ready =
+            self.pods.iter().chain(&old_pods).filter(|pod| pod.has_true_condition("Ready")).count();
         let completed = self.pods.iter().filter(|pod| pod.status.phase == "Succeeded").count();
-        let mut text = match (all, completed) {
+        let mut text = match (total, completed) {
             (0, _) => "No pods.".to_owned(),
-            (_, 0) => format!("{ready} of {} ready.", count(all, "pod")),
-            _ => format!("{completed} of {} completed.", count(all, "pod")),
+            (_, 0) => format!("{ready} of {} ready.", count_with_noun(total, "pod")),
+            _ => format!("{completed} of {} completed.", count_with_noun(total, "pod")),
         };
-        if !earlier.is_empty() {
-            let ready = self.pods.iter().filter(|pod| pod.is("Ready")).count();
+        if !old_pods.is_empty() {
+            let ready = self.pods.iter().filter(|pod| pod.has_true_condition("Ready")).count();
             text += &format!(" The new revision has {} of them, {ready} ready.", self.pods.len());
         }
         if self.pods.len() > self.max_pods {
@@ -234,25 +247,26 @@ impl<'a> Scope<'a> {
 }
 
 /// Sorts the steps, and measures each from the last request before it.
-fn order(steps: &mut [Step]) {
+fn sort_and_time_steps(steps: &mut [Step]) {
     steps.sort_by_key(|step| {
         // With its pods failing, a controller's failure is a consequence.
-        let cause = (step.state != State::Done)
+        let cause_rank = (step.state != State::Done)
             .then_some((step.stage != Stage::Controller, Reverse(step.stage)));
-        (step.state, cause, step.time.is_none(), step.time, step.stage)
+        (step.state, cause_rank, step.time.is_none(), step.time, step.stage)
     });
-    let mut requested = None;
+    let mut request_time = None;
     for step in steps.iter_mut().filter(|step| step.state == State::Done) {
         let time = step.time.filter(|_| step.exact).map(|time| time.as_millisecond());
         if step.stage == Stage::Request {
-            requested = time;
+            request_time = time;
         }
-        step.elapsed_millis = time.zip(requested).map(|(time, requested)| time - requested);
+        step.elapsed_millis =
+            time.zip(request_time).map(|(time, request_time)| time - request_time);
     }
 }
 
 /// A number with its noun.
-fn count(number: impl ToString, noun: &str) -> String {
+fn count_with_noun(number: impl ToString, noun: &str) -> String {
     let number = number.to_string();
     format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
@@ -268,22 +282,21 @@ mod workload_tests;
 
 /// The state of a pod, with one word for it.
 pub(crate) fn pod_status(pod: &Object) -> (State, &str) {
-    let trouble = pod.container_statuses().find_map(|one| {
-        let crashed = one.state.terminated.as_ref().filter(|ended| ended.exit_code != 0);
-        let reason = one.state.waiting.as_ref().or(crashed)?.reason.as_str();
-        (!matches!(reason, reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING))
-            .then_some(reason)
+    let container_problem = pod.all_container_statuses().find_map(|status| {
+        let crashed = status.state.terminated.as_ref().filter(|ended| ended.exit_code != 0);
+        let reason = status.state.waiting.as_ref().or(crashed)?.reason.as_str();
+        let is_normal_start =
+            matches!(reason, reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING);
+        (!is_normal_start).then_some(reason)
     });
-    let refused = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
-    match (
-        pod.status.phase.as_str(),
-        trouble.or(refused.map(|condition| condition.reason.as_str())),
-    ) {
-        _ if pod.is_deleting() => (State::Waiting, "Terminating"),
+    let unscheduled = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
+    let problem = container_problem.or(unscheduled.map(|condition| condition.reason.as_str()));
+    match (pod.status.phase.as_str(), problem) {
+        _ if pod.is_terminating() => (State::Waiting, "Terminating"),
         ("Succeeded", _) => (State::Done, "Completed"),
         (_, Some(reason)) => (State::Failed, reason),
         ("Failed", _) => (State::Failed, "Failed"),
-        _ if pod.is("Ready") => (State::Done, "Running"),
+        _ if pod.has_true_condition("Ready") => (State::Done, "Running"),
         ("Running", _) => (State::Warning, "Not ready"),
         _ => (State::Waiting, "Pending"),
     }

@@ -4,9 +4,9 @@ use skiff_api::scheduling::{Explanation, Verdict};
 use skiff_api::{messages, reasons};
 
 use super::foreign::{kubelet, runtime};
-use super::references::Lookup;
+use super::references::ReferenceLookup;
 use super::{
-    Answers, PATIENCE_SECONDS, Scope, Stage, State, Step, advice, container, progress, workload,
+    Answers, NORMAL_DELAY_SECONDS, Scope, Stage, State, Step, advice, container, progress, workload,
 };
 use crate::kind::Kind;
 use crate::marks::Milestone;
@@ -15,21 +15,25 @@ use crate::object::Object;
 /// Greatest number of containers of a pod that get steps.
 const MAX_CONTAINERS: usize = 32;
 /// Warnings of nodes that no state of the pod shows.
-const SILENT_WARNINGS: &[&str] =
+const EVENT_ONLY_WARNING_REASONS: &[&str] =
     &[reasons::FAILED_KILL_POD, reasons::FAILED_UNMOUNT, kubelet::DNS_CONFIG_FORMING];
 /// Failures of a pod's sandbox, and of its volumes.
-const NO_SANDBOX: &[&str] =
+const SANDBOX_FAILURE_REASONS: &[&str] =
     &[reasons::FAILED_CREATE_POD_SANDBOX, reasons::FAILED_CREATE_POD_CONTAINER];
-const NO_VOLUME: &[&str] =
+const VOLUME_FAILURE_REASONS: &[&str] =
     &[reasons::FAILED_MOUNT, kubelet::FILESYSTEM_MISMATCH, kubelet::FAILED_MAP_VOLUME];
 
 pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<Step> {
-    let lookup = Lookup { cluster: scope.cluster, answers, user: pod };
-    let mut steps = path(scope, lookup);
-    if scope.cluster.owner(pod).is_some_and(|owner| progress::is_outdated(pod, owner)) {
+    let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: pod };
+    let mut steps = startup_steps(scope, lookup);
+    if scope
+        .cluster
+        .controlling_owner(pod)
+        .is_some_and(|owner| progress::has_outdated_template(pod, owner))
+    {
         let remedy = format!(
             "The template has changed since, but a StatefulSet waits for a broken pod instead of replacing it: skiffctl delete {}",
-            advice::target(pod)
+            advice::command_arguments_for(pod)
         );
         let failed = steps
             .iter_mut()
@@ -38,54 +42,61 @@ pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<S
     }
     if !skiff_api::pod::is_terminal_phase(&pod.status.phase) {
         steps.extend(
-            [unmounted_volume(pod), lingering_sidecar(pod, answers), node_warning(lookup)]
-                .into_iter()
-                .flatten(),
+            [
+                unmounted_volume_warning(pod),
+                lingering_sidecar_warning(pod, answers),
+                resize_or_event_warning(lookup),
+            ]
+            .into_iter()
+            .flatten(),
         );
     }
     steps
 }
 
 /// The reason why a workload's deleted pod stays. Only a StatefulSet waits for it.
-pub(super) fn undeleted(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
+pub(super) fn terminating_pod_step(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let is_awaited = scope.root.kind == Kind::StatefulSet;
-    let owners = scope.cluster.children(scope.root, Kind::ReplicaSet).chain([scope.root]);
-    let pods = owners.flat_map(|owner| scope.cluster.children(owner, Kind::Pod));
-    let pod =
-        pods.filter(|pod| pod.is_deleting()).min_by_key(|pod| pod.metadata.deletion_timestamp)?;
-    let lookup = Lookup { cluster: scope.cluster, answers, user: pod };
-    match node_obstacle(lookup, &[]).or_else(|| progress::deletion(pod, answers))? {
-        step if is_awaited || scope.pods.is_empty() => Some(step),
-        step => (step.state == State::Failed).then_some(Step { state: State::Warning, ..step }),
+    let owners = scope.cluster.owned_objects(scope.root, Kind::ReplicaSet).chain([scope.root]);
+    let pods = owners.flat_map(|owner| scope.cluster.owned_objects(owner, Kind::Pod));
+    let pod = pods
+        .filter(|pod| pod.is_terminating())
+        .min_by_key(|pod| pod.metadata.deletion_timestamp)?;
+    let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: pod };
+    let step = node_problem_step(lookup, &[]).or_else(|| progress::deletion_step(pod, answers))?;
+    if is_awaited || scope.pods.is_empty() {
+        return Some(step);
     }
+    (step.state == State::Failed).then_some(Step { state: State::Warning, ..step })
 }
 
 /// The steps up to the first one that blocks.
-fn path(scope: &Scope<'_>, lookup: Lookup<'_>) -> Vec<Step> {
-    let pod = lookup.user;
-    let why = lookup.answers.explanations.get(&pod.metadata.uid);
-    let mut steps = Vec::from_iter((scope.root.kind != Kind::Pod).then(|| workload::creation(pod)));
+fn startup_steps(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
+    let pod = lookup.referrer;
+    let explanation = lookup.answers.explanations.get(&pod.metadata.uid);
+    let mut steps =
+        Vec::from_iter((scope.root.kind != Kind::Pod).then(|| workload::creation_step(pod)));
     if pod.spec.node_name.is_empty() {
-        steps.push(pending(lookup, why));
+        steps.push(unscheduled_step(lookup, explanation));
         return steps;
     }
-    steps.push(scheduled(pod, why));
-    let events = scope.cluster.events(pod);
-    steps.extend(node_obstacle(lookup, &events));
-    if pod.is_deleting() {
+    steps.push(scheduled_step(pod, explanation));
+    let events = scope.cluster.events_about(pod);
+    steps.extend(node_problem_step(lookup, &events));
+    if pod.is_terminating() {
         return steps;
     }
-    let inits = pod.spec.init_containers.len();
-    for (index, spec) in pod.containers().enumerate().take(MAX_CONTAINERS) {
+    let init_count = pod.spec.init_containers.len();
+    for (index, spec) in pod.all_containers().enumerate().take(MAX_CONTAINERS) {
         // Init containers start one by one, the others together.
-        if index <= inits && steps.iter().any(Step::blocks) {
+        if index <= init_count && steps.iter().any(Step::blocks_later_steps) {
             break;
         }
-        let must_end = index < inits && spec.restart_policy != "Always";
-        steps.extend(container::steps(lookup, spec, must_end, &events));
+        let is_regular_init = index < init_count && spec.restart_policy != "Always";
+        steps.extend(container::steps(lookup, spec, is_regular_init, &events));
     }
-    if !steps.iter().any(Step::blocks) && pod.status.phase != "Succeeded" {
-        steps.push(readiness(pod));
+    if !steps.iter().any(Step::blocks_later_steps) && pod.status.phase != "Succeeded" {
+        steps.push(readiness_step(pod));
     }
     // A time that is rounded to seconds must not put a step before its cause.
     let mut latest = pod.marks.created.time;
@@ -98,74 +109,88 @@ fn path(scope: &Scope<'_>, lookup: Lookup<'_>) -> Vec<Step> {
     steps
 }
 
-fn scheduled(pod: &Object, why: Option<&Explanation>) -> Step {
+fn scheduled_step(pod: &Object, explanation: Option<&Explanation>) -> Step {
     let mut message = format!("Assigned to {}", pod.spec.node_name);
-    match why.map(|why| (why, &why.ranking[..])) {
-        Some((why, [first, second, ..])) => {
+    match explanation.map(|explanation| (explanation, &explanation.ranking[..])) {
+        Some((explanation, [first, second, ..])) => {
             message += &format!(
                 ": {} of {} nodes were compared; it scored {}, {} scored {}",
-                why.fitting, why.nodes, first.score, second.name, second.score
+                explanation.fitting, explanation.nodes, first.score, second.name, second.score
             );
         }
-        Some((why, _)) if why.fitting == 1 && why.verdict == Verdict::Scheduled => {
+        Some((explanation, _))
+            if explanation.fitting == 1 && explanation.verdict == Verdict::Scheduled =>
+        {
             message += ": the only candidate"
         }
         _ => {}
     }
-    let rounded = pod.condition("PodScheduled").and_then(|one| one.last_transition_time);
+    let rounded_time =
+        pod.condition("PodScheduled").and_then(|condition| condition.last_transition_time);
     Step::new(Stage::Scheduler, pod, "")
-        .at(pod.marks.of(&Milestone::Scheduled), rounded)
+        .with_time(pod.marks.when_reached(&Milestone::Scheduled), rounded_time)
         .done(&message)
 }
 
-fn pending(lookup: Lookup<'_>, why: Option<&Explanation>) -> Step {
-    let pod = lookup.user;
+fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanation>) -> Step {
+    let pod = lookup.referrer;
     let step = Step::new(Stage::Scheduler, pod, "");
-    match (why.map(|why| (why.verdict, why)), pod.condition("PodScheduled")) {
-        (Some((Verdict::Unschedulable | Verdict::Gated, why)), _) => {
-            let message = why.message.split(messages::PREEMPTION).next().unwrap_or_default();
-            step.failed(message, &advice::unschedulable(lookup, why))
+    match (
+        explanation.map(|explanation| (explanation.verdict, explanation)),
+        pod.condition("PodScheduled"),
+    ) {
+        (Some((Verdict::Unschedulable | Verdict::Gated, explanation)), _) => {
+            let message =
+                explanation.message.split(messages::PREEMPTION).next().unwrap_or_default();
+            step.failed(message, &advice::unschedulable_pod_remedy(lookup, explanation))
         }
-        (Some((Verdict::Ignored, why)), _)
-            if why.message.contains(messages::SCHEDULER_NAME_FIELD) =>
+        (Some((Verdict::Ignored, explanation)), _)
+            if explanation.message.contains(messages::SCHEDULER_NAME_FIELD) =>
         {
-            step.failed(&why.message, "Run that scheduler, or remove spec.schedulerName.")
+            step.failed(&explanation.message, "Run that scheduler, or remove spec.schedulerName.")
         }
-        (Some((Verdict::Ignored, why)), _) if !why.changes.is_empty() => {
-            step.failed(&why.message, &advice::unschedulable(lookup, why))
-        }
+        (Some((Verdict::Ignored, explanation)), _) if !explanation.changes.is_empty() => step
+            .failed(&explanation.message, &advice::unschedulable_pod_remedy(lookup, explanation)),
         // Another program schedules, and only the pod has its reasons.
         (Some((Verdict::Ignored, _)), Some(refusal)) => step.failed(&refusal.message, ""),
-        (Some((Verdict::Ignored, why)), None) => step.waiting(&why.message),
+        (Some((Verdict::Ignored, explanation)), None) => step.waiting(&explanation.message),
         (Some((Verdict::Preempting, _)), _) => step.waiting("Other pods are ending to make room"),
-        (Some((Verdict::Schedulable, why)), _) if why.node.is_some() => step.waiting(&why.message),
+        (Some((Verdict::Schedulable, explanation)), _) if explanation.node.is_some() => {
+            step.waiting(&explanation.message)
+        }
         (None, Some(condition)) => step.failed(
             &condition.message,
-            &format!("See the reasons of each node: skiffctl why {}", advice::target(pod)),
+            &format!(
+                "See the reasons of each node: skiffctl why {}",
+                advice::command_arguments_for(pod)
+            ),
         ),
         _ => step.waiting("Waiting for a node"),
     }
 }
 
 /// The reason why the node runs no containers of the pod.
-fn node_obstacle(lookup: Lookup<'_>, events: &[&Object]) -> Option<Step> {
-    let Lookup { cluster, user: pod, .. } = lookup;
+fn node_problem_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
+    let ReferenceLookup { cluster, referrer: pod, .. } = lookup;
     let step = Step::new(Stage::Node, pod, "");
     let status = &pod.status;
     let name = &pod.spec.node_name;
     if status.phase == "Failed" && !status.reason.is_empty() {
         return Some(step.failed(
             &format!("{}: {}", status.reason, status.message),
-            &advice::ended_by_node(pod),
+            &advice::terminated_by_node_remedy(pod),
         ));
     }
     if skiff_api::pod::is_terminal_phase(&status.phase) {
         return None;
     }
     match cluster.find(Kind::Node, "", name) {
-        Some(node) if !node.is("Ready") => {
+        Some(node) if !node.has_true_condition("Ready") => {
             return Some(
-                step.failed(&format!("Node {name} is not ready"), &advice::lost_node(pod)),
+                step.failed(
+                    &format!("Node {name} is not ready"),
+                    &advice::unready_node_remedy(pod),
+                ),
             );
         }
         None if cluster.list(Kind::Node, "").next().is_some() => {
@@ -176,67 +201,79 @@ fn node_obstacle(lookup: Lookup<'_>, events: &[&Object]) -> Option<Step> {
         }
         _ => {}
     }
-    if pod.is_deleting() {
+    if pod.is_terminating() {
         return None;
     }
     // After a reboot a running pod needs its volumes and its network again.
-    let prepared = pod.condition("PodReadyToStartContainers");
-    if prepared.map_or(status.phase == "Running", |condition| condition.status == "True") {
+    let is_prepared = match pod.condition("PodReadyToStartContainers") {
+        Some(condition) => condition.status == "True",
+        None => status.phase == "Running",
+    };
+    if is_prepared {
         return None;
     }
-    failed_preparation(lookup, events)
+    setup_failure_step(lookup, events)
 }
 
 /// The reason why the pod lacks a volume or its network. The newest event is first.
-fn failed_preparation(lookup: Lookup<'_>, events: &[&Object]) -> Option<Step> {
-    let pod = lookup.user;
+fn setup_failure_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
+    let pod = lookup.referrer;
     // An event about a container shows that earlier failures are over.
     let recent = || events.iter().take_while(|event| event.involved_object.field_path.is_empty());
-    let is_unattached = |event: &Object| {
+    let is_current_attach_failure = |event: &Object| {
         let volume = messages::volume_in(&event.message);
-        let last = recent().find(|one| {
+        let last_attempt = recent().find(|attempt| {
             matches!(
-                &*one.reason,
+                &*attempt.reason,
                 reasons::FAILED_ATTACH_VOLUME | reasons::SUCCESSFUL_ATTACH_VOLUME
-            ) && messages::volume_in(&one.message) == volume
+            ) && messages::volume_in(&attempt.message) == volume
         });
         event.reason == reasons::FAILED_ATTACH_VOLUME
-            && last.is_some_and(|last| last.reason == event.reason)
+            && last_attempt.is_some_and(|attempt| attempt.reason == event.reason)
     };
     // A missing attachment is the cause of a failed mount.
-    let failure = recent().find(|event| is_unattached(event)).or_else(|| {
-        recent().find(|event| NO_VOLUME.iter().chain(NO_SANDBOX).any(|it| event.reason == *it))
+    let failure = recent().find(|event| is_current_attach_failure(event)).or_else(|| {
+        recent().find(|event| {
+            VOLUME_FAILURE_REASONS
+                .iter()
+                .chain(SANDBOX_FAILURE_REASONS)
+                .any(|reason| event.reason == *reason)
+        })
     })?;
-    let (stage, advice) = if NO_SANDBOX.contains(&failure.reason.as_str()) {
+    let (stage, advice) = if SANDBOX_FAILURE_REASONS.contains(&failure.reason.as_str()) {
         let node = &pod.spec.node_name;
-        let has = |parts: &[&str]| advice::has_any(&failure.message, parts);
-        let general = if has(&[messages::RUNTIME_CLASS]) || has(runtime::NO_HANDLER) {
+        let message_has = |parts: &[&str]| advice::contains_any_phrase(&failure.message, parts);
+        let fallback_advice = if message_has(&[messages::RUNTIME_CLASS])
+            || message_has(runtime::NO_HANDLER)
+        {
             format!(
                 "Install the RuntimeClass's handler in the Docker of node {node}, or remove runtimeClassName."
             )
-        } else if has(runtime::SYSCTL) {
+        } else if message_has(runtime::SYSCTL) {
             "Correct securityContext.sysctls.".into()
         } else {
             format!("Run `skiff check` on node {node}; the agent tries again.")
         };
-        (Stage::Node, lookup.remedy(&failure.message).unwrap_or(general))
+        (Stage::Node, lookup.remedy_for_error(&failure.message).unwrap_or(fallback_advice))
     } else {
-        (Stage::Volume, advice::volume(failure, lookup))
+        (Stage::Volume, advice::volume_failure_remedy(failure, lookup))
     };
-    Some(Step::new(stage, pod, "").at_creation(failure).failed(&failure.message, &advice))
+    Some(Step::new(stage, pod, "").with_creation_time_of(failure).failed(&failure.message, &advice))
 }
 
-fn readiness(pod: &Object) -> Step {
+fn readiness_step(pod: &Object) -> Step {
     let step = Step::new(Stage::Probe, pod, "");
     match pod.condition("Ready") {
         Some(ready) if ready.status == "True" => {
-            let is_probed = pod.containers().any(|one| one.readiness_probe.is_some());
+            let is_probed =
+                pod.all_containers().any(|container| container.readiness_probe.is_some());
             let message = if is_probed {
                 "Ready: the readiness probe passed"
             } else {
                 "Ready: it has no readiness probe"
             };
-            step.at(pod.marks.of(&Milestone::Ready), ready.last_transition_time).done(message)
+            step.with_time(pod.marks.when_reached(&Milestone::Ready), ready.last_transition_time)
+                .done(message)
         }
         Some(ready) if ready.reason == reasons::READINESS_GATES_NOT_READY => step.failed(
             &ready.message,
@@ -246,9 +283,11 @@ fn readiness(pod: &Object) -> Step {
     }
 }
 
-fn unmounted_volume(pod: &Object) -> Option<Step> {
-    let mounts =
-        || pod.containers().flat_map(|one| one.volume_mounts.iter().chain(&one.volume_devices));
+fn unmounted_volume_warning(pod: &Object) -> Option<Step> {
+    let mounts = || {
+        pod.all_containers()
+            .flat_map(|container| container.volume_mounts.iter().chain(&container.volume_devices))
+    };
     let volume = pod.spec.volumes.iter().find(|volume| {
         let sources = [&volume.persistent_volume_claim, &volume.config_map, &volume.secret];
         sources.into_iter().flatten().any(|source| !source.optional)
@@ -261,28 +300,35 @@ fn unmounted_volume(pod: &Object) -> Option<Step> {
 }
 
 /// A container that keeps a Job's pod running after another one has done the work.
-fn lingering_sidecar(pod: &Object, answers: &Answers) -> Option<Step> {
-    pod.controller().filter(|owner| owner.kind == "Job")?;
+fn lingering_sidecar_warning(pod: &Object, answers: &Answers) -> Option<Step> {
+    pod.controller_reference().filter(|owner| owner.kind == "Job")?;
     let statuses = &pod.status.container_statuses;
-    let running = &statuses.iter().find(|one| one.state.running.is_some())?.name;
-    let done = statuses.iter().find(|one| {
-        let ended = one.state.terminated.as_ref().filter(|ended| ended.exit_code == 0);
-        ended.and_then(|ended| answers.seconds_since(ended.finished_at)) >= Some(PATIENCE_SECONDS)
+    let running = &statuses.iter().find(|status| status.state.running.is_some())?.name;
+    let completed = statuses.iter().find(|status| {
+        let ended = status.state.terminated.as_ref().filter(|ended| ended.exit_code == 0);
+        ended.and_then(|ended| answers.seconds_since(ended.finished_at))
+            >= Some(NORMAL_DELAY_SECONDS)
     })?;
     Some(Step::new(Stage::Container, pod, "").warning(
-        &format!("Container {} has completed, but {running} keeps the Job from ending", done.name),
+        &format!(
+            "Container {} has completed, but {running} keeps the Job from ending",
+            completed.name
+        ),
         &format!(
             "If {running} is a sidecar, move it to initContainers with restartPolicy: Always."
         ),
     ))
 }
 
-fn node_warning(Lookup { cluster, answers, user: pod }: Lookup<'_>) -> Option<Step> {
+fn resize_or_event_warning(
+    ReferenceLookup { cluster, answers, referrer: pod }: ReferenceLookup<'_>,
+) -> Option<Step> {
     let step = Step::new(Stage::Node, pod, "warning");
     if let Some(resize) = pod.condition("PodResizePending") {
         return Some(step.warning(&format!("The resize waits: {}", resize.message), ""));
     }
-    let mut events = cluster.events(pod).into_iter().filter(|event| answers.is_recent(event));
-    let event = events.find(|event| SILENT_WARNINGS.contains(&event.reason.as_str()))?;
+    let mut events =
+        cluster.events_about(pod).into_iter().filter(|event| answers.was_written_recently(event));
+    let event = events.find(|event| EVENT_ONLY_WARNING_REASONS.contains(&event.reason.as_str()))?;
     Some(step.warning(&event.message, ""))
 }

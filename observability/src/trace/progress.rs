@@ -2,99 +2,109 @@
 
 use skiff_api::reasons;
 
-use super::advice::{self, listed};
-use super::{Answers, PATIENCE_SECONDS, Scope, Stage, State, Step, count, pod_status};
+use super::advice::{self, join_first_items};
+use super::{
+    Answers, NORMAL_DELAY_SECONDS, Scope, Stage, State, Step, count_with_noun, pod_status,
+};
 use crate::kind::Kind;
-use crate::object::{Object, items};
+use crate::object::{Object, array_items};
 
 /// Number of a CronJob's running Jobs from which they pile up.
-const PILE: usize = 3;
+const TOO_MANY_ACTIVE_JOBS: usize = 3;
 
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
-    let own = match scope.root.kind {
-        Kind::Deployment => [rollout(scope), None],
-        Kind::StatefulSet => [held_update(scope), governing_service(scope, scope.root)],
-        Kind::DaemonSet => [held_update(scope), omitted_nodes(scope)],
-        Kind::CronJob => [schedule(scope, answers), None],
-        Kind::Service => [governed_set(scope).and_then(|set| governing_service(scope, set)), None],
+    let kind_specific_steps = match scope.root.kind {
+        Kind::Deployment => [deployment_rollout_step(scope), None],
+        Kind::StatefulSet => {
+            [pending_update_step(scope), governing_service_warning(scope, scope.root)]
+        }
+        Kind::DaemonSet => [pending_update_step(scope), excluded_nodes_step(scope)],
+        Kind::CronJob => [cron_job_warning(scope, answers), None],
+        Kind::Service => [
+            stateful_set_of_service(scope)
+                .and_then(|stateful_set| governing_service_warning(scope, stateful_set)),
+            None,
+        ],
         _ => [None, None],
     };
-    own.into_iter()
-        .chain([deletion(scope.root, answers), replaced_pod(scope, answers)])
+    kind_specific_steps
+        .into_iter()
+        .chain([deletion_step(scope.root, answers), evicted_pod_warning(scope, answers)])
         .flatten()
         .collect()
 }
 
 /// An object that stays after its deletion.
-pub(super) fn deletion(object: &Object, answers: &Answers) -> Option<Step> {
+pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> {
     // A pod's timestamp is the end of its grace period.
-    let overdue = answers.seconds_since(Some(object.metadata.deletion_timestamp?));
+    let seconds_overdue = answers.seconds_since(Some(object.metadata.deletion_timestamp?));
     let step = Step::new(Stage::Controller, object, "deletion");
     let finalizers = &object.metadata.finalizers;
-    let is_foreign = |name: &&String| {
+    let is_third_party = |name: &&String| {
         !name.contains("kubernetes.io/")
             && !["foregroundDeletion", "orphan"].contains(&name.as_str())
     };
-    let foreign = listed(finalizers.iter().filter(is_foreign), ", ");
-    Some(match overdue {
-        Some(overdue) if overdue < -PATIENCE_SECONDS => step.waiting(
+    let custom_finalizers = join_first_items(finalizers.iter().filter(is_third_party), ", ");
+    Some(match seconds_overdue {
+        Some(seconds) if seconds < -NORMAL_DELAY_SECONDS => step.waiting(
             "It is being deleted: containers that ignore SIGTERM, and preStop hooks, get all of terminationGracePeriodSeconds",
         ),
-        Some(1..) if !foreign.is_empty() => step.failed(
-            &format!("Its deletion waits for the finalizer {foreign}"),
-            &format!("Run the controller that removes it. If there is none, remove it from metadata.finalizers: skiffctl edit {}", advice::target(object)),
+        Some(1..) if !custom_finalizers.is_empty() => step.failed(
+            &format!("Its deletion waits for the finalizer {custom_finalizers}"),
+            &format!("Run the controller that removes it. If there is none, remove it from metadata.finalizers: skiffctl edit {}", advice::command_arguments_for(object)),
         ),
         _ if finalizers.is_empty() => step.waiting("It is being deleted"),
-        _ => step.waiting(&format!("It is being deleted, after the finalizer {}", listed(finalizers, ", "))),
+        _ => step.waiting(&format!("It is being deleted, after the finalizer {}", join_first_items(finalizers, ", "))),
     })
 }
 
 /// Whether a StatefulSet's pod has an earlier template than its owner.
-pub(super) fn is_outdated(pod: &Object, owner: &Object) -> bool {
-    let own = pod.metadata.labels.get("controller-revision-hash");
-    let wanted = &owner.status.update_revision;
-    !wanted.is_empty() && own.is_some_and(|own| own != wanted)
+pub(super) fn has_outdated_template(pod: &Object, owner: &Object) -> bool {
+    let observed = pod.metadata.labels.get("controller-revision-hash");
+    let desired = &owner.status.update_revision;
+    !desired.is_empty() && observed.is_some_and(|observed| observed != desired)
 }
 
-fn rollout(scope: &Scope<'_>) -> Option<Step> {
+fn deployment_rollout_step(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let revision = &scope.intermediate?.metadata.annotations.revision;
     let step = Step::new(Stage::Controller, root, "rollout");
-    let old = scope.earlier_pods();
-    let ready = old.iter().filter(|pod| pod.is("Ready")).count();
+    let old_pods = scope.pods_of_old_revisions();
+    let ready_old_pods = old_pods.iter().filter(|pod| pod.has_true_condition("Ready")).count();
     let is_late = root
         .condition("Progressing")
-        .is_some_and(|one| one.reason == reasons::PROGRESS_DEADLINE_EXCEEDED);
+        .is_some_and(|condition| condition.reason == reasons::PROGRESS_DEADLINE_EXCEEDED);
     let is_failing = scope.pods.iter().any(|pod| pod_status(pod).0 == State::Failed);
-    if ready > 0 && (is_late || is_failing) {
+    if ready_old_pods > 0 && (is_late || is_failing) {
         return Some(step.warning(
-            &format!("The rollout of revision {revision} is stuck, with {} of an earlier one still serving", count(ready, "pod")),
-            &format!("Mend the new pods, or go back: skiffctl rollout undo {}", advice::target(root)),
+            &format!("The rollout of revision {revision} is stuck, with {} of an earlier one still serving", count_with_noun(ready_old_pods, "pod")),
+            &format!("Mend the new pods, or go back: skiffctl rollout undo {}", advice::command_arguments_for(root)),
         ));
     }
-    (!old.is_empty()).then(|| {
+    (!old_pods.is_empty()).then(|| {
         step.waiting(&format!(
             "Rolling out revision {revision}: {} to replace",
-            count(old.len(), "pod")
+            count_with_noun(old_pods.len(), "pod")
         ))
     })
 }
 
 /// An update that the strategy keeps from pods.
-fn held_update(scope: &Scope<'_>) -> Option<Step> {
+fn pending_update_step(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let strategy = &scope.root.spec.update_strategy;
-    let old = match root.kind {
+    let outdated_pods = match root.kind {
         Kind::DaemonSet => usize::try_from(
             root.status.current_number_scheduled - root.status.updated_number_scheduled,
         )
         .ok()?,
-        _ => scope.pods.iter().filter(|pod| is_outdated(pod, root)).count(),
+        _ => scope.pods.iter().filter(|pod| has_outdated_template(pod, root)).count(),
     };
     let step = Step::new(Stage::Controller, root, "rollout");
-    let message = format!("An earlier template still runs in {}", count(old, "pod"));
+    let message =
+        format!("An earlier template still runs in {}", count_with_noun(outdated_pods, "pod"));
     Some(match strategy["rollingUpdate"]["partition"].as_i64() {
-        _ if old == 0 => return None,
+        _ if outdated_pods == 0 => return None,
         _ if strategy["type"] == "OnDelete" => step.warning(
             &format!("{message}: the strategy is OnDelete"),
             "Delete these pods, or set updateStrategy.type to RollingUpdate.",
@@ -108,16 +118,16 @@ fn held_update(scope: &Scope<'_>) -> Option<Step> {
 }
 
 /// A StatefulSet that has the traced Service as its `serviceName`.
-fn governed_set<'a>(scope: &Scope<'a>) -> Option<&'a Object> {
-    let mut sets = scope.cluster.list(Kind::StatefulSet, &scope.root.metadata.namespace);
-    sets.find(|set| set.spec.service_name == scope.root.name())
+fn stateful_set_of_service<'a>(scope: &Scope<'a>) -> Option<&'a Object> {
+    let mut stateful_sets = scope.cluster.list(Kind::StatefulSet, &scope.root.metadata.namespace);
+    stateful_sets.find(|stateful_set| stateful_set.spec.service_name == scope.root.name())
 }
 
 /// The headless Service that gives a StatefulSet's pods their names.
-fn governing_service(scope: &Scope<'_>, set: &Object) -> Option<Step> {
+fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option<Step> {
     let cluster = scope.cluster;
-    let name = &set.spec.service_name;
-    let service = cluster.find(Kind::Service, &set.metadata.namespace, name);
+    let name = &stateful_set.spec.service_name;
+    let service = cluster.find(Kind::Service, &stateful_set.metadata.namespace, name);
     let (fault, remedy) = match service {
         _ if name.is_empty() || !cluster.may_read(Kind::Service) => return None,
         None => (
@@ -128,61 +138,75 @@ fn governing_service(scope: &Scope<'_>, set: &Object) -> Option<Step> {
             "is not headless",
             "For a name in DNS for each pod, create it again with clusterIP: None.",
         ),
-        Some(service) if !service.selects(cluster.children(set, Kind::Pod).next()?) => {
+        Some(service)
+            if !service.selects_pod(cluster.owned_objects(stateful_set, Kind::Pod).next()?) =>
+        {
             ("does not select its pods", "Set the Service's selector to the pods' labels.")
         }
         Some(_) => return None,
     };
-    let message = format!("Service {name}, the serviceName of {}, {fault}", set.title());
+    let message =
+        format!("Service {name}, the serviceName of {}, {fault}", stateful_set.kind_and_name());
     Some(
-        Step::new(Stage::Endpoint, set, "").about(service.unwrap_or(set)).warning(&message, remedy),
+        Step::new(Stage::Endpoint, stateful_set, "")
+            .attributed_to(service.unwrap_or(stateful_set))
+            .warning(&message, remedy),
     )
 }
 
 /// The nodes on which a DaemonSet wants no pod.
-fn omitted_nodes(scope: &Scope<'_>) -> Option<Step> {
+fn excluded_nodes_step(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
-    let is_complete = usize::try_from(root.status.desired_number_scheduled) == Ok(scope.pods.len());
-    let hosts =
+    let has_all_pods =
+        usize::try_from(root.status.desired_number_scheduled) == Ok(scope.pods.len());
+    let nodes_with_pod =
         std::collections::BTreeSet::from_iter(scope.pods.iter().map(|pod| &*pod.spec.node_name));
-    let omitted = scope.cluster.list(Kind::Node, "").filter(|node| !hosts.contains(node.name()));
-    let with_reason =
-        |node: &Object| match items(&node.spec.taints).find_map(|taint| taint["key"].as_str()) {
-            Some(taint) => format!("{} (it has the taint {taint})", node.name()),
-            None => node.name().to_owned(),
-        };
-    let nodes = listed(omitted.map(with_reason), ", ");
-    (is_complete && !hosts.is_empty() && !hosts.contains("") && !nodes.is_empty()).then(|| {
+    let omitted =
+        scope.cluster.list(Kind::Node, "").filter(|node| !nodes_with_pod.contains(node.name()));
+    let with_reason = |node: &Object| match array_items(&node.spec.taints)
+        .find_map(|taint| taint["key"].as_str())
+    {
+        Some(taint) => format!("{} (it has the taint {taint})", node.name()),
+        None => node.name().to_owned(),
+    };
+    let nodes = join_first_items(omitted.map(with_reason), ", ");
+    (has_all_pods
+        && !nodes_with_pod.is_empty()
+        && !nodes_with_pod.contains("")
+        && !nodes.is_empty())
+    .then(|| {
         let message = format!("Its nodeSelector, affinity and tolerations leave out {nodes}");
         Step::new(Stage::Controller, root, "nodes").done(&message)
     })
 }
 
-fn schedule(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
+fn cron_job_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let root = scope.root;
-    let events = scope.cluster.events(scope.root);
+    let events = scope.cluster.events_about(scope.root);
     let step = Step::new(Stage::Controller, root, "schedule");
     if root.spec.suspend {
         return Some(step.warning("Suspended", "To start Jobs again, set spec.suspend to false."));
     }
     let active = scope
         .cluster
-        .children(root, Kind::Job)
-        .filter(|job| !job.is("Complete") && !job.is("Failed"))
+        .owned_objects(root, Kind::Job)
+        .filter(|job| !job.has_true_condition("Complete") && !job.has_true_condition("Failed"))
         .count();
-    let limit = "Make the program end, or limit its time with activeDeadlineSeconds.";
-    if active >= PILE && root.spec.concurrency_policy == "Allow" {
-        return Some(step.warning(&format!("{active} of its Jobs have not ended"), limit));
+    let long_job_remedy = "Make the program end, or limit its time with activeDeadlineSeconds.";
+    if active >= TOO_MANY_ACTIVE_JOBS && root.spec.concurrency_policy == "Allow" {
+        return Some(
+            step.warning(&format!("{active} of its Jobs have not ended"), long_job_remedy),
+        );
     }
     let is_current = |event: &&&Object| {
         root.marks
-            .changes
+            .spec_changes
             .last()
             .is_none_or(|change| change.mark.revision < event.marks.modified.revision)
     };
     let event = events.first().filter(is_current)?;
     let remedy = match event.reason.as_str() {
-        reasons::JOB_ALREADY_ACTIVE if active > 0 => limit,
+        reasons::JOB_ALREADY_ACTIVE if active > 0 => long_job_remedy,
         reasons::MISS_SCHEDULE => "Raise or remove startingDeadlineSeconds.",
         reasons::INVALID_SCHEDULE | reasons::UNPARSEABLE_SCHEDULE => {
             "Correct spec.schedule: minute, hour, day of the month, month, day of the week."
@@ -191,7 +215,7 @@ fn schedule(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
         reason
             if reason != reasons::UNEXPECTED_JOB
                 && event.r#type == "Warning"
-                && answers.is_recent(event) =>
+                && answers.was_written_recently(event) =>
         {
             ""
         }
@@ -201,13 +225,13 @@ fn schedule(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
 }
 
 /// A pod that its node has ended lately. Its successor probably meets the same end.
-fn replaced_pod(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
-    let pods = scope.cluster.children(scope.intermediate.unwrap_or(scope.root), Kind::Pod);
-    let evicted =
-        pods.filter(|pod| pod.status.reason == reasons::EVICTED && answers.is_recent(pod));
+fn evicted_pod_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
+    let pods = scope.cluster.owned_objects(scope.intermediate.unwrap_or(scope.root), Kind::Pod);
+    let evicted = pods
+        .filter(|pod| pod.status.reason == reasons::EVICTED && answers.was_written_recently(pod));
     let pod = evicted.max_by_key(|pod| pod.marks.created.revision)?;
-    (!scope.shown().any(|shown| shown.status.reason == reasons::EVICTED)).then(|| {
+    (!scope.followed_pods().any(|shown| shown.status.reason == reasons::EVICTED)).then(|| {
         let message = format!("Evicted: {}", pod.status.message);
-        Step::new(Stage::Node, pod, "").warning(&message, &advice::ended_by_node(pod))
+        Step::new(Stage::Node, pod, "").warning(&message, &advice::terminated_by_node_remedy(pod))
     })
 }

@@ -67,7 +67,7 @@ impl Answers {
     pub fn update(&mut self, mut new: Self) {
         for (node, report) in &mut new.reports {
             if let (Ok(report), Some(Ok(earlier))) = (report, self.reports.get(node)) {
-                report.keep_times(earlier);
+                report.keep_pass_times_from(earlier);
             }
         }
         *self = Self { explanations: std::mem::take(&mut self.explanations), ..new };
@@ -77,25 +77,26 @@ impl Answers {
 impl Scope<'_> {
     /// The facts that the trace needs besides objects.
     pub fn questions(&self) -> Questions {
-        let pods = self.shown().map(|pod| PodQuestion {
+        let pods = self.followed_pods().map(|pod| PodQuestion {
             name: pod.name().to_owned(),
             uid: pod.metadata.uid.clone(),
             pending_at: pod.spec.node_name.is_empty().then_some(pod.marks.modified.revision),
         });
-        let facts = network::wanted(self);
+        let facts = network::pods_needing_facts(self);
         let mut questions = Questions { pods: pods.collect(), facts, ..Questions::default() };
-        questions.missing = [network::missing(self), self.missing()].concat();
-        questions.logs = self.wanted_logs();
+        questions.missing =
+            [network::missing_network_objects(self), self.missing_referenced_objects()].concat();
+        questions.logs = self.logs_to_read();
         for service in self.services.iter().filter(|service| service.cluster_ip().is_some()) {
-            let own = network::revisions(self.cluster, service);
-            let all = &mut questions.revisions;
-            *all = Revisions {
-                services: all.services.max(own.services),
-                slices: all.slices.max(own.slices),
+            let of_service = network::required_rule_revisions(self.cluster, service);
+            let newest = &mut questions.revisions;
+            *newest = Revisions {
+                services: newest.services.max(of_service.services),
+                slices: newest.slices.max(of_service.slices),
             };
         }
         if questions.revisions != Revisions::default() || self.root.kind.is_route() {
-            let hosts = self.shown().map(|pod| pod.spec.node_name.as_str());
+            let hosts = self.followed_pods().map(|pod| pod.spec.node_name.as_str());
             let hosts: BTreeSet<&str> = hosts.filter(|node| !node.is_empty()).collect();
             let (mut nodes, others): (Vec<_>, Vec<_>) =
                 self.cluster.agents().partition(|node| hosts.contains(node));

@@ -3,7 +3,7 @@
 use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE, NO_KEY_FOR_VOLUME};
 
 use super::Answers;
-use super::advice::listed;
+use super::advice::join_first_items;
 use crate::cluster::Cluster;
 use crate::kind::Kind;
 use crate::names::nearest;
@@ -11,58 +11,61 @@ use crate::object::Object;
 
 /// Searches for what the references of `user` were meant to name.
 #[derive(Clone, Copy)]
-pub(super) struct Lookup<'a> {
+pub(super) struct ReferenceLookup<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) answers: &'a Answers,
-    pub(super) user: &'a Object,
+    pub(super) referrer: &'a Object,
 }
 
-impl Lookup<'_> {
+impl ReferenceLookup<'_> {
     /// For a message such as `configmap "settings" not found`.
-    pub(super) fn remedy(self, message: &str) -> Option<String> {
+    pub(super) fn remedy_for_error(self, message: &str) -> Option<String> {
         if message.contains(NO_KEY_FOR_VARIABLE) || message.contains(NO_KEY_FOR_VOLUME) {
-            let hint = self.absent_key(message).unwrap_or_default();
+            let hint = self.missing_key_hint(message).unwrap_or_default();
             return Some(format!(
                 "{hint}Add the key, correct its name, or mark the reference as optional."
             ));
         }
-        let (kind, name) = not_found(message)?;
-        Some(match self.find(kind, name) {
+        let (kind, name) = missing_object_in(message)?;
+        Some(match self.find_in_namespace(kind, name) {
             Some(_) => format!("Wait for the next attempt: {} {name} exists now.", kind.name()),
-            None => self.absent(kind, name),
+            None => self.missing_object_remedy(kind, name),
         })
     }
 
     /// Offers a similar name, the other kind or another namespace, as far as they exist.
-    pub(super) fn absent(self, kind: Kind, name: &str) -> String {
-        let word = kind.name();
-        let namespace = &self.user.metadata.namespace;
-        let create = format!("Create {word} {name} in namespace {namespace}");
-        let confused = match kind {
-            Kind::ConfigMap => self.find(Kind::Secret, name),
-            Kind::Secret => self.find(Kind::ConfigMap, name),
-            Kind::Service => {
-                [Kind::Deployment, Kind::Pod].into_iter().find_map(|kind| self.find(kind, name))
-            }
+    pub(super) fn missing_object_remedy(self, kind: Kind, name: &str) -> String {
+        let kind_name = kind.name();
+        let namespace = &self.referrer.metadata.namespace;
+        let create = format!("Create {kind_name} {name} in namespace {namespace}");
+        let of_other_kind = match kind {
+            Kind::ConfigMap => self.find_in_namespace(Kind::Secret, name),
+            Kind::Secret => self.find_in_namespace(Kind::ConfigMap, name),
+            Kind::Service => [Kind::Deployment, Kind::Pod]
+                .into_iter()
+                .find_map(|kind| self.find_in_namespace(kind, name)),
             _ => None,
         };
-        let elsewhere =
-            self.answers.elsewhere.get(&(kind, name.to_owned())).and_then(|all| all.first());
+        let elsewhere = self
+            .answers
+            .elsewhere
+            .get(&(kind, name.to_owned()))
+            .and_then(|namespaces| namespaces.first());
         let similar = nearest(name, self.cluster.list(kind, namespace).map(Object::name));
-        match (similar, confused, elsewhere) {
+        match (similar, of_other_kind, elsewhere) {
             (Some(similar), ..) => {
-                format!("Did you mean {similar}? Correct the name, or create {word} {name}.")
+                format!("Did you mean {similar}? Correct the name, or create {kind_name} {name}.")
             }
             (_, Some(workload), _) if kind == Kind::Service => {
                 format!(
                     "{create}: {} has no name in DNS without one (skiffctl expose).",
-                    workload.title()
+                    workload.kind_and_name()
                 )
             }
             (_, Some(other), _) => {
                 format!("{name} is a {}: refer to it as one.", other.kind.name())
             }
-            (.., Some(other)) if kind == Kind::Service && self.user.kind == Kind::Pod => {
+            (.., Some(other)) if kind == Kind::Service && self.referrer.kind == Kind::Pod => {
                 format!(
                     "Namespace {other} has such a Service; its name from here is {name}.{other}."
                 )
@@ -74,30 +77,38 @@ impl Lookup<'_> {
         }
     }
 
-    fn absent_key(self, message: &str) -> Option<String> {
-        self.user.data_sources().find_map(|(kind, source)| {
-            let object = self.find(kind, &source.name)?;
-            let mut wanted = source.items.iter().chain([source]).map(|one| &*one.key);
+    fn missing_key_hint(self, message: &str) -> Option<String> {
+        self.referrer.config_map_and_secret_refs().find_map(|(kind, source)| {
+            let object = self.find_in_namespace(kind, &source.name)?;
+            let mut wanted = source.items.iter().chain([source]).map(|item| &*item.key);
             let key = wanted.find(|key| {
-                !key.is_empty() && message.contains(key) && !object.keys().any(|own| own == *key)
+                !key.is_empty()
+                    && message.contains(key)
+                    && !object.data_keys().any(|existing| existing == *key)
             })?;
-            Some(match nearest(key, object.keys()) {
+            Some(match nearest(key, object.data_keys()) {
                 Some(similar) => format!("Did you mean {similar}? "),
-                None if object.keys().next().is_none() => format!("{} is empty. ", object.title()),
+                None if object.data_keys().next().is_none() => {
+                    format!("{} is empty. ", object.kind_and_name())
+                }
                 None => {
-                    format!("{} has the keys {}. ", object.title(), listed(object.keys(), ", "))
+                    format!(
+                        "{} has the keys {}. ",
+                        object.kind_and_name(),
+                        join_first_items(object.data_keys(), ", ")
+                    )
                 }
             })
         })
     }
 
-    fn find(&self, kind: Kind, name: &str) -> Option<&Object> {
-        self.cluster.find(kind, &self.user.metadata.namespace, name)
+    fn find_in_namespace(&self, kind: Kind, name: &str) -> Option<&Object> {
+        self.cluster.find(kind, &self.referrer.metadata.namespace, name)
     }
 }
 
 /// The object that a message misses.
-pub(super) fn not_found(message: &str) -> Option<(Kind, &str)> {
+pub(super) fn missing_object_in(message: &str) -> Option<(Kind, &str)> {
     let (before, name) = messages::missing_in(message)?;
     let before = before.trim_end_matches('s').to_lowercase();
     let kind = Kind::RELATED.iter().find(|kind| before.ends_with(&kind.name().to_lowercase()))?;
@@ -105,13 +116,18 @@ pub(super) fn not_found(message: &str) -> Option<(Kind, &str)> {
 }
 
 /// The objects that a pod needs.
-pub(super) fn of_pod<'a>(
+pub(super) fn objects_needed_by<'a>(
     cluster: &'a Cluster,
     pod: &'a Object,
 ) -> impl Iterator<Item = (Kind, &'a str)> {
-    let data =
-        pod.data_sources().filter(|(_, one)| !one.optional).map(|(kind, one)| (kind, &*one.name));
-    data.chain(pod.claims().map(|name| (Kind::PersistentVolumeClaim, name)))
-        .chain(pod.spec.image_pull_secrets.iter().map(|one| (Kind::Secret, &*one.name)))
-        .chain(super::container::named_services(cluster, pod).map(|name| (Kind::Service, name)))
+    let config_maps_and_secrets = pod
+        .config_map_and_secret_refs()
+        .filter(|(_, source)| !source.optional)
+        .map(|(kind, source)| (kind, &*source.name));
+    let claims = pod.claim_names().map(|name| (Kind::PersistentVolumeClaim, name));
+    let pull_secrets =
+        pod.spec.image_pull_secrets.iter().map(|secret| (Kind::Secret, &*secret.name));
+    let services =
+        super::container::referenced_service_names(cluster, pod).map(|name| (Kind::Service, name));
+    config_maps_and_secrets.chain(claims).chain(pull_secrets).chain(services)
 }

@@ -7,7 +7,7 @@ use crate::marks::Mark;
 use crate::object::Object;
 
 /// Greatest number of characters in a message or an advice.
-const MAX_TEXT: usize = 600;
+const MAX_TEXT_CHARACTERS: usize = 600;
 
 /// The steps from a request to packets.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -115,27 +115,27 @@ impl Step {
     /// Begins a step. `part` tells apart the steps of one object and stage.
     pub(super) fn new(stage: Stage, object: &Object, part: &str) -> Self {
         let id = format!("{}/{stage:?}/{part}", object.metadata.uid);
-        Self { id, stage, object: object.title(), ..Self::default() }
+        Self { id, stage, object: object.kind_and_name(), ..Self::default() }
     }
 
     /// Moves the step to the object that must be changed.
-    pub(super) fn about(self, object: &Object) -> Self {
-        Self { object: object.title(), ..self }
+    pub(super) fn attributed_to(self, object: &Object) -> Self {
+        Self { object: object.kind_and_name(), ..self }
     }
 
     /// Sets the time from a mark, or else from a timestamp in an object.
-    pub(super) fn at(self, mark: Option<&Mark>, rounded: Option<Timestamp>) -> Self {
+    pub(super) fn with_time(self, mark: Option<&Mark>, rounded: Option<Timestamp>) -> Self {
         let time = mark.and_then(|mark| mark.time);
         let revision = mark.map(|mark| mark.revision);
         Self { time: time.or(rounded), exact: time.is_some(), revision, ..self }
     }
 
-    pub(super) fn at_creation(self, object: &Object) -> Self {
-        self.at(Some(&object.marks.created), object.metadata.creation_timestamp)
+    pub(super) fn with_creation_time_of(self, object: &Object) -> Self {
+        self.with_time(Some(&object.marks.created), object.metadata.creation_timestamp)
     }
 
     pub(super) fn done(self, message: &str) -> Self {
-        Self { message: shorten(message), ..self }
+        Self { message: truncate_long_text(message), ..self }
     }
 
     pub(super) fn unchecked(self, message: &str) -> Self {
@@ -152,18 +152,18 @@ impl Step {
 
     /// An empty `advice` stands for none: no remedy is known to fit.
     pub(super) fn failed(self, message: &str, advice: &str) -> Self {
-        let advice = (!advice.is_empty()).then(|| shorten(advice));
+        let advice = (!advice.is_empty()).then(|| truncate_long_text(advice));
         Self { state: State::Failed, advice, ..self.done(message) }
     }
 
     /// Whether later steps wait for this one.
-    pub(super) fn blocks(&self) -> bool {
+    pub(super) fn blocks_later_steps(&self) -> bool {
         matches!(self.state, State::Waiting | State::Failed)
     }
 }
 
-fn shorten(text: &str) -> String {
-    match text.char_indices().nth(MAX_TEXT) {
+fn truncate_long_text(text: &str) -> String {
+    match text.char_indices().nth(MAX_TEXT_CHARACTERS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.trim_end().to_owned(),
     }

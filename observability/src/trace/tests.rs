@@ -6,7 +6,7 @@ use crate::cluster::{Mark, Version};
 use crate::otlp;
 
 /// Writes an object. Revision `n` happens at `10 * n` ms; an object's UID is its name.
-pub(super) fn put(
+pub(super) fn put_object(
     cluster: &mut Cluster,
     kind: Kind,
     name: &str,
@@ -29,11 +29,11 @@ pub(super) fn put(
         .unwrap();
 }
 
-pub(super) fn trace(cluster: &Cluster, kind: Kind, name: &str, answers: &Answers) -> Trace {
+pub(super) fn compute_trace(cluster: &Cluster, kind: Kind, name: &str, answers: &Answers) -> Trace {
     Scope::of(cluster, &Key::new(kind, "n", name), 1).unwrap().trace(answers)
 }
 
-fn pod(state: Value, ready: bool) -> Value {
+fn pod_with_container_state(state: Value, ready: bool) -> Value {
     json!({
         "metadata": {"ownerReferences": [{"kind": "Job", "name": "job", "uid": "job", "controller": true}]},
         "spec": {"nodeName": "a", "containers": [{"name": "c", "readinessProbe": {"exec": {}}}]},
@@ -44,18 +44,24 @@ fn pod(state: Value, ready: bool) -> Value {
     })
 }
 
-pub(super) fn running(ready: bool) -> Value {
-    pod(json!({"running": {}}), ready)
+pub(super) fn running_pod(ready: bool) -> Value {
+    pod_with_container_state(json!({"running": {}}), ready)
 }
 
 #[test]
 fn steps_and_spans_have_the_time_of_the_first_version_that_shows_them() {
     let mut cluster = Cluster::default();
-    let versions = [json!({}), pod(json!({}), false), running(false), running(true), running(true)];
+    let versions = [
+        json!({}),
+        pod_with_container_state(json!({}), false),
+        running_pod(false),
+        running_pod(true),
+        running_pod(true),
+    ];
     for (revision, version) in (1..).zip(versions) {
-        put(&mut cluster, Kind::Pod, "p", [1, revision], version);
+        put_object(&mut cluster, Kind::Pod, "p", [1, revision], version);
     }
-    let trace = trace(&cluster, Kind::Pod, "p", &Answers::default());
+    let trace = compute_trace(&cluster, Kind::Pod, "p", &Answers::default());
     let elapsed: Vec<_> = trace.steps.iter().map(|step| step.elapsed_millis).collect();
     assert_eq!(elapsed, [Some(0), Some(10), None, Some(20), Some(30)]);
 
@@ -71,28 +77,31 @@ fn steps_and_spans_have_the_time_of_the_first_version_that_shows_them() {
 #[test]
 fn milestones_before_the_history_have_no_exact_time() {
     let mut cluster = Cluster::default();
-    put(&mut cluster, Kind::Pod, "p", [1, 8], running(true));
-    put(&mut cluster, Kind::Pod, "p", [1, 9], running(true));
-    let trace = trace(&cluster, Kind::Pod, "p", &Answers::default());
+    put_object(&mut cluster, Kind::Pod, "p", [1, 8], running_pod(true));
+    put_object(&mut cluster, Kind::Pod, "p", [1, 9], running_pod(true));
+    let trace = compute_trace(&cluster, Kind::Pod, "p", &Answers::default());
     assert_eq!((trace.state, trace.steps.len()), (State::Done, 5));
     assert!(trace.steps[1..].iter().all(|step| !step.exact && step.revision.is_none()));
 }
 
 #[test]
 fn the_pod_in_trouble_is_followed_without_its_output() {
-    let crashed = pod(json!({"terminated": {"exitCode": 1, "message": "swordfish"}}), false);
+    let crashed = pod_with_container_state(
+        json!({"terminated": {"exitCode": 1, "message": "swordfish"}}),
+        false,
+    );
     let event = json!({
         "involvedObject":
             {"kind": "Pod", "name": "old", "uid": "old", "fieldPath": "spec.containers{c}"},
         "reason": "Unhealthy", "message": "Readiness probe failed: swordfish",
     });
-    for (troubled, stage) in [(crashed, Stage::Container), (running(false), Stage::Probe)] {
+    for (troubled, stage) in [(crashed, Stage::Container), (running_pod(false), Stage::Probe)] {
         let mut cluster = Cluster::default();
-        put(&mut cluster, Kind::Job, "job", [1, 1], json!({}));
-        put(&mut cluster, Kind::Pod, "old", [2, 2], troubled);
-        put(&mut cluster, Kind::Pod, "new", [3, 3], running(true));
-        put(&mut cluster, Kind::Event, "old.1", [4, 4], event.clone());
-        let trace = trace(&cluster, Kind::Job, "job", &Answers::default());
+        put_object(&mut cluster, Kind::Job, "job", [1, 1], json!({}));
+        put_object(&mut cluster, Kind::Pod, "old", [2, 2], troubled);
+        put_object(&mut cluster, Kind::Pod, "new", [3, 3], running_pod(true));
+        put_object(&mut cluster, Kind::Event, "old.1", [4, 4], event.clone());
+        let trace = compute_trace(&cluster, Kind::Job, "job", &Answers::default());
         let last = trace.steps.last().unwrap();
         assert_eq!((&*last.object, last.stage, last.state), ("pod/old", stage, State::Failed));
         assert!(!format!("{trace:?}").contains("swordfish"));
@@ -106,21 +115,21 @@ fn the_pod_in_trouble_is_followed_without_its_output() {
 #[test]
 fn a_stray_service_and_a_refused_route_are_pointed_out() {
     let mut cluster = Cluster::default();
-    put(&mut cluster, Kind::Pod, "p", [1, 1], running(true));
-    put(&mut cluster, Kind::Service, "p", [2, 2], json!({"spec": {"selector": {"a": "b"}}}));
+    put_object(&mut cluster, Kind::Pod, "p", [1, 1], running_pod(true));
+    put_object(&mut cluster, Kind::Service, "p", [2, 2], json!({"spec": {"selector": {"a": "b"}}}));
     let refusal = json!({"type": "Accepted", "status": "False", "reason": "NoMatchingParent"});
     let route = json!({
         "spec": {"rules": [{"backendRefs": [{"name": "absent", "port": 80}]}]},
         "status": {"parents": [{"conditions": [refusal]}]},
     });
-    put(&mut cluster, Kind::HTTPRoute, "p", [3, 3], route);
+    put_object(&mut cluster, Kind::HTTPRoute, "p", [3, 3], route);
     let cases = [
         (Kind::Pod, State::Failed, "a=b matches no pod"),
         (Kind::HTTPRoute, State::Failed, "NoMatchingParent"),
         (Kind::HTTPRoute, State::Failed, "absent does not exist"),
     ];
     for (kind, state, part) in cases {
-        let trace = trace(&cluster, kind, "p", &Answers::default());
+        let trace = compute_trace(&cluster, kind, "p", &Answers::default());
         assert!(
             trace.steps.iter().any(|step| step.state == state && step.message.contains(part)),
             "{trace:?}"
@@ -131,12 +140,16 @@ fn a_stray_service_and_a_refused_route_are_pointed_out() {
 #[test]
 fn a_pod_stops_at_a_missing_or_silent_node() {
     let mut cluster = Cluster::default();
-    put(&mut cluster, Kind::Pod, "p", [1, 1], running(true));
+    put_object(&mut cluster, Kind::Pod, "p", [1, 1], running_pod(true));
     for (node, message) in [("b", "Node a does not exist"), ("a", "Node a is not ready")] {
         let version = Version { json: b"{}", created: Mark::default(), modified: Mark::default() };
         cluster.put(&Key::new(Kind::Node, "", node), version).unwrap();
         assert_eq!(
-            trace(&cluster, Kind::Pod, "p", &Answers::default()).steps.last().unwrap().message,
+            compute_trace(&cluster, Kind::Pod, "p", &Answers::default())
+                .steps
+                .last()
+                .unwrap()
+                .message,
             message
         );
     }
@@ -147,9 +160,9 @@ fn rules_and_packets_come_from_reports() {
     let mut cluster = Cluster::default();
     let service =
         json!({"spec": {"clusterIPs": ["fd00::1"], "ports": [{"port": 80, "nodePort": 30080}]}});
-    put(&mut cluster, Kind::Service, "s", [1, 1], service);
+    put_object(&mut cluster, Kind::Service, "s", [1, 1], service);
     let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}}, "endpoints": [{}], "ports": [{}]});
-    put(&mut cluster, Kind::EndpointSlice, "s-1", [2, 5], slice);
+    put_object(&mut cluster, Kind::EndpointSlice, "s-1", [2, 5], slice);
     let passes = |slices| json!([{"services": 1, "slices": slices, "ageMicros": 0}]);
     let flows = [("fd00::1", 80, 1), ("fd00::9", 30080, 2), ("fd00::2", 80, 4)]
         .map(|(address, port, packets)| json!({"address": address, "port": port, "endpoint": "e", "packets": packets}));
@@ -163,7 +176,8 @@ fn rules_and_packets_come_from_reports() {
     for (report, state, part) in cases {
         let reports =
             [("a".into(), report.map(|json| serde_json::from_value(json).unwrap()))].into();
-        let trace = trace(&cluster, Kind::Service, "s", &Answers { reports, ..Answers::default() });
+        let trace =
+            compute_trace(&cluster, Kind::Service, "s", &Answers { reports, ..Answers::default() });
         assert!(
             trace.steps.iter().any(|step| step.state == state && step.message.contains(part)),
             "{trace:?}"
@@ -200,9 +214,9 @@ fn a_route_that_nobody_serves_is_not_healthy() {
     ];
     for (kind, spec, status, state, part) in cases {
         let mut cluster = Cluster::default();
-        put(&mut cluster, Kind::Gateway, "gw", [1, 1], json!({}));
-        put(&mut cluster, kind, "r", [2, 2], json!({"spec": spec, "status": status}));
-        let trace = trace(&cluster, kind, "r", &Answers::default());
+        put_object(&mut cluster, Kind::Gateway, "gw", [1, 1], json!({}));
+        put_object(&mut cluster, kind, "r", [2, 2], json!({"spec": spec, "status": status}));
+        let trace = compute_trace(&cluster, kind, "r", &Answers::default());
         assert!(
             trace.state == state && trace.steps.last().unwrap().message.contains(part),
             "{trace:?}"
@@ -213,44 +227,50 @@ fn a_route_that_nobody_serves_is_not_healthy() {
 #[test]
 fn a_pod_shows_its_policies_and_the_route_in_front_of_it() {
     let mut cluster = Cluster::default();
-    let mut pod = running(true);
+    let mut pod = running_pod(true);
     pod["metadata"]["labels"] = json!({"a": "b"});
-    put(&mut cluster, Kind::Pod, "p", [1, 1], pod);
+    put_object(&mut cluster, Kind::Pod, "p", [1, 1], pod);
     let service = json!({"spec": {"selector": {"a": "b"}, "ports": [{"port": 80}]}});
-    put(&mut cluster, Kind::Service, "s", [2, 2], service);
+    put_object(&mut cluster, Kind::Service, "s", [2, 2], service);
     let ingress = json!({
         "spec": {"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}},
         "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
     });
-    put(&mut cluster, Kind::Ingress, "i", [3, 3], ingress);
+    put_object(&mut cluster, Kind::Ingress, "i", [3, 3], ingress);
     let policy = |value: &str, rules: Value| json!({"spec": {"podSelector": {"matchLabels": {"a": value}}, "policyTypes": ["Ingress"], "ingress": rules}});
-    put(&mut cluster, Kind::NetworkPolicy, "deny", [4, 4], policy("b", json!([])));
-    put(&mut cluster, Kind::NetworkPolicy, "other", [5, 5], policy("c", json!([{}])));
+    put_object(&mut cluster, Kind::NetworkPolicy, "deny", [4, 4], policy("b", json!([])));
+    put_object(&mut cluster, Kind::NetworkPolicy, "other", [5, 5], policy("c", json!([{}])));
     let routes =
         json!([{"kind": "Ingress", "namespace": "n", "name": "i", "classes": [0, 3, 0, 0, 1]}]);
     let report =
         |node: &str| (node.into(), Ok(serde_json::from_value(json!({"routes": routes})).unwrap()));
     let answers = Answers { reports: [report("a"), report("b")].into(), ..Answers::default() };
-    let has = |cluster: &Cluster, state, part: &str| {
-        let trace = trace(cluster, Kind::Pod, "p", &answers);
+    let assert_has_step = |cluster: &Cluster, state, part: &str| {
+        let trace = compute_trace(cluster, Kind::Pod, "p", &answers);
         assert!(
             trace.steps.iter().any(|step| step.state == state && step.message.contains(part)),
             "{trace:?}"
         );
     };
-    has(&cluster, State::Done, "port 80 of Service s");
-    has(&cluster, State::Unchecked, "8 requests, 2 with a server error");
-    has(&cluster, State::Warning, "No rule in deny admits the gateway");
-    put(&mut cluster, Kind::NetworkPolicy, "empty", [6, 6], json!({"spec": {"podSelector": {}}}));
-    has(&cluster, State::Warning, "No rule in deny, empty admits");
-    put(&mut cluster, Kind::NetworkPolicy, "some", [6, 6], policy("b", json!([{}])));
-    has(&cluster, State::Unchecked, "need a rule in deny, empty, some");
+    assert_has_step(&cluster, State::Done, "port 80 of Service s");
+    assert_has_step(&cluster, State::Unchecked, "8 requests, 2 with a server error");
+    assert_has_step(&cluster, State::Warning, "No rule in deny admits the gateway");
+    put_object(
+        &mut cluster,
+        Kind::NetworkPolicy,
+        "empty",
+        [6, 6],
+        json!({"spec": {"podSelector": {}}}),
+    );
+    assert_has_step(&cluster, State::Warning, "No rule in deny, empty admits");
+    put_object(&mut cluster, Kind::NetworkPolicy, "some", [6, 6], policy("b", json!([{}])));
+    assert_has_step(&cluster, State::Unchecked, "need a rule in deny, empty, some");
 }
 
 #[test]
 fn a_volume_fails_until_it_is_attached_and_mounted() {
     let mut cluster = Cluster::default();
-    put(&mut cluster, Kind::Pod, "p", [1, 1], pod(json!({}), false));
+    put_object(&mut cluster, Kind::Pod, "p", [1, 1], pod_with_container_state(json!({}), false));
     let events = [
         ("FailedAttachVolume", "Multi-Attach error for volume \"a\"", Some("Release")),
         ("SuccessfulAttachVolume", "volume \"b\"", Some("Release")),
@@ -259,9 +279,12 @@ fn a_volume_fails_until_it_is_attached_and_mounted() {
     ];
     for (revision, (reason, message, expected)) in (2..).zip(events) {
         let event = json!({"involvedObject": {"uid": "p"}, "reason": reason, "message": message});
-        put(&mut cluster, Kind::Event, &format!("p.{revision}"), [revision; 2], event);
-        let advice =
-            trace(&cluster, Kind::Pod, "p", &Answers::default()).steps.pop().unwrap().advice;
+        put_object(&mut cluster, Kind::Event, &format!("p.{revision}"), [revision; 2], event);
+        let advice = compute_trace(&cluster, Kind::Pod, "p", &Answers::default())
+            .steps
+            .pop()
+            .unwrap()
+            .advice;
         assert_eq!(
             advice.as_deref().and_then(|text| text.split(' ').next()),
             expected,
@@ -271,7 +294,7 @@ fn a_volume_fails_until_it_is_attached_and_mounted() {
 }
 
 #[test]
-fn a_member_shows_its_guards_and_routes() {
+fn a_mesh_member_shows_its_policies_and_routes() {
     let mut cluster = Cluster::default();
     let target = json!([{"kind": "Service", "name": "web"}]);
     for (kind, name, spec) in [
@@ -282,14 +305,14 @@ fn a_member_shows_its_guards_and_routes() {
         (Kind::VirtualService, "split", json!({"hosts": ["web.n.svc.cluster.local"]})),
         (Kind::VirtualService, "far", json!({"hosts": ["web.m"]})),
     ] {
-        put(&mut cluster, kind, name, [1, 1], json!({"spec": spec}));
+        put_object(&mut cluster, kind, name, [1, 1], json!({"spec": spec}));
     }
     let all = ["pod/p", "trafficpolicy/own", "authorizationpolicy/all", "virtualservice/split"];
     for (status, state, shown) in [("False", State::Warning, 1), ("True", State::Done, 4)] {
-        let mut pod = running(true);
+        let mut pod = running_pod(true);
         pod["metadata"]["labels"] = json!({"app": "a"});
         pod["status"]["conditions"] = json!([{"type": "skiff.dev/Mesh", "status": status}]);
-        put(&mut cluster, Kind::Pod, "p", [1, 1 + shown as u64], pod);
+        put_object(&mut cluster, Kind::Pod, "p", [1, 1 + shown as u64], pod);
         let steps =
             network::mesh::steps(&Scope::of(&cluster, &Key::new(Kind::Pod, "n", "p"), 1).unwrap());
         assert_eq!(Vec::from_iter(steps.iter().map(|step| &*step.object)), all[..shown]);
@@ -298,25 +321,26 @@ fn a_member_shows_its_guards_and_routes() {
 }
 
 #[test]
-fn two_budgets_of_one_pod_get_no_tick() {
+fn two_budgets_for_one_pod_cause_a_warning() {
     let mut cluster = Cluster::default();
     let kind = Kind::PodDisruptionBudget;
-    put(&mut cluster, Kind::Pod, "p", [1, 1], running(true));
+    put_object(&mut cluster, Kind::Pod, "p", [1, 1], running_pod(true));
     for name in ["a", "b"] {
-        put(&mut cluster, kind, name, [2, 2], json!({"spec": {"selector": {}}}));
+        put_object(&mut cluster, kind, name, [2, 2], json!({"spec": {"selector": {}}}));
     }
-    let steps = trace(&cluster, kind, "a", &Answers::default()).steps;
+    let steps = compute_trace(&cluster, kind, "a", &Answers::default()).steps;
     assert!(steps.iter().any(|step| step.message.starts_with("Budget b selects")), "{steps:?}");
 }
 
 #[test]
-fn a_sleeping_deployment_draws_no_warning() {
+fn a_deployment_scaled_to_zero_by_a_policy_causes_no_warning() {
     let mut cluster = Cluster::default();
-    put(&mut cluster, Kind::Deployment, "d", [1, 1], json!({"spec": {"replicas": 0}}));
-    let state =
-        |cluster: &Cluster| trace(cluster, Kind::Deployment, "d", &Answers::default()).state;
+    put_object(&mut cluster, Kind::Deployment, "d", [1, 1], json!({"spec": {"replicas": 0}}));
+    let state = |cluster: &Cluster| {
+        compute_trace(cluster, Kind::Deployment, "d", &Answers::default()).state
+    };
     assert_eq!(state(&cluster), State::Warning);
     let policy = json!({"spec": {"scaleToZero": {"deployment": "d"}}});
-    put(&mut cluster, Kind::TrafficPolicy, "t", [2, 2], policy);
+    put_object(&mut cluster, Kind::TrafficPolicy, "t", [2, 2], policy);
     assert_ne!(state(&cluster), State::Warning);
 }

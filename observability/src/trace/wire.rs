@@ -21,9 +21,13 @@ macro_rules! flagged {
                 $flag: bool,
             }
 
-            pub(crate) fn serialize<S: Serializer>(own: &$type, to: S) -> Result<S::Ok, S::Error> {
-                let $flag = *own == $type::$new;
-                Sent { $field: if $flag { $type::$released } else { *own }, $flag }.serialize(to)
+            pub(crate) fn serialize<S: Serializer>(
+                value: &$type,
+                serializer: S,
+            ) -> Result<S::Ok, S::Error> {
+                let $flag = *value == $type::$new;
+                let $field = if $flag { $type::$released } else { *value };
+                Sent { $field, $flag }.serialize(serializer)
             }
 
             pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<$type, D::Error> {

@@ -3,53 +3,61 @@
 use skiff_api::messages::EXCEEDED_QUOTA;
 use skiff_api::reasons;
 
-use super::references::Lookup;
-use super::{Answers, PATIENCE_SECONDS, Scope, Stage, State, Step, advice, count};
+use super::references::ReferenceLookup;
+use super::{Answers, NORMAL_DELAY_SECONDS, Scope, Stage, State, Step, advice, count_with_noun};
 use crate::cluster::Cluster;
 use crate::kind::Kind;
-use crate::marks::{Change, Mark};
+use crate::marks::{Mark, SpecChange};
 use crate::object::Object;
 
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
-    let mut steps = requests(scope.root);
+    let mut steps = api_request_steps(scope.root);
     if let Some(child) = scope.intermediate {
-        steps.push(creation(child));
-        for change in &child.marks.changes {
+        steps.push(creation_step(child));
+        for change in &child.marks.spec_changes {
             let step = Step::new(Stage::Controller, child, &change.mark.revision.to_string());
-            steps.push(step.at(Some(&change.mark), None).done(&describe(change)));
+            steps
+                .push(step.with_time(Some(&change.mark), None).done(&describe_spec_change(change)));
         }
     }
-    steps.extend(match obstacle(scope, answers) {
+    // A failure explains more than a controller that has not read the spec yet.
+    let controller_step = match pod_creation_problem(scope, answers) {
         Some(step) if step.state == State::Failed => Some(step),
-        other => unobserved(scope.root, answers)
-            .or_else(|| unobserved(scope.intermediate?, answers))
+        other => unobserved_spec_warning(scope.root, answers)
+            .or_else(|| unobserved_spec_warning(scope.intermediate?, answers))
             .or(other),
-    });
+    };
+    steps.extend(controller_step);
     steps
 }
 
 /// The requests that created and changed an object.
-pub(super) fn requests(object: &Object) -> Vec<Step> {
+pub(super) fn api_request_steps(object: &Object) -> Vec<Step> {
     let request = |mark: &Mark, action: &str| {
         let revision = mark.revision;
         let message = match &mark.request {
-            Some((program, id)) => {
-                format!("{action} by {program}: revision {revision}, request {id}")
+            Some((client, id)) => {
+                format!("{action} by {client}: revision {revision}, request {id}")
             }
             None => format!("{action}: revision {revision}"),
         };
-        Step::new(Stage::Request, object, &revision.to_string()).at(Some(mark), None).done(&message)
+        Step::new(Stage::Request, object, &revision.to_string())
+            .with_time(Some(mark), None)
+            .done(&message)
     };
-    let created = request(&object.marks.created, "Created").at_creation(object);
-    let changes =
-        object.marks.changes.iter().map(|change| request(&change.mark, &describe(change)));
+    let created = request(&object.marks.created, "Created").with_creation_time_of(object);
+    let changes = object
+        .marks
+        .spec_changes
+        .iter()
+        .map(|change| request(&change.mark, &describe_spec_change(change)));
     std::iter::once(created).chain(changes).collect()
 }
 
 /// The creation of an object by its controller.
-pub(super) fn creation(object: &Object) -> Step {
-    let step = |stage| Step::new(stage, object, "created").at_creation(object);
-    match object.controller() {
+pub(super) fn creation_step(object: &Object) -> Step {
+    let step = |stage| Step::new(stage, object, "created").with_creation_time_of(object);
+    match object.controller_reference() {
         Some(owner) => {
             step(Stage::Controller).done(&format!("Created for {} {}", owner.kind, owner.name))
         }
@@ -57,29 +65,32 @@ pub(super) fn creation(object: &Object) -> Step {
     }
 }
 
-fn describe(change: &Change) -> String {
-    change.scaled_to.map_or("Changed".into(), |to| format!("Scaled to {}", count(to, "replica")))
+fn describe_spec_change(change: &SpecChange) -> String {
+    change.scaled_to.map_or("Changed".into(), |replicas| {
+        format!("Scaled to {}", count_with_noun(replicas, "replica"))
+    })
 }
 
 /// A spec that the object's controller has not read.
-fn unobserved(root: &Object, answers: &Answers) -> Option<Step> {
-    let is_unread = match root.kind {
+fn unobserved_spec_warning(object: &Object, answers: &Answers) -> Option<Step> {
+    let is_unread = match object.kind {
         // A Job has no observedGeneration, but its controller writes a status at once.
         Kind::Job => {
-            root.marks.modified.revision == root.marks.created.revision
-                && root.status.conditions.is_empty()
+            object.marks.modified.revision == object.marks.created.revision
+                && object.status.conditions.is_empty()
         }
         kind => {
-            kind.group() == "apps" && root.status.observed_generation < root.metadata.generation
+            kind.group() == "apps" && object.status.observed_generation < object.metadata.generation
         }
     };
-    if !is_unread || root.is_deleting() {
+    if !is_unread || object.is_terminating() {
         return None;
     }
-    let step = Step::new(Stage::Controller, root, "");
-    let message = format!("The {} controller has not reported on this spec yet", root.kind.name());
-    let written = root.marks.modified.time.or(root.metadata.creation_timestamp);
-    (answers.seconds_since(written) >= Some(PATIENCE_SECONDS)).then(|| {
+    let step = Step::new(Stage::Controller, object, "");
+    let message =
+        format!("The {} controller has not reported on this spec yet", object.kind.name());
+    let written = object.marks.modified.time.or(object.metadata.creation_timestamp);
+    (answers.seconds_since(written) >= Some(NORMAL_DELAY_SECONDS)).then(|| {
         step.warning(
             &message,
             "Check that it runs: --without leaves a controller out, and skiff lab pause holds it.",
@@ -87,7 +98,7 @@ fn unobserved(root: &Object, answers: &Answers) -> Option<Step> {
     })
 }
 
-fn failed_job(scope: &Scope<'_>, reason: &str) -> &'static str {
+fn failed_job_remedy(scope: &Scope<'_>, reason: &str) -> &'static str {
     match reason {
         reasons::DEADLINE_EXCEEDED => {
             "Raise activeDeadlineSeconds, or make the work faster; then create the Job again."
@@ -100,14 +111,14 @@ fn failed_job(scope: &Scope<'_>, reason: &str) -> &'static str {
 }
 
 /// The reason why a controller has not created all pods.
-fn obstacle(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
+fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let root = scope.root;
     let owner = scope.intermediate.unwrap_or(scope.root);
     let step = Step::new(Stage::Controller, root, "");
-    let target = advice::target(root);
+    let target = advice::command_arguments_for(root);
     let desired = match owner.kind {
         Kind::DaemonSet => owner.status.desired_number_scheduled,
-        Kind::Job => i64::from(!owner.is("Complete")),
+        Kind::Job => i64::from(!owner.has_true_condition("Complete")),
         Kind::CronJob => 1,
         _ => root.spec.replicas?,
     };
@@ -120,13 +131,13 @@ fn obstacle(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     if root.spec.suspend && root.kind != Kind::CronJob {
         return Some(step.failed("Suspended", "Set spec.suspend to false."));
     }
-    if let Some(failed) = owner.condition("Failed").filter(|_| owner.is("Failed")) {
-        return Some(step.failed(&failed.message, failed_job(scope, &failed.reason)));
+    if let Some(failed) = owner.condition("Failed").filter(|_| owner.has_true_condition("Failed")) {
+        return Some(step.failed(&failed.message, failed_job_remedy(scope, &failed.reason)));
     }
     if owner.spec.parallelism == Some(0) {
         return Some(step.failed("Its parallelism is 0", "Set spec.parallelism to at least 1."));
     }
-    if sleeps(scope.cluster, root) {
+    if is_scaled_to_zero_by_policy(scope.cluster, root) {
         return Some(step.unchecked("Sleeps until the gateway gets a request"));
     }
     if root.spec.replicas == Some(0) {
@@ -143,20 +154,22 @@ fn obstacle(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     if existing >= usize::try_from(desired).unwrap_or_default() {
         return None;
     }
-    let events = scope.cluster.events(owner);
-    let attempts =
+    let events = scope.cluster.events_about(owner);
+    let attempt_reasons =
         [reasons::SUCCESSFUL_CREATE, reasons::FAILED_CREATE, reasons::REPLICA_SET_CREATE_ERROR];
-    let last_attempt = events.iter().find(|event| attempts.contains(&event.reason.as_str()));
-    let refused = last_attempt.filter(|event| event.reason != reasons::SUCCESSFUL_CREATE);
-    let refusal = owner.condition("ReplicaFailure").map(|condition| &condition.message);
-    let surge = "A rollout starts new pods beside the old ones. Raise the ResourceQuota, request less, or set maxSurge: 0 with maxUnavailable: 1.";
-    Some(match refusal.or(refused.map(|event| &event.message)) {
-        Some(message) if message.contains(EXCEEDED_QUOTA) && !scope.earlier_pods().is_empty() => {
-            step.failed(message, surge)
+    let last_attempt = events.iter().find(|event| attempt_reasons.contains(&event.reason.as_str()));
+    let failure_event = last_attempt.filter(|event| event.reason != reasons::SUCCESSFUL_CREATE);
+    let condition_message = owner.condition("ReplicaFailure").map(|condition| &condition.message);
+    let surge_remedy = "A rollout starts new pods beside the old ones. Raise the ResourceQuota, request less, or set maxSurge: 0 with maxUnavailable: 1.";
+    Some(match condition_message.or(failure_event.map(|event| &event.message)) {
+        Some(message)
+            if message.contains(EXCEEDED_QUOTA) && !scope.pods_of_old_revisions().is_empty() =>
+        {
+            step.failed(message, surge_remedy)
         }
         Some(message) => {
-            let lookup = Lookup { cluster: scope.cluster, answers, user: owner };
-            step.failed(message, &advice::refused_pod(message, lookup))
+            let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: owner };
+            step.failed(message, &advice::rejected_pod_remedy(message, lookup))
         }
         // The schedule has its own step.
         None if owner.spec.suspend && owner.kind == Kind::CronJob => return None,
@@ -165,13 +178,13 @@ fn obstacle(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
             step.waiting(&format!("Waiting for the schedule {}, in {zone}", root.spec.schedule))
         }
         // The rollout has its own step.
-        None if !scope.earlier_pods().is_empty() => return None,
-        None => step.waiting(&format!("{existing} of {} created", count(desired, "pod"))),
+        None if !scope.pods_of_old_revisions().is_empty() => return None,
+        None => step.waiting(&format!("{existing} of {} created", count_with_noun(desired, "pod"))),
     })
 }
 
 /// Whether a TrafficPolicy has scaled the workload to zero.
-pub(super) fn sleeps(cluster: &Cluster, workload: &Object) -> bool {
+pub(super) fn is_scaled_to_zero_by_policy(cluster: &Cluster, workload: &Object) -> bool {
     let mut policies = cluster.list(Kind::TrafficPolicy, &workload.metadata.namespace);
     (workload.kind, workload.spec.replicas) == (Kind::Deployment, Some(0))
         && policies.any(|policy| policy.spec.scale_to_zero["deployment"] == workload.name())

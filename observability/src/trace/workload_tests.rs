@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::tests::{put, trace};
+use super::tests::{compute_trace, put_object};
 use super::*;
 
 /// Adds the pod `p`, whose container has started at second 0.
@@ -17,20 +17,20 @@ pub(super) fn put_pod(cluster: &mut Cluster, container: Value, has_crashed: bool
         "spec": {"nodeName": "a", "serviceAccountName": "robot", "containers": [container]},
         "status": {"conditions": [{"type": "Ready", "status": "True"}], "containerStatuses": [status]},
     });
-    put(cluster, Kind::Pod, "p", [5, 6], pod);
+    put_object(cluster, Kind::Pod, "p", [5, 6], pod);
 }
 
-pub(super) fn last_step(cluster: &Cluster, second: i64, log: &str) -> Step {
+pub(super) fn last_step_of_pod_trace(cluster: &Cluster, second: i64, log: &str) -> Step {
     let logs = [(("p".into(), String::new()), log.into())].into();
     let answers = Answers { now: Timestamp::from_second(second).ok(), logs, ..Answers::default() };
-    trace(cluster, Kind::Pod, "p", &answers).steps.pop().unwrap()
+    compute_trace(cluster, Kind::Pod, "p", &answers).steps.pop().unwrap()
 }
 
 #[test]
 fn the_source_of_a_log_changes_with_an_exit_but_not_with_the_wait_after_it() {
     let sources = |status: Value| {
         let mut cluster = Cluster::default();
-        put(
+        put_object(
             &mut cluster,
             Kind::Pod,
             "p",
@@ -63,7 +63,7 @@ fn errors_in_logs_are_recognized_and_not_quoted() {
     ];
     let mut cluster = Cluster::default();
     put_pod(&mut cluster, json!({}), true);
-    put(
+    put_object(
         &mut cluster,
         Kind::Service,
         "my-api",
@@ -71,7 +71,7 @@ fn errors_in_logs_are_recognized_and_not_quoted() {
         json!({"spec": {"clusterIPs": ["10.96.0.7"]}}),
     );
     for (line, expected) in cases {
-        let step = last_step(&cluster, 1, &format!("{line} swordfish\n"));
+        let step = last_step_of_pod_trace(&cluster, 1, &format!("{line} swordfish\n"));
         let (_, cause) = step.message.split_once("code 1").unwrap();
         assert!(cause.contains(expected) && cause.is_empty() == expected.is_empty(), "{step:?}");
         assert!(!format!("{step:?}").contains("swordfish"));
@@ -86,9 +86,9 @@ fn a_readiness_probe_may_fail_while_the_program_starts() {
         "involvedObject": {"uid": "p", "fieldPath": "{}"},
         "reason": "Unhealthy", "message": "Readiness probe failed: connection refused",
     });
-    put(&mut cluster, Kind::Event, "p.1", [7, 7], event);
+    put_object(&mut cluster, Kind::Event, "p.1", [7, 7], event);
     assert_eq!(
-        [9, 10].map(|second| last_step(&cluster, second, "").state),
+        [9, 10].map(|second| last_step_of_pod_trace(&cluster, second, "").state),
         [State::Waiting, State::Failed]
     );
 }
@@ -98,7 +98,7 @@ fn a_service_is_missing_only_for_those_who_may_list_services() {
     for (kinds, state) in [(Kind::ALL, State::Warning), (&[Kind::Pod], State::Done)] {
         let mut cluster = Cluster::of(kinds);
         put_pod(&mut cluster, json!({"env": [{"name": "DB_HOST", "value": "db"}]}), false);
-        assert_eq!(last_step(&cluster, 1, "").state, state);
+        assert_eq!(last_step_of_pod_trace(&cluster, 1, "").state, state);
     }
 }
 
@@ -114,8 +114,8 @@ fn a_secret_from_before_the_history_is_judged_by_its_value_and_its_managers() {
         put_pod(&mut cluster, json!({"envFrom": [{"secretRef": {"name": "s"}}]}), false);
         let managers = json!([{"time": "1970-01-01T00:01:00Z", "fieldsV1": {written: {}}}]);
         let secret = json!({"metadata": {"managedFields": managers}, "data": {"key": value}});
-        put(&mut cluster, Kind::Secret, "s", [1, 9], secret);
-        let step = last_step(&cluster, 99, "");
+        put_object(&mut cluster, Kind::Secret, "s", [1, 9], secret);
+        let step = last_step_of_pod_trace(&cluster, 99, "");
         assert!(step.message.contains(expected), "{step:?}");
     }
 }
@@ -132,19 +132,22 @@ fn an_image_on_the_node_needs_another_policy_and_no_secret() {
             "status": {"containerStatuses": [{"state": {"waiting": {"reason": "ErrImagePull", "message": message}}}]},
         });
         let mut cluster = Cluster::default();
-        put(&mut cluster, Kind::Pod, "p", [1, 1], pod);
-        assert!(last_step(&cluster, 1, "").advice.unwrap().contains(expected), "{message}");
+        put_object(&mut cluster, Kind::Pod, "p", [1, 1], pod);
+        assert!(
+            last_step_of_pod_trace(&cluster, 1, "").advice.unwrap().contains(expected),
+            "{message}"
+        );
     }
 }
 
 #[test]
 fn a_replica_set_without_a_controller_is_pointed_out() {
     let mut cluster = Cluster::default();
-    put(&mut cluster, Kind::Deployment, "d", [1, 1], json!({"spec": {"replicas": 1}}));
+    put_object(&mut cluster, Kind::Deployment, "d", [1, 1], json!({"spec": {"replicas": 1}}));
     let metadata = json!({"generation": 1, "ownerReferences": [{"uid": "d", "controller": true}]});
-    put(&mut cluster, Kind::ReplicaSet, "r", [2, 2], json!({"metadata": metadata}));
+    put_object(&mut cluster, Kind::ReplicaSet, "r", [2, 2], json!({"metadata": metadata}));
     let answers = Answers { now: Timestamp::from_second(10).ok(), ..Answers::default() };
-    let step = trace(&cluster, Kind::Deployment, "d", &answers).steps.pop().unwrap();
+    let step = compute_trace(&cluster, Kind::Deployment, "d", &answers).steps.pop().unwrap();
     assert!(step.message.starts_with("The ReplicaSet controller has not"), "{step:?}");
 }
 
@@ -165,11 +168,11 @@ fn variables_come_from_config_maps_and_never_from_secrets() {
     ];
     for (container, expected) in cases {
         let mut cluster = Cluster::default();
-        put(&mut cluster, Kind::ConfigMap, "c", [1, 1], json!({"data": {"DB_HOST": "db"}}));
-        put(&mut cluster, Kind::Secret, "c", [2, 2], json!({"data": {"DB_HOST": "abcd"}}));
-        put(&mut cluster, Kind::ConfigMap, "file", [3, 3], json!({"data": {".env": "A=1"}}));
+        put_object(&mut cluster, Kind::ConfigMap, "c", [1, 1], json!({"data": {"DB_HOST": "db"}}));
+        put_object(&mut cluster, Kind::Secret, "c", [2, 2], json!({"data": {"DB_HOST": "abcd"}}));
+        put_object(&mut cluster, Kind::ConfigMap, "file", [3, 3], json!({"data": {".env": "A=1"}}));
         put_pod(&mut cluster, container, false);
-        let step = last_step(&cluster, 99, "");
+        let step = last_step_of_pod_trace(&cluster, 99, "");
         assert!(step.message.contains(expected), "{expected}: {step:?}");
     }
 }
@@ -184,7 +187,7 @@ fn a_shells_syntax_needs_a_shell() {
     for (command, expected) in cases {
         let mut cluster = Cluster::default();
         put_pod(&mut cluster, json!({"command": command}), true);
-        assert!(last_step(&cluster, 1, "").message.ends_with(expected), "{command}");
+        assert!(last_step_of_pod_trace(&cluster, 1, "").message.ends_with(expected), "{command}");
     }
 }
 
@@ -196,8 +199,8 @@ fn a_command_line_in_a_start_error_is_not_quoted() {
         "status": {"containerStatuses": [{"state": {"waiting": {"message": message}}}]},
     });
     let mut cluster = Cluster::default();
-    put(&mut cluster, Kind::Pod, "p", [1, 1], pod);
-    let step = format!("{:?}", last_step(&cluster, 1, ""));
+    put_object(&mut cluster, Kind::Pod, "p", [1, 1], pod);
+    let step = format!("{:?}", last_step_of_pod_trace(&cluster, 1, ""));
     assert!(step.contains("Split the string") && !step.contains("swordfish"), "{step}");
 }
 
@@ -206,7 +209,7 @@ fn a_long_delay_of_a_probe_is_named() {
     for (delay, state) in [(60, State::Waiting), (5000, State::Warning)] {
         let mut cluster = Cluster::default();
         put_pod(&mut cluster, json!({"readinessProbe": {"initialDelaySeconds": delay}}), false);
-        let step = last_step(&cluster, 20, "");
+        let step = last_step_of_pod_trace(&cluster, 20, "");
         assert!(step.state == state && step.message.contains("initialDelaySeconds"), "{step:?}");
     }
 }
@@ -219,8 +222,8 @@ fn a_failed_liveness_probe_warns_until_its_next_run() {
         "involvedObject": {"uid": "p", "fieldPath": "{}"}, "lastTimestamp": "1970-01-01T00:00:10Z",
         "reason": "Unhealthy", "message": "Liveness probe failed",
     });
-    put(&mut cluster, Kind::Event, "p.1", [7, 7], event);
-    let states = [20, 21].map(|second| last_step(&cluster, second, "").state);
+    put_object(&mut cluster, Kind::Event, "p.1", [7, 7], event);
+    let states = [20, 21].map(|second| last_step_of_pod_trace(&cluster, second, "").state);
     assert_eq!(states, [State::Warning, State::Done]);
 }
 
@@ -228,9 +231,9 @@ fn a_failed_liveness_probe_warns_until_its_next_run() {
 fn a_job_without_a_controller_is_pointed_out() {
     for (modified, second, is_named) in [(1, 10, true), (1, 9, false), (2, 10, false)] {
         let mut cluster = Cluster::default();
-        put(&mut cluster, Kind::Job, "j", [1, modified], json!({}));
+        put_object(&mut cluster, Kind::Job, "j", [1, modified], json!({}));
         let answers = Answers { now: Timestamp::from_second(second).ok(), ..Answers::default() };
-        let step = trace(&cluster, Kind::Job, "j", &answers).steps.pop().unwrap();
+        let step = compute_trace(&cluster, Kind::Job, "j", &answers).steps.pop().unwrap();
         assert_eq!(step.message.starts_with("The Job controller has not"), is_named, "{step:?}");
     }
 }
@@ -238,13 +241,14 @@ fn a_job_without_a_controller_is_pointed_out() {
 #[test]
 fn a_suspended_cron_job_fails_only_with_its_last_job() {
     let mut cluster = Cluster::default();
-    let state = |cluster: &Cluster| trace(cluster, Kind::CronJob, "c", &Answers::default()).state;
-    put(&mut cluster, Kind::CronJob, "c", [1, 1], json!({"spec": {"suspend": true}}));
+    let state =
+        |cluster: &Cluster| compute_trace(cluster, Kind::CronJob, "c", &Answers::default()).state;
+    put_object(&mut cluster, Kind::CronJob, "c", [1, 1], json!({"spec": {"suspend": true}}));
     assert_eq!(state(&cluster), State::Warning);
     let job = json!({
         "metadata": {"ownerReferences": [{"uid": "c", "controller": true}]},
         "status": {"conditions": [{"type": "Failed", "status": "True"}]},
     });
-    put(&mut cluster, Kind::Job, "j", [2, 3], job);
+    put_object(&mut cluster, Kind::Job, "j", [2, 3], job);
     assert_eq!(state(&cluster), State::Failed);
 }

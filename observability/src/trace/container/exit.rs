@@ -4,83 +4,90 @@ use std::path::Path;
 
 use skiff_api::{messages, reasons};
 
-use super::Subject;
+use super::TracedContainer;
 use crate::object::StateDetails;
-use crate::trace::advice::{Finding, has_any};
+use crate::trace::advice::{Finding, contains_any_phrase};
 use crate::trace::foreign::{runtime, system};
 use crate::trace::{Stage, Step};
 
-pub(super) const WRONG_FORMAT: &str = "Build the image for the node's architecture (docker build --platform). A script needs a first line such as #!/bin/sh.";
+pub(super) const EXEC_FORMAT_ERROR_REMEDY: &str = "Build the image for the node's architecture (docker build --platform). A script needs a first line such as #!/bin/sh.";
 
-impl Subject<'_> {
-    pub(super) fn exit(&self, ended: &StateDetails) -> Step {
-        let step = self.step(Stage::Container);
+impl TracedContainer<'_> {
+    pub(super) fn exit_step(&self, ended: &StateDetails) -> Step {
+        let step = self.new_step(Stage::Container);
         let name = &self.spec.name;
         if ended.reason == reasons::START_ERROR {
-            return self.not_started(&ended.message);
+            return self.start_failure_step(&ended.message);
         }
         if ended.reason == reasons::OOM_KILLED {
-            return step
-                .failed(&format!("Container {name} ran out of memory"), &self.more_memory());
+            return step.failed(
+                &format!("Container {name} ran out of memory"),
+                &self.out_of_memory_remedy(),
+            );
         }
-        if let Some(probe) = self.fatal_probe() {
+        if let Some(probe) = self.probe_that_stopped_container() {
             return probe;
         }
-        if self.event(reasons::FAILED_POST_START_HOOK, "").is_some() {
+        if self.newest_event(reasons::FAILED_POST_START_HOOK, "").is_some() {
             return step.failed(
                 &format!("The postStart hook of container {name} failed"),
                 "Correct or remove lifecycle.postStart.",
             );
         }
         let message = format!("Container {name} exited with code {}", ended.exit_code);
-        let in_log = || self.logged_error().filter(|_| ended.exit_code != 0);
-        let in_command = self.split_script().or_else(|| self.stray_operator(ended.exit_code));
-        match in_command.or_else(in_log).or_else(|| self.unexpanded()).or_else(|| self.undefined())
-        {
-            Some(found) => self.with_log(found).explains(step, &message),
-            None => step.failed(&message, &self.code_remedy(ended.exit_code)),
+        let error_in_log = || self.find_error_in_log().filter(|_| ended.exit_code != 0);
+        let finding = self
+            .find_misplaced_shell_script()
+            .or_else(|| self.find_misused_shell_operator(ended.exit_code))
+            .or_else(error_in_log)
+            .or_else(|| self.find_unexpanded_variable())
+            .or_else(|| self.find_undefined_variable());
+        match finding {
+            Some(finding) => self.append_log_command(finding).into_failed_step(step, &message),
+            None => step.failed(&message, &self.exit_code_remedy(ended.exit_code)),
         }
     }
 
     /// A container that the node could not create or start.
-    pub(super) fn not_started(&self, message: &str) -> Step {
+    pub(super) fn start_failure_step(&self, message: &str) -> Step {
         // The runtime's layers each put their name in front.
         let message = message
             .rsplit(runtime::BEFORE_CAUSE)
             .next()
             .unwrap_or(message)
             .trim_end_matches(runtime::AFTER_CAUSE);
-        let has = |parts: &[&str]| has_any(message, parts);
-        let mut shown = message.to_owned();
-        let remedy = if let Some(remedy) = self.lookup().remedy(message) {
+        let message_has = |parts: &[&str]| contains_any_phrase(message, parts);
+        let mut shown_message = message.to_owned();
+        let remedy = if let Some(remedy) = self.reference_lookup().remedy_for_error(message) {
             remedy
-        } else if has(&[messages::RUN_AS_NON_ROOT, messages::NON_ROOT]) {
+        } else if message_has(&[messages::RUN_AS_NON_ROOT, messages::NON_ROOT]) {
             "Set securityContext.runAsUser to a number other than 0, or remove runAsNonRoot.".into()
-        } else if let Some((_, rest)) = message.split_once(runtime::BEFORE_PROGRAM) {
-            let (program, error) = rest.split_once(runtime::AFTER_PROGRAM).unwrap_or((rest, ""));
+        } else if let Some((_, after_prefix)) = message.split_once(runtime::BEFORE_PROGRAM) {
+            let (program, error) =
+                after_prefix.split_once(runtime::AFTER_PROGRAM).unwrap_or((after_prefix, ""));
             // A whole command line in place of the program may contain a password.
             if let Some((first, _)) = program.split_once(' ') {
-                shown = format!("exec: \"{first} …\": executable file not found");
+                shown_message = format!("exec: \"{first} …\": executable file not found");
             }
-            self.command_remedy(program, error)
-        } else if has(&[messages::NO_COMMAND]) {
+            self.exec_failure_remedy(program, error)
+        } else if message_has(&[messages::NO_COMMAND]) {
             "Set the container's command; the image has none.".into()
-        } else if has(system::NO_DIRECTORY) && has(runtime::MOUNT) {
+        } else if message_has(system::NO_DIRECTORY) && message_has(runtime::MOUNT) {
             "A volume is a directory. For one file, give the mount a subPath with an existing key, and the file's whole path as mountPath.".into()
-        } else if has(system::READ_ONLY) && has(runtime::MOUNT) {
+        } else if message_has(system::READ_ONLY) && message_has(runtime::MOUNT) {
             "Choose another mountPath: a read-only volume covers a directory in which the node mounts something else.".into()
-        } else if has(runtime::NO_MEMORY) || self.tiny_amount().is_some() {
-            self.more_memory()
+        } else if message_has(runtime::NO_MEMORY) || self.find_wrong_resource_unit().is_some() {
+            self.out_of_memory_remedy()
         } else {
             String::new()
         };
-        self.step(Stage::Container).failed(&shown, &remedy)
+        self.new_step(Stage::Container).failed(&shown_message, &remedy)
     }
 
-    fn command_remedy(&self, program: &str, error: &str) -> String {
+    fn exec_failure_remedy(&self, program: &str, error: &str) -> String {
         let field = if self.spec.command.is_empty() { "args" } else { "command" };
-        let mount = self.mount_of(program);
-        let is_denied = has_any(error, system::NO_PERMISSION);
+        let mount = self.mount_containing(program);
+        let is_denied = contains_any_phrase(error, system::NO_PERMISSION);
         if program.contains(' ') {
             format!(
                 r#"Split the string: each word of {field} is an item of its own, as in ["sleep", "3600"]. For a shell's syntax write ["sh", "-c", "…"]."#
@@ -94,12 +101,14 @@ impl Subject<'_> {
                 "Make the file in volume {} executable (defaultMode: 0755 for a ConfigMap or Secret), or run it with sh.",
                 mount.name
             )
-        } else if let Some(found) = self.hidden_file(program) {
-            format!("{}. {}", found.cause, found.remedy)
+        } else if let Some(finding) = self.explain_file_hidden_by_mount(program) {
+            format!("{}. {}", finding.cause, finding.remedy)
         } else if is_denied {
             "Make the file executable in the image (chmod +x), or run it with its interpreter."
                 .into()
-        } else if !program.contains('/') && self.spec.env.iter().any(|one| one.name == "PATH") {
+        } else if !program.contains('/')
+            && self.spec.env.iter().any(|variable| variable.name == "PATH")
+        {
             "Check PATH in env: it replaces the image's, so it must list all directories.".into()
         } else if ["cd", "source", "export", "exec"].contains(&program) || program.contains('=') {
             r#"Only a shell understands this: write ["sh", "-c", "…"], or use workingDir and env."#
@@ -117,9 +126,9 @@ impl Subject<'_> {
         }
     }
 
-    fn more_memory(&self) -> String {
-        match (self.tiny_amount(), self.spec.resources.limits.get("memory")) {
-            (Some(found), _) => format!("{}. {}", found.cause, found.remedy),
+    fn out_of_memory_remedy(&self) -> String {
+        match (self.find_wrong_resource_unit(), self.spec.resources.limits.get("memory")) {
+            (Some(finding), _) => format!("{}. {}", finding.cause, finding.remedy),
             (_, Some(limit)) => format!(
                 "Raise resources.limits.memory above {limit}, or make the program use less."
             ),
@@ -129,8 +138,8 @@ impl Subject<'_> {
     }
 
     /// Finds `[sh, -c, sleep, "3600"]`, where the shell ignores all items after the first.
-    fn split_script(&self) -> Option<Finding> {
-        match Vec::from_iter(self.words())[..] {
+    fn find_misplaced_shell_script(&self) -> Option<Finding> {
+        match Vec::from_iter(self.command_and_args())[..] {
             [shell, "-c", script, _, ..]
                 if is_shell(shell) && !script.contains('$') && script != "--" =>
             {
@@ -148,27 +157,30 @@ impl Subject<'_> {
     }
 
     /// Finds a shell's operator that no shell reads, or that ends the shell at once.
-    fn stray_operator(&self, code: i64) -> Option<Finding> {
-        if self.words().any(is_shell) {
-            return (code == 0 && self.words().last()?.trim_end().ends_with('&')).then(|| {
+    fn find_misused_shell_operator(&self, exit_code: i64) -> Option<Finding> {
+        if self.command_and_args().any(is_shell) {
+            let is_in_background =
+                exit_code == 0 && self.command_and_args().last()?.trim_end().ends_with('&');
+            return is_in_background.then(|| {
                 Finding::new(
                     "Its script ends with &, and the container ends with the script",
                     "Remove the last &, so that the program runs in the foreground.",
                 )
             });
         }
-        let operator =
-            self.words().find(|word| ["&&", "||", "|", ">", ">>", "&"].contains(word))?;
+        let operator = self
+            .command_and_args()
+            .find(|word| ["&&", "||", "|", ">", ">>", "&"].contains(word))?;
         Some(Finding::new(
             format!("Its command has {operator}, which only a shell understands"),
             r#"Write ["sh", "-c", "…"], with the whole line as one item."#,
         ))
     }
 
-    fn code_remedy(&self, code: i64) -> String {
+    fn exit_code_remedy(&self, code: i64) -> String {
         let logs = self.log_command();
         match code {
-            0 if self.words().all(is_shell) => {
+            0 if self.command_and_args().all(is_shell) => {
                 "Set a command that keeps running in the foreground; a shell without input ends at once. Work that ends belongs in a Job.".into()
             }
             0 => "Keep the program running in the foreground, or run it as a Job.".into(),

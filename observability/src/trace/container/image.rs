@@ -2,15 +2,15 @@
 
 use skiff_api::{messages, reasons};
 
-use super::Subject;
+use super::TracedContainer;
 use crate::facts::ImageFacts;
 use crate::kind::Kind;
-use crate::trace::advice::{self, has_any};
+use crate::trace::advice::{self, contains_any_phrase};
 use crate::trace::foreign::{registry, system};
 use crate::trace::{Stage, Step};
 
 /// The reasons of a container that waits for its image.
-const NO_IMAGE: &[&str] = &[
+const IMAGE_FAILURE_REASONS: &[&str] = &[
     reasons::INVALID_IMAGE_NAME,
     reasons::IMAGE_INSPECT_ERROR,
     reasons::ERR_IMAGE_NEVER_PULL,
@@ -18,15 +18,18 @@ const NO_IMAGE: &[&str] = &[
     reasons::IMAGE_PULL_BACK_OFF,
 ];
 
-impl Subject<'_> {
-    pub(super) fn image(&self) -> Step {
-        let step = self.step(Stage::Image);
+impl TracedContainer<'_> {
+    pub(super) fn image_step(&self) -> Step {
+        let step = self.new_step(Stage::Image);
         let image = &self.spec.image;
         let state = &self.status.state;
-        if let Some(waiting) = self.obstacle().filter(|it| NO_IMAGE.contains(&it.reason.as_str())) {
-            let event = self.event(reasons::FAILED, &messages::pull_failed(image));
+        let image_failure = self
+            .abnormal_waiting_state()
+            .filter(|waiting| IMAGE_FAILURE_REASONS.contains(&waiting.reason.as_str()));
+        if let Some(waiting) = image_failure {
+            let event = self.newest_event(reasons::FAILED, &messages::pull_failed(image));
             let message = event.map_or(&waiting.message, |event| &event.message);
-            return step.failed(message, &self.image_remedy(&waiting.reason, message));
+            return step.failed(message, &self.image_failure_remedy(&waiting.reason, message));
         }
         if state.running.is_some() && self.image_facts().is_some_and(ImageFacts::is_rebuilt) {
             return step.warning(
@@ -36,66 +39,73 @@ impl Subject<'_> {
                 ),
                 &format!(
                     "Give each build a tag of its own, or {}",
-                    advice::restart(self.cluster, self.pod)
+                    advice::how_to_replace_pod(self.cluster, self.pod)
                 ),
             );
         }
-        if let Some(pulled) = self.event(reasons::PULLED, "") {
+        if let Some(pulled) = self.newest_event(reasons::PULLED, "") {
             let is_fallback = messages::is_fallback(&pulled.message);
-            if let Some(failure) = self.event(reasons::REGISTRY_FAILED, "").filter(|_| is_fallback)
+            if let Some(failure) =
+                self.newest_event(reasons::REGISTRY_FAILED, "").filter(|_| is_fallback)
             {
                 let remedy =
                     "If the registry has a newer image, mend its error and create the pod again.";
-                return step.at_creation(pulled).warning(&failure.message, remedy);
+                return step.with_creation_time_of(pulled).warning(&failure.message, remedy);
             }
             let is_local = pulled.message.contains(messages::ALREADY_PRESENT);
             let message =
                 if is_local { &format!("{image} is on the node") } else { &pulled.message };
-            return step.at_creation(pulled).done(message);
+            return step.with_creation_time_of(pulled).done(message);
         }
-        if state.running.is_some() || state.terminated.is_some() || self.obstacle().is_some() {
+        if state.running.is_some()
+            || state.terminated.is_some()
+            || self.abnormal_waiting_state().is_some()
+        {
             return step.done(&format!("{image} is on the node"));
         }
-        match self.event(reasons::PULLING, "") {
-            Some(pulling) => step.at_creation(pulling).waiting(&pulling.message),
-            None => self.step(Stage::Node).waiting("Preparing volumes and network"),
+        match self.newest_event(reasons::PULLING, "") {
+            Some(pulling) => step.with_creation_time_of(pulling).waiting(&pulling.message),
+            None => self.new_step(Stage::Node).waiting("Preparing volumes and network"),
         }
     }
 
     fn image_facts(&self) -> Option<&ImageFacts> {
-        self.answers.facts.of(self.pod)?.images.get(&self.spec.name)
+        self.answers.facts.current_facts_of(self.pod)?.images.get(&self.spec.name)
     }
 
     /// The node's images come first, then the pod's secrets, then the registry's answer.
-    fn image_remedy(&self, reason: &str, message: &str) -> String {
+    fn image_failure_remedy(&self, reason: &str, message: &str) -> String {
         let image = &self.spec.image;
-        let load = format!("docker save {image} | skiffctl image load -");
+        let load_command = format!("docker save {image} | skiffctl image load -");
         let other_tags = self.image_facts().map_or(&[][..], |facts| &facts.other_tags);
         // The image's name is no part of the answer.
-        let answer = message.replace(&format!("\"{image}\""), "");
-        let has = |parts: &[&str]| has_any(&answer, parts);
+        let pull_error = message.replace(&format!("\"{image}\""), "");
+        let error_has = |parts: &[&str]| contains_any_phrase(&pull_error, parts);
         if reason == reasons::INVALID_IMAGE_NAME && image.contains(['$', '{']) {
             "Replace the placeholder with an image's name; nothing expands variables in this field."
                 .into()
         } else if reason == reasons::INVALID_IMAGE_NAME {
             "Write the image as [REGISTRY/]NAME[:TAG], with the name in lower case and without https://.".into()
-        } else if self.spec.image_pull_policy == "Always" && has(&[messages::IF_NOT_PRESENT]) {
+        } else if self.spec.image_pull_policy == "Always" && error_has(&[messages::IF_NOT_PRESENT])
+        {
             "Set imagePullPolicy: IfNotPresent. The node has the image, but the policy Always, the default for :latest, asks a registry.".into()
         } else if let Some(remedy) = self.pull_secret_remedy() {
             remedy
         } else if !other_tags.is_empty() {
             format!("Check the tag: the node has this image as {}.", other_tags.join(", "))
         } else if reason == reasons::ERR_IMAGE_NEVER_PULL {
-            format!("Check the image's name. Change imagePullPolicy to pull it, or load it: {load}")
-        } else if has(registry::RATE_LIMIT) {
+            format!(
+                "Check the image's name. Change imagePullPolicy to pull it, or load it: {load_command}"
+            )
+        } else if error_has(registry::RATE_LIMIT) {
             "Wait for the registry's rate limit to end, or log in with imagePullSecrets.".into()
-        } else if has(registry::OTHER_PLATFORM) {
+        } else if error_has(registry::OTHER_PLATFORM) {
             "Build the image for the node's architecture: docker build --platform.".into()
-        } else if has(system::NO_SPACE) {
+        } else if error_has(system::NO_SPACE) {
             format!("Free disk space on node {}.", self.pod.spec.node_name)
-        } else if has(registry::UNTRUSTED) {
+        } else if error_has(registry::UNTRUSTED) {
             "Give the node's Docker the registry's CA in /etc/docker/certs.d, or list a plain registry in insecure-registries.".into()
-        } else if has(registry::NO_ACCESS) {
+        } else if error_has(registry::NO_ACCESS) {
             match self.pod.spec.image_pull_secrets.first() {
                 Some(secret) => format!(
                     "Check the image's name, and the server and login in Secret {}.",
@@ -105,12 +115,12 @@ impl Subject<'_> {
                     "Check the image's name and tag. A private image needs imagePullSecrets.".into()
                 }
             }
-        } else if has(registry::UNREACHABLE) {
+        } else if error_has(registry::UNREACHABLE) {
             format!(
-                "Check the image's name and tag, and that the node reaches its registry. For a local image: {load}"
+                "Check the image's name and tag, and that the node reaches its registry. For a local image: {load_command}"
             )
         } else {
-            format!("Check the image's name and tag. For a local image: {load}")
+            format!("Check the image's name and tag. For a local image: {load_command}")
         }
     }
 
@@ -118,15 +128,15 @@ impl Subject<'_> {
         if !self.cluster.may_read(Kind::Secret) || self.spec.image_pull_policy == "Never" {
             return None;
         }
-        self.pod.spec.image_pull_secrets.iter().find_map(|named| {
-            let Some(secret) = self.find(Kind::Secret, &named.name) else {
-                let remedy = self.lookup().absent(Kind::Secret, &named.name);
+        self.pod.spec.image_pull_secrets.iter().find_map(|reference| {
+            let Some(secret) = self.find_in_namespace(Kind::Secret, &reference.name) else {
+                let remedy = self.reference_lookup().missing_object_remedy(Kind::Secret, &reference.name);
                 return Some(format!("imagePullSecrets names a missing Secret. {remedy}"));
             };
             (!secret.r#type.starts_with("kubernetes.io/docker")).then(|| {
                 format!(
                     "Secret {} has the type {}, which pulls ignore. Create it with skiffctl create secret docker-registry.",
-                    named.name, secret.r#type
+                    reference.name, secret.r#type
                 )
             })
         })

@@ -3,16 +3,16 @@
 
 use std::path::Path;
 
-use super::Subject;
-use super::exit::WRONG_FORMAT;
+use super::TracedContainer;
+use super::exit::EXEC_FORMAT_ERROR_REMEDY;
 use crate::object::Mount;
-use crate::trace::advice::{self, Finding, has_any};
+use crate::trace::advice::{self, Finding, contains_any_phrase};
 use crate::trace::{Stage, Step};
 
 /// Number of last lines in which an error counts as the cause of a failure.
-const LAST_LINES: usize = 8;
+const SEARCHED_LOG_LINES: usize = 8;
 /// Texts before a name that did not resolve, in common programs and languages.
-const BEFORE_HOST: &[&str] = &[
+const UNRESOLVED_HOST_PREFIXES: &[&str] = &[
     "bad address ",
     "can't resolve ",
     "can't find ",
@@ -28,7 +28,7 @@ const BEFORE_HOST: &[&str] = &[
     "error -3 connecting to ",
 ];
 /// Errors whose remedy does not depend on the spec.
-const PLAIN_ERRORS: &[(&[&str], &str)] = &[
+const ERRORS_WITH_FIXED_REMEDY: &[(&[&str], &str)] = &[
     (
         &["no module named", "could not find or load main class", "unable to access jarfile"],
         "Check the name and workingDir, and that the image contains it.",
@@ -58,42 +58,52 @@ const PLAIN_ERRORS: &[(&[&str], &str)] = &[
     (&["syntax error", "syntaxerror", "certificate verify failed", "unknown authority"], ""),
 ];
 
-impl Subject<'_> {
+impl TracedContainer<'_> {
     pub(super) fn log_command(&self) -> String {
-        let previous = if self.is_previous { " --previous" } else { "" };
-        format!("skiffctl logs {} -c {}{previous}", advice::target(self.pod), self.spec.name)
+        let previous = if self.is_previous_log { " --previous" } else { "" };
+        format!(
+            "skiffctl logs {} -c {}{previous}",
+            advice::command_arguments_for(self.pod),
+            self.spec.name
+        )
     }
 
-    pub(super) fn with_log(&self, found: Finding) -> Finding {
-        let remedy = format!("{} Its log: {}", found.remedy, self.log_command());
-        Finding::new(found.cause, remedy.trim_start())
+    pub(super) fn append_log_command(&self, finding: Finding) -> Finding {
+        let remedy = format!("{} Its log: {}", finding.remedy, self.log_command());
+        Finding::new(finding.cause, remedy.trim_start())
     }
 
     /// The last known error of a container that fails or waits.
-    pub(super) fn logged_error(&self) -> Option<Finding> {
-        let mut lines = self.last_lines().take(LAST_LINES);
-        lines.find_map(|line| self.lasting_error(line).or_else(|| self.passing_error(line)))
+    pub(super) fn find_error_in_log(&self) -> Option<Finding> {
+        let mut lines = self.log_lines_newest_first().take(SEARCHED_LOG_LINES);
+        lines.find_map(|line| {
+            self.recognize_configuration_error(line)
+                .or_else(|| self.recognize_possibly_harmless_error(line))
+        })
     }
 
     /// The error with which the log of a running container ends.
-    pub(super) fn last_error(&self) -> Option<Finding> {
-        let found = self.last_lines().take(2).find_map(|line| self.lasting_error(line));
-        found.filter(|_| !self.is_previous)
+    pub(super) fn find_current_configuration_error(&self) -> Option<Finding> {
+        let finding = self
+            .log_lines_newest_first()
+            .take(2)
+            .find_map(|line| self.recognize_configuration_error(line));
+        finding.filter(|_| !self.is_previous_log)
     }
 
-    fn last_lines(&self) -> impl Iterator<Item = &str> {
+    fn log_lines_newest_first(&self) -> impl Iterator<Item = &str> {
         self.log.unwrap_or_default().lines().rev().filter(|line| !line.trim().is_empty())
     }
 
     /// Errors whose cause is in the cluster's objects.
-    fn lasting_error(&self, line: &str) -> Option<Finding> {
-        let has = |parts: &[&str]| has_any(line, parts);
+    fn recognize_configuration_error(&self, line: &str) -> Option<Finding> {
+        let line_has = |parts: &[&str]| contains_any_phrase(line, parts);
         let spec = &self.pod.spec;
         let namespace = &self.pod.metadata.namespace;
-        let mount = paths(line).find_map(|path| self.mount_of(path));
+        let mount = absolute_paths_in(line).find_map(|path| self.mount_containing(path));
         let user = self.spec.security_context.run_as_user.or(spec.security_context.run_as_user);
         let account = format!("system:serviceaccount:{namespace}:{}", spec.service_account_name);
-        if has(&["forbidden"]) && has(&[&account]) {
+        if line_has(&["forbidden"]) && line_has(&[&account]) {
             Some(Finding::new(
                 format!(
                     "Its log says that the API server forbids a request of ServiceAccount {}",
@@ -103,21 +113,21 @@ impl Subject<'_> {
                     "Grant it with a Role and a RoleBinding (skiffctl auth can-i --list -n {namespace} --as {account})."
                 ),
             ))
-        } else if has(&["kubernetes.io/serviceaccount"])
+        } else if line_has(&["kubernetes.io/serviceaccount"])
             && spec.automount_service_account_token == Some(false)
         {
             Some(Finding::new(
                 "Its log misses the account's token",
                 "Set automountServiceAccountToken to true.",
             ))
-        } else if has(&["read-only file system"]) {
-            self.read_only(mount)
-        } else if has(&["permission denied"]) {
+        } else if line_has(&["read-only file system"]) {
+            self.explain_read_only_error(mount)
+        } else if line_has(&["permission denied"]) {
             // Databases and SSH servers deny their own users in the same words.
-            let is_login = has(&["denied for ", "denied to ", "publickey"]);
+            let is_login = line_has(&["denied for ", "denied to ", "publickey"]);
             let user = user.filter(|user| *user != 0 && !is_login)?;
             let remedy = match mount {
-                _ if has(&["bind", "listen"]) && !has(&["unix", ".sock"]) => "Listen on a port above 1023.".into(),
+                _ if line_has(&["bind", "listen"]) && !line_has(&["unix", ".sock"]) => "Listen on a port above 1023.".into(),
                 Some(mount) => format!(
                     "Give the user access to volume {}: with the pod's securityContext.fsGroup, or for a hostPath with chown.",
                     mount.name
@@ -129,24 +139,26 @@ impl Subject<'_> {
                 remedy,
             ))
         } else {
-            self.absent_service("Its log", &unresolved_host(line)?)
+            self.find_missing_service("Its log", &unresolved_host_in(line)?)
         }
     }
 
     /// Errors that a healthy program may print too.
-    fn passing_error(&self, line: &str) -> Option<Finding> {
-        let has = |parts: &[&str]| has_any(line, parts);
-        let says = |error: &str, remedy: &str| {
+    fn recognize_possibly_harmless_error(&self, line: &str) -> Option<Finding> {
+        let line_has = |parts: &[&str]| contains_any_phrase(line, parts);
+        let log_says = |error: &str, remedy: &str| {
             Some(Finding::new(format!("Its log says \"{error}\""), remedy))
         };
-        let connect = format!(
+        let connection_remedy = format!(
             "Check the way there: skiffctl why connect {} HOST:PORT -n {}.",
             self.pod.name(),
             self.pod.metadata.namespace
         );
-        let of_peer = |error| self.wrong_peer(true).or_else(|| says(error, &connect));
-        if has(&["address already in use", "address in use", "eaddrinuse"]) {
-            let remedy = match self.pod.containers().count() {
+        let connection_finding = |error| {
+            self.find_unreachable_peer(true).or_else(|| log_says(error, &connection_remedy))
+        };
+        if line_has(&["address already in use", "address in use", "eaddrinuse"]) {
+            let remedy = match self.pod.all_containers().count() {
                 _ if self.pod.spec.host_network => {
                     "Choose a port that is free on the node, or remove hostNetwork."
                 }
@@ -155,59 +167,70 @@ impl Subject<'_> {
                     "Give each container a port of its own: the containers of a pod share one address."
                 }
             };
-            says("address already in use", remedy)
-        } else if has(&["exec format error"]) {
-            says("exec format error", WRONG_FORMAT)
-        } else if line.starts_with("exec ") && has(&["no such file"]) {
+            log_says("address already in use", remedy)
+        } else if line_has(&["exec format error"]) {
+            log_says("exec format error", EXEC_FORMAT_ERROR_REMEDY)
+        } else if line.starts_with("exec ") && line_has(&["no such file"]) {
             let remedy = "Check a script's first line and that it has no CRLF line ends; a binary needs its C library in the image.";
             Some(Finding::new("The program's interpreter is missing", remedy))
-        } else if has(&["no such file", ": not found", "cannot find module"]) {
-            let plain = || says("no such file or directory", "").filter(|_| has(&["no such file"]));
-            paths(line).find_map(|path| self.hidden_file(path)).or_else(plain)
-        } else if has(&["permission denied"]) {
-            says("permission denied", "")
-        } else if has(&["operation not permitted"]) {
-            says(
+        } else if line_has(&["no such file", ": not found", "cannot find module"]) {
+            let generic_finding = || {
+                log_says("no such file or directory", "").filter(|_| line_has(&["no such file"]))
+            };
+            absolute_paths_in(line)
+                .find_map(|path| self.explain_file_hidden_by_mount(path))
+                .or_else(generic_finding)
+        } else if line_has(&["permission denied"]) {
+            log_says("permission denied", "")
+        } else if line_has(&["operation not permitted"]) {
+            log_says(
                 "operation not permitted",
                 "Check the user and the capabilities in securityContext.",
             )
-        } else if has(&["connection refused", "econnrefused"]) {
-            let is_local = has(&["127.0.0.1", "localhost"]) && !self.pod.spec.host_network;
+        } else if line_has(&["connection refused", "econnrefused"]) {
+            let is_local = line_has(&["127.0.0.1", "localhost"]) && !self.pod.spec.host_network;
             let remedy =
                 "localhost is the pod itself. Reach another pod by the name of its Service.";
             if is_local {
-                says("connection refused", remedy)
+                log_says("connection refused", remedy)
             } else {
-                of_peer("connection refused")
+                connection_finding("connection refused")
             }
-        } else if unresolved_host(line).is_some()
-            || has(&["service not known", "failure in name resolution"])
+        } else if unresolved_host_in(line).is_some()
+            || line_has(&["service not known", "failure in name resolution"])
         {
-            self.wrong_peer(true)
-                .or(Some(Finding::new("Its log says that a name does not resolve", &connect)))
-        } else if has(&["connection timed out", "download timed out", "i/o timeout"]) {
-            of_peer("timed out")
-        } else if has(&["parameter not set", "unbound variable"])
-            || has(&["not set", "missing", "required", "must specify", "keyerror"])
-                && names_variable(line)
+            self.find_unreachable_peer(true).or(Some(Finding::new(
+                "Its log says that a name does not resolve",
+                &connection_remedy,
+            )))
+        } else if line_has(&["connection timed out", "download timed out", "i/o timeout"]) {
+            connection_finding("timed out")
+        } else if line_has(&["parameter not set", "unbound variable"])
+            || line_has(&["not set", "missing", "required", "must specify", "keyerror"])
+                && mentions_environment_variable(line)
         {
             Some(Finding::new("Its log asks for a variable", "Set it in the container's env."))
-        } else if has(&["is a directory", "eisdir"]) {
-            self.directory_for_file().or_else(|| says("is a directory", ""))
-        } else if has(&["authentication failed", "access denied for user", "wrongpass", "noauth "])
-        {
+        } else if line_has(&["is a directory", "eisdir"]) {
+            self.find_file_mounted_as_directory().or_else(|| log_says("is a directory", ""))
+        } else if line_has(&[
+            "authentication failed",
+            "access denied for user",
+            "wrongpass",
+            "noauth ",
+        ]) {
             let remedy = "Compare its user and password with the server's. A database keeps those of its first start in its volume.";
-            self.stray_newline().or(Some(Finding::new("Its log says that a login failed", remedy)))
+            self.find_newline_in_secret()
+                .or(Some(Finding::new("Its log says that a login failed", remedy)))
         } else {
-            self.service_link(line).or_else(|| {
-                PLAIN_ERRORS.iter().find_map(|(texts, remedy)| {
-                    says(texts.iter().find(|text| has(&[text]))?, remedy)
+            self.recognize_service_link_error(line).or_else(|| {
+                ERRORS_WITH_FIXED_REMEDY.iter().find_map(|(texts, remedy)| {
+                    log_says(texts.iter().find(|text| line_has(&[text]))?, remedy)
                 })
             })
         }
     }
 
-    fn read_only(&self, mount: Option<&Mount>) -> Option<Finding> {
+    fn explain_read_only_error(&self, mount: Option<&Mount>) -> Option<Finding> {
         let cause = "Its log says \"read-only file system\"";
         let Some(Mount { name, read_only, .. }) = mount else {
             return self.spec.security_context.read_only_root_filesystem.then(|| {
@@ -217,8 +240,9 @@ impl Subject<'_> {
                 )
             });
         };
-        let is_data = self.volume(name)?.data_sources().next().is_some();
-        let remedy = match (is_data, read_only) {
+        let is_config_map_or_secret =
+            self.find_volume(name)?.config_map_and_secret_refs().next().is_some();
+        let remedy = match (is_config_map_or_secret, read_only) {
             (true, _) => {
                 "ConfigMaps and Secrets are always read-only: write to an emptyDir, or copy the files into one."
             }
@@ -229,8 +253,8 @@ impl Subject<'_> {
     }
 
     /// Explains a missing file below a mount.
-    pub(super) fn hidden_file(&self, path: &str) -> Option<Finding> {
-        let Mount { name, mount_path, .. } = self.mount_of(path)?;
+    pub(super) fn explain_file_hidden_by_mount(&self, path: &str) -> Option<Finding> {
+        let Mount { name, mount_path, .. } = self.mount_containing(path)?;
         Some(Finding::new(
             format!(
                 "A file is missing in volume {name}, which hides what the image has in {mount_path}"
@@ -240,25 +264,25 @@ impl Subject<'_> {
     }
 
     /// The innermost mount that contains a path.
-    pub(super) fn mount_of(&self, path: &str) -> Option<&Mount> {
+    pub(super) fn mount_containing(&self, path: &str) -> Option<&Mount> {
         let mounts = self.spec.volume_mounts.iter();
         mounts
-            .filter(|one| Path::new(path).starts_with(&one.mount_path))
-            .max_by_key(|one| one.mount_path.len())
+            .filter(|mount| Path::new(path).starts_with(&mount.mount_path))
+            .max_by_key(|mount| mount.mount_path.len())
     }
 }
 
-fn paths(line: &str) -> impl Iterator<Item = &str> {
+fn absolute_paths_in(line: &str) -> impl Iterator<Item = &str> {
     line.rsplit([' ', '\'', '"', ':', ',']).filter(|word| word.starts_with('/'))
 }
 
-fn names_variable(line: &str) -> bool {
+fn mentions_environment_variable(line: &str) -> bool {
     let mut words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    has_any(line, &["variable"])
+    contains_any_phrase(line, &["variable"])
         || words.any(|word| word.contains('_') && word == word.to_uppercase())
 }
 
-fn unresolved_host(line: &str) -> Option<String> {
+fn unresolved_host_in(line: &str) -> Option<String> {
     let line = line.to_lowercase();
     // Many programs cannot find or resolve things other than hosts.
     let is_about_dns = |text: &&&str| match **text {
@@ -267,9 +291,14 @@ fn unresolved_host(line: &str) -> Option<String> {
         "failed to resolve " => line.contains("errno"),
         _ => true,
     };
-    let (_, rest) =
-        BEFORE_HOST.iter().filter(is_about_dns).find_map(|text| line.split_once(text))?;
-    rest.split([' ', '\'', '"', ':', '‘', '’']).find(|word| !word.is_empty()).map(str::to_owned)
+    let (_, after_prefix) = UNRESOLVED_HOST_PREFIXES
+        .iter()
+        .filter(is_about_dns)
+        .find_map(|text| line.split_once(text))?;
+    after_prefix
+        .split([' ', '\'', '"', ':', '‘', '’'])
+        .find(|word| !word.is_empty())
+        .map(str::to_owned)
 }
 
 // Released clients read the log by themselves, and find its name in the advice.

@@ -15,40 +15,54 @@ mod variables;
 use skiff_api::reasons;
 
 use super::advice::{self, Finding};
-use super::references::Lookup;
-use super::{Answers, PATIENCE_SECONDS, RECENT_SECONDS, Stage, State, Step, count, logs};
+use super::references::ReferenceLookup;
+use super::{
+    Answers, NORMAL_DELAY_SECONDS, RECENT_FAILURE_SECONDS, Stage, State, Step, count_with_noun,
+    logs,
+};
 use crate::cluster::Cluster;
 use crate::kind::Kind;
 use crate::marks::{Mark, Milestone};
 use crate::object::{Container, ContainerStatus, Object, StateDetails, Volume};
 
-pub(super) use peers::named_services;
+pub(super) use peers::referenced_service_names;
 
 /// Time after which an init container probably waits for something.
 const LONG_INIT_SECONDS: i64 = 60;
 
-/// `must_end` is true for init containers other than sidecars.
+/// `is_regular_init` is true for init containers other than sidecars.
 pub(super) fn steps(
-    lookup: Lookup<'_>,
+    lookup: ReferenceLookup<'_>,
     spec: &Container,
-    must_end: bool,
+    is_regular_init: bool,
     events: &[&Object],
 ) -> Vec<Step> {
-    let Lookup { cluster, answers, user: pod } = lookup;
+    let ReferenceLookup { cluster, answers, referrer: pod } = lookup;
     let unreported = ContainerStatus::default();
-    let status = pod.container_statuses().find(|one| one.name == spec.name).unwrap_or(&unreported);
-    let path = format!("{{{}}}", spec.name);
-    let events =
-        events.iter().copied().filter(|event| event.involved_object.field_path.ends_with(&path));
-    let log = logs::log_of(answers, pod, &spec.name);
-    let is_previous = logs::reads_previous(pod, status);
-    let container =
-        Subject { cluster, answers, pod, spec, status, log, is_previous, events: events.collect() };
-    let mut image = container.image();
-    if image.blocks() {
+    let status =
+        pod.all_container_statuses().find(|status| status.name == spec.name).unwrap_or(&unreported);
+    let field_path_suffix = format!("{{{}}}", spec.name);
+    let events = events
+        .iter()
+        .copied()
+        .filter(|event| event.involved_object.field_path.ends_with(&field_path_suffix));
+    let log = logs::container_log(answers, pod, &spec.name);
+    let is_previous_log = logs::needs_previous_log(pod, status);
+    let container = TracedContainer {
+        cluster,
+        answers,
+        pod,
+        spec,
+        status,
+        log,
+        is_previous_log,
+        events: events.collect(),
+    };
+    let mut image = container.image_step();
+    if image.blocks_later_steps() {
         return vec![image];
     }
-    let start = container.start(must_end);
+    let start = container.start_step(is_regular_init);
     // Events are written in the background and may arrive after the status.
     if start.exact && image.time.is_none_or(|time| Some(time) > start.time) {
         image.time = start.time;
@@ -56,16 +70,16 @@ pub(super) fn steps(
     let has_completed = start.state == State::Done && status.state.terminated.is_some();
     let mut steps = vec![image, start];
     if status.state.running.is_some() {
-        steps.extend(container.earlier_exit());
-        steps.extend(container.probes().filter(|_| !must_end));
+        steps.extend(container.recent_restart_warning());
+        steps.extend(container.probe_step().filter(|_| !is_regular_init));
     }
     if !has_completed {
-        steps.extend(container.warnings(&steps));
+        steps.extend(container.additional_warnings(&steps));
     }
     steps
 }
 
-struct Subject<'a> {
+struct TracedContainer<'a> {
     cluster: &'a Cluster,
     answers: &'a Answers,
     pod: &'a Object,
@@ -73,65 +87,78 @@ struct Subject<'a> {
     status: &'a ContainerStatus,
     /// The end of its log, if the user may read it, and whether that is its previous instance's.
     log: Option<&'a str>,
-    is_previous: bool,
+    is_previous_log: bool,
     /// The newest first.
     events: Vec<&'a Object>,
 }
 
-impl Subject<'_> {
-    fn start(&self, must_end: bool) -> Step {
-        let step = self.step(Stage::Container);
+impl TracedContainer<'_> {
+    fn start_step(&self, is_regular_init: bool) -> Step {
+        let step = self.new_step(Stage::Container);
         let name = &self.spec.name;
         let status = self.status;
         if let Some(running) = &status.state.running {
-            let step = step.at(self.start_mark(), running.started_at);
+            let step = step.with_time(self.first_write_showing_start(), running.started_at);
             return match status.restart_count {
-                _ if must_end => self.running_init(step),
+                _ if is_regular_init => self.running_init_container_step(step),
                 0 => step.done(&format!("Container {name} started")),
                 restarts => step.done(&format!(
                     "Container {name} started, after {}",
-                    count(restarts, "restart")
+                    count_with_noun(restarts, "restart")
                 )),
             };
         }
-        let may_end = must_end || self.pod.spec.restart_policy != "Always";
-        match (&status.state.terminated, self.obstacle(), &status.last_state.terminated) {
+        let may_exit = is_regular_init || self.pod.spec.restart_policy != "Always";
+        match (
+            &status.state.terminated,
+            self.abnormal_waiting_state(),
+            &status.last_state.terminated,
+        ) {
             (Some(ended), ..)
-                if may_end && ended.exit_code == 0 || self.pod.status.phase == "Succeeded" =>
+                if may_exit && ended.exit_code == 0 || self.pod.status.phase == "Succeeded" =>
             {
-                step.at(self.start_mark(), ended.started_at)
+                step.with_time(self.first_write_showing_start(), ended.started_at)
                     .done(&format!("Container {name} ran and completed"))
             }
-            (Some(ended), ..) => self.exit(ended),
+            (Some(ended), ..) => self.exit_step(ended),
             (_, Some(waiting), Some(ended)) if waiting.reason == reasons::CRASH_LOOP_BACK_OFF => {
-                self.exit(ended)
+                self.exit_step(ended)
             }
-            (_, Some(waiting), _) => self.not_started(&waiting.message),
+            (_, Some(waiting), _) => self.start_failure_step(&waiting.message),
             _ => step.waiting(&format!("Creating container {name}")),
         }
     }
 
     /// Tells an init container that works from one that cannot end.
-    fn running_init(&self, step: Step) -> Step {
+    fn running_init_container_step(&self, step: Step) -> Step {
         let message = format!(
             "Init container {} is running, and the other containers wait for its end",
             self.spec.name
         );
-        let is_long = self.uptime() >= Some(PATIENCE_SECONDS);
-        let serves = || {
-            let is_alone =
-                self.pod.container_statuses().filter(|one| one.state.running.is_some()).count()
-                    == 1;
-            let port = *self.answers.facts.sockets(self.pod).ok()?.ports("TCP").first()?;
+        let has_run_long = self.uptime_seconds() >= Some(NORMAL_DELAY_SECONDS);
+        let listening_finding = || {
+            let is_alone = self
+                .pod
+                .all_container_statuses()
+                .filter(|status| status.state.running.is_some())
+                .count()
+                == 1;
+            let port =
+                *self.answers.facts.current_sockets_of(self.pod).ok()?.ports("TCP").first()?;
             let remedy = "If it is a sidecar, give it restartPolicy: Always.";
             (is_alone && !self.pod.spec.host_network)
                 .then(|| Finding::new(format!("It listens on {port}"), remedy))
         };
-        let suspicion = || self.logged_error().or_else(serves).filter(|_| is_long);
-        match self.wrong_peer(is_long).or_else(|| self.last_error()).or_else(suspicion) {
-            Some(found) => self.with_log(found).explains(step, &message),
+        let suspicion =
+            || self.find_error_in_log().or_else(listening_finding).filter(|_| has_run_long);
+        match self
+            .find_unreachable_peer(has_run_long)
+            .or_else(|| self.find_current_configuration_error())
+            .or_else(suspicion)
+        {
+            Some(finding) => self.append_log_command(finding).into_failed_step(step, &message),
             None => Step {
-                state: if self.uptime() < Some(LONG_INIT_SECONDS) {
+                state: if self.uptime_seconds() < Some(LONG_INIT_SECONDS) {
                     State::Waiting
                 } else {
                     State::Warning
@@ -143,39 +170,44 @@ impl Subject<'_> {
     }
 
     /// The cause of a recent restart.
-    fn earlier_exit(&self) -> Option<Step> {
-        self.events.first().filter(|_| self.uptime() < Some(RECENT_SECONDS))?;
+    fn recent_restart_warning(&self) -> Option<Step> {
+        self.events.first().filter(|_| self.uptime_seconds() < Some(RECENT_FAILURE_SECONDS))?;
         // The log of the running instance says nothing about that exit.
-        let log = self.log.filter(|_| self.is_previous);
+        let log = self.log.filter(|_| self.is_previous_log);
         let events = self.events.clone();
-        let earlier = Subject { log, is_previous: true, events, ..*self };
-        let step = earlier.exit(self.status.last_state.terminated.as_ref()?);
+        let previous_run = TracedContainer { log, is_previous_log: true, events, ..*self };
+        let step = previous_run.exit_step(self.status.last_state.terminated.as_ref()?);
         let id = format!("{}/earlier", step.id);
         let message = format!("Before the restart: {}", step.message);
         Some(Step { id, message, state: State::Warning, ..step })
     }
 
     /// The findings whose remedy none of `steps` has given.
-    fn warnings(&self, steps: &[Step]) -> Vec<Step> {
+    fn additional_warnings(&self, steps: &[Step]) -> Vec<Step> {
         let name = &self.spec.name;
-        let in_trouble = steps.iter().any(|step| step.state == State::Failed);
-        let called = ("peer", self.wrong_peer(in_trouble).or_else(|| self.last_error()));
-        let is_new = |found: &Finding| {
-            !steps.iter().flat_map(|step| &step.advice).any(|given| given.contains(&found.remedy))
+        let has_failed = steps.iter().any(|step| step.state == State::Failed);
+        let peer_finding = (
+            "peer",
+            self.find_unreachable_peer(has_failed)
+                .or_else(|| self.find_current_configuration_error()),
+        );
+        let is_new = |finding: &Finding| {
+            !steps.iter().flat_map(|step| &step.advice).any(|given| given.contains(&finding.remedy))
         };
-        let warning = |(part, found): (&str, Option<Finding>)| {
-            let Finding { cause, remedy } = found.filter(is_new)?;
+        let warning = |(part, finding): (&str, Option<Finding>)| {
+            let Finding { cause, remedy } = finding.filter(is_new)?;
             let step = Step::new(Stage::Container, self.pod, &format!("{name}/{part}"));
             Some(step.warning(&format!("Container {name}: {cause}"), &remedy))
         };
-        self.settings().into_iter().chain([called]).filter_map(warning).collect()
+        self.check_settings().into_iter().chain([peer_finding]).filter_map(warning).collect()
     }
 
-    fn start_mark(&self) -> Option<&Mark> {
+    fn first_write_showing_start(&self) -> Option<&Mark> {
         let restarts = self.status.restart_count;
-        let reported = self.pod.marks.of(&Milestone::Started(self.spec.name.clone(), restarts));
+        let reported =
+            self.pod.marks.when_reached(&Milestone::Started(self.spec.name.clone(), restarts));
         // The status may lag behind the event, which was created at the first start.
-        let event = self.event(reasons::STARTED, "").filter(|_| restarts == 0);
+        let event = self.newest_event(reasons::STARTED, "").filter(|_| restarts == 0);
         event
             .map(|event| &event.marks.created)
             .into_iter()
@@ -184,42 +216,45 @@ impl Subject<'_> {
     }
 
     /// Seconds since the start of a running container.
-    fn uptime(&self) -> Option<i64> {
+    fn uptime_seconds(&self) -> Option<i64> {
         self.answers.seconds_since(self.status.state.running.as_ref()?.started_at)
     }
 
     /// The waiting state, unless it is part of a normal start.
-    fn obstacle(&self) -> Option<&StateDetails> {
+    fn abnormal_waiting_state(&self) -> Option<&StateDetails> {
         let waiting = self.status.state.waiting.as_ref();
-        waiting.filter(|one| {
-            !matches!(one.reason.as_str(), reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING)
+        waiting.filter(|state| {
+            !matches!(
+                state.reason.as_str(),
+                reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING
+            )
         })
     }
 
-    fn step(&self, stage: Stage) -> Step {
+    fn new_step(&self, stage: Stage) -> Step {
         Step::new(stage, self.pod, &self.spec.name)
     }
 
-    fn event(&self, reason: &str, prefix: &str) -> Option<&Object> {
+    fn newest_event(&self, reason: &str, prefix: &str) -> Option<&Object> {
         self.events
             .iter()
             .copied()
             .find(|event| event.reason == reason && event.message.starts_with(prefix))
     }
 
-    fn words(&self) -> impl Iterator<Item = &str> {
+    fn command_and_args(&self) -> impl Iterator<Item = &str> {
         self.spec.command.iter().chain(&self.spec.args).map(String::as_str)
     }
 
-    fn volume(&self, name: &str) -> Option<&Volume> {
+    fn find_volume(&self, name: &str) -> Option<&Volume> {
         self.pod.spec.volumes.iter().find(|volume| volume.name == name)
     }
 
-    fn find(&self, kind: Kind, name: &str) -> Option<&Object> {
+    fn find_in_namespace(&self, kind: Kind, name: &str) -> Option<&Object> {
         self.cluster.find(kind, &self.pod.metadata.namespace, name)
     }
 
-    fn lookup(&self) -> Lookup<'_> {
-        Lookup { cluster: self.cluster, answers: self.answers, user: self.pod }
+    fn reference_lookup(&self) -> ReferenceLookup<'_> {
+        ReferenceLookup { cluster: self.cluster, answers: self.answers, referrer: self.pod }
     }
 }

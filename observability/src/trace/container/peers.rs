@@ -1,14 +1,14 @@
 //! Compares the hosts in a container's variables and command with the namespace's Services.
 
-use super::{Subject, variables};
+use super::{TracedContainer, variables};
 use crate::cluster::Cluster;
 use crate::facts::Reach;
 use crate::kind::Kind;
 use crate::object::{Container, Object};
-use crate::trace::advice::{self, Finding, listed};
+use crate::trace::advice::{self, Finding, join_first_items};
 
 /// Schemes whose URLs name a host, with their default ports.
-const SCHEMES: &[(&str, i64)] = &[
+const DEFAULT_PORT_BY_SCHEME: &[(&str, i64)] = &[
     ("http", 80),
     ("https", 443),
     ("redis", 6379),
@@ -22,68 +22,74 @@ const SCHEMES: &[(&str, i64)] = &[
 /// Greatest number of a container's hosts that are checked.
 const MAX_PEERS: usize = 16;
 
-type Address<'a> = (&'a str, Option<i64>);
+type HostAndPort<'a> = (&'a str, Option<i64>);
 
-impl Subject<'_> {
-    /// The first host that cannot answer. A Service without endpoints counts only `in_trouble`.
-    pub(super) fn wrong_peer(&self, in_trouble: bool) -> Option<Finding> {
-        peers(self.cluster, self.pod, self.spec).find_map(|(place, (host, port))| {
+impl TracedContainer<'_> {
+    /// The first host that cannot answer. A Service without endpoints counts only `has_problem`.
+    pub(super) fn find_unreachable_peer(&self, has_problem: bool) -> Option<Finding> {
+        peer_addresses(self.cluster, self.pod, self.spec).find_map(|(place, (host, port))| {
             if matches!(host, "localhost" | "127.0.0.1") {
-                return self.meant_service(&place, port);
+                return self.find_service_meant_by_localhost(&place, port);
             }
-            let name = service_name(self.pod, host)?;
-            let Some(service) = self.find(Kind::Service, name) else {
-                return self.absent_service(&place, host);
+            let name = service_name_of_host(self.pod, host)?;
+            let Some(service) = self.find_in_namespace(Kind::Service, name) else {
+                return self.find_missing_service(&place, host);
             };
-            let ports = Vec::from_iter(service.spec.ports.iter().map(|one| one.port));
+            let ports = Vec::from_iter(service.spec.ports.iter().map(|port| port.port));
             if let Some(port) =
                 port.filter(|port| service.cluster_ip().is_some() && !ports.contains(port))
             {
                 return Some(Finding::new(
                     format!("{place} names port {port} of Service {name}, which has no such port"),
-                    format!("Use the Service's port {}.", listed(&ports, " or ")),
+                    format!("Use the Service's port {}.", join_first_items(&ports, " or ")),
                 ));
             }
-            let is_served = service.needs_no_endpoints()
+            let has_ready_endpoint = service.needs_no_endpoints()
                 || self
                     .cluster
-                    .slices(service)
+                    .endpoint_slices_of(service)
                     .any(|slice| slice.ready_endpoints().next().is_some());
-            (in_trouble && !is_served).then(|| {
+            (has_problem && !has_ready_endpoint).then(|| {
                 Finding::new(
                     format!("{place} names Service {name}, which has no ready endpoint"),
-                    format!("Mend that first (skiffctl trace {}).", advice::target(service)),
+                    format!(
+                        "Mend that first (skiffctl trace {}).",
+                        advice::command_arguments_for(service)
+                    ),
                 )
             })
         })
     }
 
-    pub(super) fn absent_service(&self, place: &str, host: &str) -> Option<Finding> {
-        let name = service_name(self.pod, host).filter(|_| self.cluster.may_read(Kind::Service))?;
-        self.find(Kind::Service, name).is_none().then(|| {
+    pub(super) fn find_missing_service(&self, place: &str, host: &str) -> Option<Finding> {
+        let name = service_name_of_host(self.pod, host)
+            .filter(|_| self.cluster.may_read(Kind::Service))?;
+        self.find_in_namespace(Kind::Service, name).is_none().then(|| {
             Finding::new(
                 format!("{place} names the host {name}, but the namespace has no such Service"),
-                self.lookup().absent(Kind::Service, name),
+                self.reference_lookup().missing_object_remedy(Kind::Service, name),
             )
         })
     }
 
     /// Finds the Service that a setting with `localhost` describes.
-    fn meant_service(&self, place: &str, port: Option<i64>) -> Option<Finding> {
-        let sockets = self.answers.facts.sockets(self.pod).ok()?;
+    fn find_service_meant_by_localhost(&self, place: &str, port: Option<i64>) -> Option<Finding> {
+        let sockets = self.answers.facts.current_sockets_of(self.pod).ok()?;
         let is_closed = |port| sockets.reach("TCP", port, &self.pod.status.pod_ip) == Reach::Closed;
         let place_words = place.to_lowercase();
         let is_meant = |service: &&Object| {
             let is_named = place_words.split([' ', '_']).any(|word| word == service.name());
             // A web server's own public URL often has localhost.
             let is_database = |port| {
-                SCHEMES.iter().any(|(scheme, own)| *own == port && !scheme.starts_with("http"))
+                DEFAULT_PORT_BY_SCHEME.iter().any(|(scheme, default_port)| {
+                    *default_port == port && !scheme.starts_with("http")
+                })
             };
-            let mut ports = service.spec.ports.iter().map(|one| one.port);
-            !service.selects(self.pod)
-                && ports.any(|own| {
-                    is_closed(port.unwrap_or(own))
-                        && (is_named || port == Some(own) && is_database(own))
+            let mut ports = service.spec.ports.iter().map(|service_port| service_port.port);
+            !service.selects_pod(self.pod)
+                && ports.any(|service_port| {
+                    is_closed(port.unwrap_or(service_port))
+                        && (is_named || port == Some(service_port) && is_database(service_port))
                 })
         };
         let service =
@@ -96,91 +102,92 @@ impl Subject<'_> {
 }
 
 /// The Services of its own namespace that a pod's settings name.
-pub(in crate::trace) fn named_services<'a>(
+pub(in crate::trace) fn referenced_service_names<'a>(
     cluster: &'a Cluster,
     pod: &'a Object,
 ) -> impl Iterator<Item = &'a str> {
-    pod.containers()
-        .flat_map(|spec| peers(cluster, pod, spec))
-        .filter_map(|(_, (host, _))| service_name(pod, host))
+    pod.all_containers()
+        .flat_map(|spec| peer_addresses(cluster, pod, spec))
+        .filter_map(|(_, (host, _))| service_name_of_host(pod, host))
 }
 
 /// The Service of the pod's namespace that a host stands for, if it can be nothing else.
-fn service_name<'a>(pod: &Object, host: &'a str) -> Option<&'a str> {
+fn service_name_of_host<'a>(pod: &Object, host: &'a str) -> Option<&'a str> {
     let short =
         host.trim_end_matches('.').trim_end_matches(".cluster.local").trim_end_matches(".svc");
     let name = short.strip_suffix(&format!(".{}", pod.metadata.namespace)).unwrap_or(short);
-    let is_label = name.len() < 64
+    let is_dns_label = name.len() < 64
         && name.starts_with(|c: char| c.is_ascii_lowercase())
         && name.bytes().all(|c| matches!(c, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
     // Such a pod may resolve names that are not Services, so its hosts are not checked.
-    let has_own_names =
+    let has_custom_dns =
         !pod.spec.host_aliases.is_empty() || pod.spec.dns_config.is_some() || pod.spec.host_network;
-    let is_other =
+    let has_other_meaning =
         ["localhost", "true", "false", "yes", "no", "none", "auto", pod.name()].contains(&name);
-    (is_label && !has_own_names && !is_other).then_some(name)
+    (is_dns_label && !has_custom_dns && !has_other_meaning).then_some(name)
 }
 
 /// The addresses in a container's spec, each with its place.
-fn peers<'a>(
+fn peer_addresses<'a>(
     cluster: &'a Cluster,
     pod: &'a Object,
     spec: &'a Container,
-) -> impl Iterator<Item = (String, Address<'a>)> {
-    let values = variables::values(cluster, pod, spec);
+) -> impl Iterator<Item = (String, HostAndPort<'a>)> {
+    let values = variables::environment_variables(cluster, pod, spec);
     let of_variables = values.iter().filter_map(|(name, &value)| {
-        let address = url(value).or_else(|| {
-            let (stem, last) =
+        let address = address_in_url(value).or_else(|| {
+            // The value is not a URL, so the variable's name must show that it is an address.
+            let (stem, last_word) =
                 name.rsplit_once('_').or((name == "PGHOST").then_some(("PG", "HOST")))?;
-            let (host, port) = address(value);
-            let beside = || values.get(&format!("{stem}_PORT"))?.parse().ok();
-            let is_address =
-                port.is_some() && ["ADDR", "ADDRESS", "SERVER", "URL", "ENDPOINT"].contains(&last);
-            (last == "HOST" && !stem.ends_with("VIRTUAL") || is_address)
-                .then(|| (host, port.or_else(beside)))
+            let (host, port) = split_host_and_port(value);
+            let port_from_variable = || values.get(&format!("{stem}_PORT"))?.parse().ok();
+            let is_host = last_word == "HOST" && !stem.ends_with("VIRTUAL");
+            let is_address = port.is_some()
+                && ["ADDR", "ADDRESS", "SERVER", "URL", "ENDPOINT"].contains(&last_word);
+            (is_host || is_address).then(|| (host, port.or_else(port_from_variable)))
         });
         Some((format!("Variable {name}"), address?))
     });
     let commands =
         spec.command.iter().chain(&spec.args).flat_map(|item| item.split([';', '&', '|', '\n']));
     let of_commands =
-        commands.filter_map(called).map(|address| ("Its command".to_owned(), address));
+        commands.filter_map(address_in_command).map(|address| ("Its command".to_owned(), address));
     Vec::from_iter(of_variables.chain(of_commands).take(MAX_PEERS)).into_iter()
 }
 
 /// The address that one shell command calls, or that one argument has.
-fn called(command: &str) -> Option<Address<'_>> {
+fn address_in_command(command: &str) -> Option<HostAndPort<'_>> {
     let words = command.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
     let mut words =
         words.skip_while(|word| ["until", "while", "if", "do", "then", "!", "exec"].contains(word));
     match words.next()? {
-        "wget" | "curl" => words.find_map(url),
+        "wget" | "curl" => words.find_map(address_in_url),
         "nc" | "nslookup" if !command.contains(" -l") => {
             let host = words.find(|word| word.starts_with(char::is_alphabetic))?;
             Some((host, words.next().and_then(|port| port.parse().ok())))
         }
-        argument => url(argument.rsplit('=').next()?),
+        argument => address_in_url(argument.rsplit('=').next()?),
     }
 }
 
-fn url(text: &str) -> Option<Address<'_>> {
-    let (scheme, rest) = text.trim_start_matches("jdbc:").split_once("://")?;
-    let (_, default) = SCHEMES.iter().find(|(known, _)| *known == scheme)?;
+fn address_in_url(text: &str) -> Option<HostAndPort<'_>> {
+    let (scheme, after_scheme) = text.trim_start_matches("jdbc:").split_once("://")?;
+    let (_, default_port) = DEFAULT_PORT_BY_SCHEME.iter().find(|(known, _)| *known == scheme)?;
     // In `https://example.com/lib@latest`, no host follows the @.
-    let path = rest.split_once(['/', '?']).map_or("", |(_, path)| path);
+    let path = after_scheme.split_once(['/', '?']).map_or("", |(_, path)| path);
     if scheme.starts_with("http") && path.contains('@') {
         return None;
     }
     // The login goes first, because a password may contain a slash.
-    let authority = rest.rsplit('@').next()?.split(['/', '?', ',']).next()?;
+    let authority = after_scheme.rsplit('@').next()?.split(['/', '?', ',']).next()?;
     let Some((_, port)) = authority.split_once(':') else {
-        return Some((authority, Some(*default)));
+        return Some((authority, Some(*default_port)));
     };
     // Anything else is a login that was cut at a shell's operator in its password.
-    (port.starts_with('$') || port.parse::<u16>().is_ok()).then(|| address(authority))
+    (port.starts_with('$') || port.parse::<u16>().is_ok()).then(|| split_host_and_port(authority))
 }
 
-fn address(text: &str) -> Address<'_> {
+fn split_host_and_port(text: &str) -> HostAndPort<'_> {
     text.split_once(':').map_or((text, None), |(host, port)| (host, port.parse().ok()))
 }
 
@@ -200,7 +207,7 @@ mod tests {
             ("s3://bucket", None),
         ];
         for (command, expected) in cases {
-            assert_eq!(super::called(command), expected, "{command}");
+            assert_eq!(super::address_in_command(command), expected, "{command}");
         }
     }
 }

@@ -3,41 +3,48 @@
 use skiff_api::messages::{self, LIVENESS, READINESS, STARTUP};
 use skiff_api::reasons;
 
-use super::{PATIENCE_SECONDS, Subject};
+use super::{NORMAL_DELAY_SECONDS, TracedContainer};
 use crate::facts::Reach;
 use crate::object::{Probe, ProbeTarget};
-use crate::trace::advice::{Finding, has_any, listed};
+use crate::trace::advice::{Finding, contains_any_phrase, join_first_items};
 use crate::trace::foreign::{runtime, system};
 use crate::trace::{Stage, State, Step};
 
 /// A probe's delay from which it was probably meant in milliseconds.
 const LONG_DELAY_SECONDS: i64 = 600;
 
-impl Subject<'_> {
+impl TracedContainer<'_> {
     /// The probe that keeps a running container from being ready, or is going to restart it.
-    pub(super) fn probes(&self) -> Option<Step> {
-        let step = self.step(Stage::Probe);
+    pub(super) fn probe_step(&self) -> Option<Step> {
+        let step = self.new_step(Stage::Probe);
         let name = &self.spec.name;
         if self.status.ready {
             let probe = self.spec.liveness_probe.as_ref()?;
-            let Some(found) = target(probe).and_then(|to| self.misdirected("livenessProbe", to))
+            let Some(finding) = network_target_of(probe)
+                .and_then(|target| self.find_wrong_probe_target("livenessProbe", target))
             else {
-                return self.failing_liveness(probe);
+                return self.failing_liveness_warning(probe);
             };
             let message =
-                format!("Liveness probe of container {name} cannot pass. {}", found.cause);
-            return Some(step.warning(&message, &found.remedy));
+                format!("Liveness probe of container {name} cannot pass. {}", finding.cause);
+            return Some(step.warning(&message, &finding.remedy));
         }
-        let (word, probe) = match self.status.started {
+        let (probe_type, probe) = match self.status.started {
             false => (STARTUP, self.spec.startup_probe.as_ref()?),
             true => (READINESS, self.spec.readiness_probe.as_ref()?),
         };
-        let waiting = format!("{word} probe of container {name} has not passed yet");
-        if let Some(found) = target(probe).and_then(|to| self.misdirected(&field(word), to)) {
-            return self.failed_probe(word, probe).or_else(|| Some(found.explains(step, &waiting)));
+        let waiting = format!("{probe_type} probe of container {name} has not passed yet");
+        if let Some(finding) = network_target_of(probe)
+            .and_then(|target| self.find_wrong_probe_target(&probe_field_name(probe_type), target))
+        {
+            return self
+                .failed_probe_step(probe_type, probe)
+                .or_else(|| Some(finding.into_failed_step(step, &waiting)));
         }
         let delay = probe.initial_delay_seconds;
-        if delay > PATIENCE_SECONDS && self.uptime().is_some_and(|up| up < delay) {
+        if delay > NORMAL_DELAY_SECONDS
+            && self.uptime_seconds().is_some_and(|uptime| uptime < delay)
+        {
             let message = format!("{waiting}: initialDelaySeconds holds it back for {delay} s");
             return Some(match delay {
                 ..LONG_DELAY_SECONDS => step.waiting(&message),
@@ -45,50 +52,59 @@ impl Subject<'_> {
             });
         }
         // Probes may fail while a program starts; a startup probe exists for that.
-        let result = self.event(reasons::UNHEALTHY, word).map_or("", |event| &event.message);
-        let is_early = word == STARTUP || self.uptime().is_some_and(|up| up < PATIENCE_SECONDS);
+        let result =
+            self.newest_event(reasons::UNHEALTHY, probe_type).map_or("", |event| &event.message);
+        let is_early = probe_type == STARTUP
+            || self.uptime_seconds().is_some_and(|uptime| uptime < NORMAL_DELAY_SECONDS);
         let is_rejected = matches!(messages::http_status_in(result), Some(400..500));
         let is_starting = is_early && self.status.restart_count == 0 && !is_rejected;
-        let has_opened = has_any(result, system::REFUSED)
-            && target(probe).and_then(|to| self.reach(to)) == Some(Reach::Open);
-        let failure = self.failed_probe(word, probe).filter(|_| !is_starting && !has_opened);
+        let has_opened = contains_any_phrase(result, system::REFUSED)
+            && network_target_of(probe).and_then(|target| self.probe_port_reachability(target))
+                == Some(Reach::Open);
+        let failure =
+            self.failed_probe_step(probe_type, probe).filter(|_| !is_starting && !has_opened);
         failure.or_else(|| Some(step.waiting(&waiting)))
     }
 
     /// A liveness probe whose last run has failed, before the first restart.
-    fn failing_liveness(&self, probe: &Probe) -> Option<Step> {
-        let event =
-            self.event(reasons::UNHEALTHY, LIVENESS).filter(|_| !self.status.is_restarted())?;
+    fn failing_liveness_warning(&self, probe: &Probe) -> Option<Step> {
+        let event = self
+            .newest_event(reasons::UNHEALTHY, LIVENESS)
+            .filter(|_| !self.status.is_restarted())?;
         let age = self.answers.seconds_since(event.last_timestamp)?;
         let is_current = age <= probe.period_seconds + probe.timeout_seconds;
-        let has_opened = has_any(&event.message, system::REFUSED)
-            && target(probe).and_then(|to| self.reach(to)) == Some(Reach::Open);
-        let step = self.failed_probe(LIVENESS, probe).filter(|_| is_current && !has_opened)?;
+        let has_opened = contains_any_phrase(&event.message, system::REFUSED)
+            && network_target_of(probe).and_then(|target| self.probe_port_reachability(target))
+                == Some(Reach::Open);
+        let step = self.failed_probe_step(LIVENESS, probe).filter(|_| is_current && !has_opened)?;
         Some(Step { state: State::Warning, ..step })
     }
 
     /// The probe for which the node has stopped the container.
-    pub(super) fn fatal_probe(&self) -> Option<Step> {
+    pub(super) fn probe_that_stopped_container(&self) -> Option<Step> {
         let probes = [(LIVENESS, &self.spec.liveness_probe), (STARTUP, &self.spec.startup_probe)];
-        probes.into_iter().find_map(|(word, probe)| {
-            self.event(reasons::KILLING, &messages::stopped_for_probe(&self.spec.name, word))?;
-            self.failed_probe(word, probe.as_ref()?)
+        probes.into_iter().find_map(|(probe_type, probe)| {
+            self.newest_event(
+                reasons::KILLING,
+                &messages::stopped_for_probe(&self.spec.name, probe_type),
+            )?;
+            self.failed_probe_step(probe_type, probe.as_ref()?)
         })
     }
 
-    fn failed_probe(&self, word: &str, probe: &Probe) -> Option<Step> {
-        let event = self.event(reasons::UNHEALTHY, word)?;
-        let step = self.step(Stage::Probe).at_creation(event);
-        let field = field(word);
-        let has = |parts: &[&str]| has_any(&event.message, parts);
-        let longer = format!(
+    fn failed_probe_step(&self, probe_type: &str, probe: &Probe) -> Option<Step> {
+        let event = self.newest_event(reasons::UNHEALTHY, probe_type)?;
+        let step = self.new_step(Stage::Probe).with_creation_time_of(event);
+        let field = probe_field_name(probe_type);
+        let message_has = |parts: &[&str]| contains_any_phrase(&event.message, parts);
+        let timeout_remedy = format!(
             "Raise {field}.timeoutSeconds above {}, or make the check faster.",
             probe.timeout_seconds
         );
-        let Some(to) = target(probe) else {
-            let (result, remedy) = if has(&[messages::COMMAND_TIMED_OUT]) {
-                ("timed out", longer)
-            } else if has(runtime::NO_PROGRAM) {
+        let Some(target) = network_target_of(probe) else {
+            let (result, remedy) = if message_has(&[messages::COMMAND_TIMED_OUT]) {
+                ("timed out", timeout_remedy)
+            } else if message_has(runtime::NO_PROGRAM) {
                 (
                     "was not found",
                     format!(
@@ -100,19 +116,19 @@ impl Subject<'_> {
                     "did not succeed",
                     format!(
                         "Compare {field}.exec.command with its output in the events: {}",
-                        super::advice::describe(self.pod)
+                        super::advice::describe_command(self.pod)
                     ),
                 )
             };
             return Some(
-                step.failed(&format!("{word} probe failed: its command {result}"), &remedy),
+                step.failed(&format!("{probe_type} probe failed: its command {result}"), &remedy),
             );
         };
         let message = event.message.lines().next().unwrap_or_default();
-        if let Some(found) = self.misdirected(&field, to) {
-            return Some(found.explains(step, message));
+        if let Some(finding) = self.find_wrong_probe_target(&field, target) {
+            return Some(finding.into_failed_step(step, message));
         }
-        let path = &to.path;
+        let path = &target.path;
         let status = messages::http_status_in(&event.message);
         let remedy = if matches!(status, Some(404 | 405)) {
             format!("Set {field}.httpGet.path to a path that the program serves; it has no {path}.")
@@ -125,12 +141,12 @@ impl Subject<'_> {
                 "The program answers {path} with an error; read its log: {}",
                 self.log_command()
             )
-        } else if has(system::REFUSED) {
-            self.closed_port_remedy(word, to)
-        } else if to.scheme == "HTTPS" {
+        } else if message_has(system::REFUSED) {
+            self.refused_probe_remedy(probe_type, target)
+        } else if target.scheme == "HTTPS" {
             format!("Remove {field}.httpGet.scheme unless the program speaks TLS on this port.")
-        } else if has(&[messages::TIMEOUT, messages::DEADLINE]) {
-            longer
+        } else if message_has(&[messages::TIMEOUT, messages::DEADLINE]) {
+            timeout_remedy
         } else {
             format!("Check that the port speaks the protocol of {field}; tcpSocket works with any.")
         };
@@ -138,63 +154,65 @@ impl Subject<'_> {
     }
 
     /// Finds a probe that goes where the program does not listen.
-    fn misdirected(&self, field: &str, to: &ProbeTarget) -> Option<Finding> {
-        if matches!(&*to.host, "localhost" | "127.0.0.1") && !self.pod.spec.host_network {
+    fn find_wrong_probe_target(&self, field: &str, target: &ProbeTarget) -> Option<Finding> {
+        if matches!(&*target.host, "localhost" | "127.0.0.1") && !self.pod.spec.host_network {
             return Some(Finding::new(
-                format!("The node sends probes, so {} is the node", to.host),
+                format!("The node sends probes, so {} is the node", target.host),
                 format!("Remove host from {field}."),
             ));
         }
-        let Some(port) = self.port(to) else {
+        let Some(port) = self.probe_port_number(target) else {
             return Some(Finding::new(
-                format!("The container has no port named {}", to.port),
+                format!("The container has no port named {}", target.port),
                 format!("Give one of its ports this name, or use a number in {field}."),
             ));
         };
-        let reach = self.reach(to)?;
+        let reach = self.probe_port_reachability(target)?;
         if let Reach::Only(socket) = reach {
             return Some(Finding::new(
                 format!("The pod listens on {socket} only"),
                 reach.remedy()?,
             ));
         }
-        let mut open = self.answers.facts.sockets(self.pod).ok()?.ports("TCP");
-        let others = self.pod.containers().filter(|one| one.name != self.spec.name);
-        let foreign =
-            Vec::from_iter(others.flat_map(|one| &one.ports).map(|one| one.container_port));
-        open.retain(|port| !foreign.contains(&i64::from(*port)));
-        (reach != Reach::Open && !open.is_empty() && !self.may_yet_open(port)).then(|| {
+        let mut open = self.answers.facts.current_sockets_of(self.pod).ok()?.ports("TCP");
+        let others = self.pod.all_containers().filter(|container| container.name != self.spec.name);
+        let ports_of_others = Vec::from_iter(
+            others.flat_map(|container| &container.ports).map(|declared| declared.container_port),
+        );
+        open.retain(|port| !ports_of_others.contains(&i64::from(*port)));
+        (reach != Reach::Open && !open.is_empty() && !self.may_still_open_port(port)).then(|| {
             Finding::new(
-                format!("The pod listens on {}, not on {port}", listed(&open, ", ")),
-                format!("Set the port of {field} to {}.", listed(&open, " or ")),
+                format!("The pod listens on {}, not on {port}", join_first_items(&open, ", ")),
+                format!("Set the port of {field} to {}.", join_first_items(&open, " or ")),
             )
         })
     }
 
     /// A program may open another port, such as that of its metrics, before a declared one.
     /// It has the time that its probes grant to its first start.
-    fn may_yet_open(&self, port: i64) -> bool {
+    fn may_still_open_port(&self, port: i64) -> bool {
         let probes = [&self.spec.readiness_probe, &self.spec.liveness_probe];
         let delay = probes.into_iter().flatten().map(|probe| probe.initial_delay_seconds).max();
         let is_starting = self.spec.startup_probe.is_some() && !self.status.started
-            || self.uptime().is_some_and(|up| Some(up) < delay);
+            || self.uptime_seconds().is_some_and(|uptime| Some(uptime) < delay);
         is_starting
             && self.status.restart_count == 0
-            && self.spec.ports.iter().any(|one| one.container_port == port)
+            && self.spec.ports.iter().any(|declared| declared.container_port == port)
     }
 
     /// For a refused connection while no socket shows a better port.
-    fn closed_port_remedy(&self, word: &str, to: &ProbeTarget) -> String {
-        let port = self.port(to).unwrap_or_default();
-        let field = field(word);
-        let declared = Vec::from_iter(self.spec.ports.iter().map(|one| one.container_port));
+    fn refused_probe_remedy(&self, probe_type: &str, target: &ProbeTarget) -> String {
+        let port = self.probe_port_number(target).unwrap_or_default();
+        let field = probe_field_name(probe_type);
+        let declared =
+            Vec::from_iter(self.spec.ports.iter().map(|declared| declared.container_port));
         if !declared.is_empty() && !declared.contains(&port) {
             return format!(
                 "Check the port of {field}: the container declares {}, not {port}.",
-                listed(&declared, ", ")
+                join_first_items(&declared, ", ")
             );
         }
-        let further = match word {
+        let further_advice = match probe_type {
             LIVENESS => {
                 "A program that starts slowly needs a startupProbe or a longer initialDelaySeconds."
                     .into()
@@ -202,31 +220,34 @@ impl Subject<'_> {
             STARTUP => "A program that starts slowly needs a higher failureThreshold.".into(),
             _ => format!("Its log: {}", self.log_command()),
         };
-        let goal =
-            if to.path.is_empty() { "listen".into() } else { format!("answer GET {}", to.path) };
+        let expected_action = if target.path.is_empty() {
+            "listen".into()
+        } else {
+            format!("answer GET {}", target.path)
+        };
         format!(
-            "Make container {} {goal} on port {port}, or correct the port of its {field}. {further}",
+            "Make container {} {expected_action} on port {port}, or correct the port of its {field}. {further_advice}",
             self.spec.name
         )
     }
 
-    fn port(&self, to: &ProbeTarget) -> Option<i64> {
-        let named = self.spec.ports.iter().find(|port| to.port == port.name);
-        to.port.as_i64().or(named.map(|port| port.container_port))
+    fn probe_port_number(&self, target: &ProbeTarget) -> Option<i64> {
+        let named = self.spec.ports.iter().find(|port| target.port == port.name);
+        target.port.as_i64().or(named.map(|port| port.container_port))
     }
 
-    fn reach(&self, to: &ProbeTarget) -> Option<Reach> {
-        self.status.state.running.as_ref().filter(|_| to.host.is_empty())?;
-        let sockets = self.answers.facts.sockets(self.pod).ok()?;
-        Some(sockets.reach("TCP", self.port(to)?, &self.pod.status.pod_ip))
+    fn probe_port_reachability(&self, target: &ProbeTarget) -> Option<Reach> {
+        self.status.state.running.as_ref().filter(|_| target.host.is_empty())?;
+        let sockets = self.answers.facts.current_sockets_of(self.pod).ok()?;
+        Some(sockets.reach("TCP", self.probe_port_number(target)?, &self.pod.status.pod_ip))
     }
 }
 
 /// `None` for a probe that runs a command.
-fn target(probe: &Probe) -> Option<&ProbeTarget> {
+fn network_target_of(probe: &Probe) -> Option<&ProbeTarget> {
     probe.http_get.as_ref().or(probe.tcp_socket.as_ref()).or(probe.grpc.as_ref())
 }
 
-fn field(word: &str) -> String {
-    format!("{}Probe", word.to_lowercase())
+fn probe_field_name(probe_type: &str) -> String {
+    format!("{}Probe", probe_type.to_lowercase())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Subject;
+use super::TracedContainer;
 use super::exit::is_shell;
 use crate::cluster::Cluster;
 use crate::kind::Kind;
@@ -10,15 +10,16 @@ use crate::object::{Container, Object, Source};
 use crate::trace::advice::Finding;
 
 /// Endings of files that hold several settings.
-const FILE_ENDINGS: &[&str] = &[".env", ".properties", ".yaml", ".yml", ".json", ".conf", ".txt"];
+const CONFIG_FILE_EXTENSIONS: &[&str] =
+    &[".env", ".properties", ".yaml", ".yml", ".json", ".conf", ".txt"];
 
 /// The variables from the spec and from ConfigMaps. An unknown value is empty or left out.
-pub(super) fn values<'a>(
+pub(super) fn environment_variables<'a>(
     cluster: &'a Cluster,
     pod: &Object,
     spec: &'a Container,
 ) -> BTreeMap<String, &'a str> {
-    let data = |kind, source: &Option<Box<Source>>| {
+    let data_of = |kind, source: &Option<Box<Source>>| {
         Some(&cluster.find(kind, &pod.metadata.namespace, &source.as_ref()?.name)?.data)
     };
     let mut values = BTreeMap::new();
@@ -27,34 +28,37 @@ pub(super) fn values<'a>(
         if from.secret.is_some() && !cluster.may_read(Kind::Secret) {
             values.clear();
         }
-        let all = data(Kind::ConfigMap, &from.config_map).or(data(Kind::Secret, &from.secret));
-        for (key, value) in all.into_iter().flatten() {
+        let data =
+            data_of(Kind::ConfigMap, &from.config_map).or(data_of(Kind::Secret, &from.secret));
+        for (key, value) in data.into_iter().flatten() {
             values.insert(format!("{}{key}", from.prefix), &*value.text);
         }
     }
     for variable in &spec.env {
         let source = &variable.value_from.config_map;
-        let copied = data(Kind::ConfigMap, source).and_then(|all| all.get(&source.as_ref()?.key));
+        let copied =
+            data_of(Kind::ConfigMap, source).and_then(|data| data.get(&source.as_ref()?.key));
         values.insert(variable.name.clone(), copied.map_or(&variable.value, |value| &value.text));
     }
     values
 }
 
-impl Subject<'_> {
+impl TracedContainer<'_> {
     /// Finds a reference to a variable that stays as it is written.
-    pub(super) fn unexpanded(&self) -> Option<Finding> {
+    pub(super) fn find_unexpanded_variable(&self) -> Option<Finding> {
         let env = &self.spec.env;
         env.iter().enumerate().find_map(|(index, variable)| {
             let name = &variable.name;
-            let right = format!("$({name})");
+            let correct_form = format!("$({name})");
             let plain = format!("${name}");
             let braced = format!("${{{name}}}");
-            if let Some(user) =
-                env[..index].iter().find(|one| one.value.replace("$$", "").contains(&right))
-            {
+// Kubernetes expands `$(NAME)` only if `NAME` is defined earlier in `env`.
+let too_early =
+    env[..index].iter().find(|earlier| earlier.value.replace("$$", "").contains(&correct_form));
+if let Some(user) = too_early {
                 return self.spec.env_from.is_empty().then(|| {
                     Finding::new(
-                        format!("Variable {} uses {right} before it is defined", user.name),
+                        format!("Variable {} uses {correct_form} before it is defined", user.name),
                         format!("Move {name} above it in env."),
                     )
                 });
@@ -71,37 +75,38 @@ impl Subject<'_> {
                 ));
             }
             // Some programs expand references by themselves.
-            if let Some(user) = env.iter().find(|one| !self.status.ready && self.has_failed() && has_reference(&one.value)) {
+let is_failing = !self.status.ready && self.has_exited_or_restarted();
+if let Some(user) = env.iter().find(|other| is_failing && has_reference(&other.value)) {
                 return Some(Finding::new(
                     format!("Variable {} has {plain}, which only a shell expands", user.name),
-                    format!("Write {right}, below {name} in env."),
+                    format!("Write {correct_form}, below {name} in env."),
                 ));
             }
-            (!self.may_have_shell()
-                && self.words().any(|word| word.ends_with(&plain) || word.contains(&braced)))
-            .then(|| {
+let is_unexpanded_in_command = !self.may_run_in_shell()
+    && self.command_and_args().any(|word| word.ends_with(&plain) || word.contains(&braced));
+is_unexpanded_in_command.then(|| {
                 Finding::new(
                     format!("Its command has {plain}, which only a shell expands"),
-                    format!("Write {right}."),
+                    format!("Write {correct_form}."),
                 )
             })
         })
     }
 
     /// Finds `$(NAME)` in a command without a shell, where `env` has no such variable.
-    pub(super) fn undefined(&self) -> Option<Finding> {
-        if self.may_have_shell() || !self.spec.env_from.is_empty() {
+    pub(super) fn find_undefined_variable(&self) -> Option<Finding> {
+        if self.may_run_in_shell() || !self.spec.env_from.is_empty() {
             return None;
         }
         let references = self
-            .words()
+            .command_and_args()
             .filter(|word| !word.contains("$$"))
             .flat_map(|word| word.split("$(").skip(1));
-        let name = references.filter_map(|rest| Some(rest.split_once(')')?.0)).find(|name| {
-            let is_link = name.contains("_SERVICE_") || name.contains("_PORT");
+        let name = references.filter_map(|text| Some(text.split_once(')')?.0)).find(|name| {
+            let may_be_service_link = name.contains("_SERVICE_") || name.contains("_PORT");
             name.bytes().all(|c| c.is_ascii_uppercase() || c == b'_')
-                && !is_link
-                && !self.spec.env.iter().any(|one| one.name == *name)
+                && !may_be_service_link
+                && !self.spec.env.iter().any(|variable| variable.name == *name)
         })?;
         Some(Finding::new(
             format!("Its command has $({name}), which env does not define"),
@@ -110,21 +115,26 @@ impl Subject<'_> {
     }
 
     /// Finds `envFrom` with an object that was made from a whole file.
-    pub(super) fn file_as_variable(&self) -> Option<Finding> {
-        let mut whole = self.spec.data_sources().filter(|(_, source)| source.key.is_empty());
-        whole.find_map(|(kind, source)| {
-            let object = self.find(kind, &source.name)?;
-            let is_file = |key: &str| FILE_ENDINGS.iter().any(|ending| key.ends_with(ending));
-            let key = object.keys().next().filter(|_| object.keys().all(is_file))?;
+    pub(super) fn find_file_used_as_variable(&self) -> Option<Finding> {
+        let mut env_from_sources =
+            self.spec.config_map_and_secret_refs().filter(|(_, source)| source.key.is_empty());
+        env_from_sources.find_map(|(kind, source)| {
+            let object = self.find_in_namespace(kind, &source.name)?;
+            let is_file =
+                |key: &str| CONFIG_FILE_EXTENSIONS.iter().any(|ending| key.ends_with(ending));
+            let key = object.data_keys().next().filter(|_| object.data_keys().all(is_file))?;
             Some(Finding::new(
-                format!("envFrom makes one variable of the whole file {key} in {}", object.title()),
+                format!(
+                    "envFrom makes one variable of the whole file {key} in {}",
+                    object.kind_and_name()
+                ),
                 "Give each variable a key of its own: --from-env-file instead of --from-file.",
             ))
         })
     }
 
     /// Finds the Service whose variable `NAME_PORT=tcp://…` a line of the log complains about.
-    pub(super) fn service_link(&self, line: &str) -> Option<Finding> {
+    pub(super) fn recognize_service_link_error(&self, line: &str) -> Option<Finding> {
         let (host, _) = line.split_once("tcp://")?.1.split_once(':')?;
         let mut services = self.cluster.list(Kind::Service, &self.pod.metadata.namespace);
         let name = services.find(|service| service.cluster_ip() == Some(host))?.name();
@@ -136,11 +146,12 @@ impl Subject<'_> {
     }
 
     /// An image's own entry point may be a shell too.
-    pub(super) fn may_have_shell(&self) -> bool {
-        self.spec.command.is_empty() || self.words().any(|word| is_shell(word) || word == "-c")
+    pub(super) fn may_run_in_shell(&self) -> bool {
+        self.spec.command.is_empty()
+            || self.command_and_args().any(|word| is_shell(word) || word == "-c")
     }
 
-    fn has_failed(&self) -> bool {
+    fn has_exited_or_restarted(&self) -> bool {
         self.status.state.terminated.is_some() || self.status.is_restarted()
     }
 }

@@ -5,18 +5,19 @@ use std::net::IpAddr;
 
 use skiff_api::load_balancer::CONDITION;
 
-use super::{Answers, Scope, Stage, Step, all, is_live, listed};
+use super::{Answers, Scope, Stage, Step, is_live, join_sorted, list_in_namespace};
 use crate::facts::Reach;
 use crate::kind::Kind;
-use crate::object::{Object, items};
+use crate::object::{Object, array_items};
 
 /// The step of an ExternalName Service.
-pub(super) fn alias(scope: &Scope<'_>, service: &Object) -> Step {
+pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
     let step = Step::new(Stage::Endpoint, service, "");
     let name = service.spec.external_name.trim_end_matches('.');
-    let own = &service.metadata.namespace;
-    let exists = |name| scope.cluster.find(Kind::Service, own, name).is_some();
-    let partial = format!("Its externalName {name} is incomplete: DNS adds no search domain to it");
+    let service_namespace = &service.metadata.namespace;
+    let exists = |name| scope.cluster.find(Kind::Service, service_namespace, name).is_some();
+    let incomplete_message =
+        format!("Its externalName {name} is incomplete: DNS adds no search domain to it");
     match Vec::from_iter(name.split('.'))[..] {
         _ if name.parse::<IpAddr>().is_ok() => step.failed(
             &format!("Its externalName {name} is an address, which DNS takes for a host name"),
@@ -26,15 +27,19 @@ pub(super) fn alias(scope: &Scope<'_>, service: &Object) -> Step {
             "Its externalName localhost is each client's own pod",
             "Name the server by a host name that pods can reach.",
         ),
-        [to, namespace, "svc", _, ..] if namespace == own && !exists(to) => step.failed(
-            &format!("It is an alias of Service {to}, which does not exist"),
-            "Correct externalName, or create that Service.",
-        ),
-        [to, namespace, "svc", "cluster", "local"] if namespace == own && to == service.name() => {
+        [target, namespace, "svc", _, ..] if namespace == service_namespace && !exists(target) => {
+            step.failed(
+                &format!("It is an alias of Service {target}, which does not exist"),
+                "Correct externalName, or create that Service.",
+            )
+        }
+        [target, namespace, "svc", "cluster", "local"]
+            if namespace == service_namespace && target == service.name() =>
+        {
             step.failed("It is an alias of itself", "Name the server's namespace in externalName.")
         }
         [_, namespace, "svc", "cluster", "local"]
-            if namespace != own
+            if namespace != service_namespace
                 && scope.cluster.may_read(Kind::Namespace)
                 && scope.cluster.find(Kind::Namespace, "", namespace).is_none() =>
         {
@@ -43,52 +48,57 @@ pub(super) fn alias(scope: &Scope<'_>, service: &Object) -> Step {
                 "Set externalName to SERVICE.NAMESPACE.svc.cluster.local.",
             )
         }
-        [to, namespace, "svc", "cluster", "local"] => step.unchecked(&format!(
+        [target, namespace, "svc", "cluster", "local"] => step.unchecked(&format!(
             "It is an alias in DNS. Not checked whether {name} answers: \
-             `skiffctl -n {namespace} trace service/{to}`"
+             `skiffctl -n {namespace} trace service/{target}`"
         )),
-        [to, namespace, "svc", _, ..] | [to, namespace, "cluster", "local"]
-            if namespace == own || scope.cluster.find(Kind::Namespace, "", namespace).is_some() =>
+        [target, namespace, "svc", _, ..] | [target, namespace, "cluster", "local"]
+            if namespace == service_namespace
+                || scope.cluster.find(Kind::Namespace, "", namespace).is_some() =>
         {
             let message = format!("Its externalName {name} does not end in svc.cluster.local");
-            step.warning(&message, &complete(to, namespace))
+            step.warning(&message, &full_name_remedy(target, namespace))
         }
-        [to] if exists(to) && to != service.name() => step.warning(&partial, &complete(to, own)),
-        [to, namespace] | [to, namespace, "svc"]
-            if namespace == own || scope.cluster.find(Kind::Namespace, "", namespace).is_some() =>
+        [target] if exists(target) && target != service.name() => {
+            step.warning(&incomplete_message, &full_name_remedy(target, service_namespace))
+        }
+        [target, namespace] | [target, namespace, "svc"]
+            if namespace == service_namespace
+                || scope.cluster.find(Kind::Namespace, "", namespace).is_some() =>
         {
-            step.warning(&partial, &complete(to, namespace))
+            step.warning(&incomplete_message, &full_name_remedy(target, namespace))
         }
         _ => step.unchecked(&format!("It is an alias in DNS. Not checked whether {name} answers")),
     }
 }
 
-fn complete(service: &str, namespace: &str) -> String {
+fn full_name_remedy(service: &str, namespace: &str) -> String {
     format!("Set externalName to the full name, such as {service}.{namespace}.svc.cluster.local.")
 }
 
 /// The step of a Service without a selector.
-pub(super) fn own_endpoints(
+pub(super) fn manual_endpoints_step(
     scope: &Scope<'_>,
     service: &Object,
     slices: &[&Object],
-    addresses: usize,
+    endpoint_count: usize,
     answers: &Answers,
 ) -> Step {
     let step = Step::new(Stage::Endpoint, service, "");
-    if addresses == 0 {
+    if endpoint_count == 0 {
         let advice = format!(
             "Add spec.selector, or an EndpointSlice with the label kubernetes.io/service-name={}.",
             service.name()
         );
         return step.failed("It has no selector and no endpoints", &advice);
     }
-    if let Some((message, advice)) = dead_end(scope, service, answers) {
+    if let Some((message, advice)) = find_endpoint_not_listening(scope, service, answers) {
         return step.failed(&message, advice);
     }
-    let offered = || slices.iter().flat_map(|slice| slice.ports.iter().flatten());
+    let endpoint_ports = || slices.iter().flat_map(|slice| slice.ports.iter().flatten());
     let mut ports = service.spec.ports.iter().filter(|_| service.cluster_ip().is_some());
-    match ports.find(|port| !offered().any(|it| it.name == port.name)) {
+    match ports.find(|port| !endpoint_ports().any(|endpoint_port| endpoint_port.name == port.name))
+    {
         Some(port) => step.failed(
             &format!(
                 "Its endpoints have no port with the name {:?} of port {}",
@@ -101,31 +111,38 @@ pub(super) fn own_endpoints(
 }
 
 /// The pods of its namespace that a Service without a selector lists, each with its slice.
-pub(super) fn listed_pods<'a>(
+pub(super) fn pods_in_manual_endpoints<'a>(
     scope: &Scope<'a>,
     service: &'a Object,
 ) -> impl Iterator<Item = (&'a Object, &'a Object)> {
-    let slices = service.selector().next().is_none().then(|| scope.cluster.slices(service));
+    let slices = service
+        .selector_labels()
+        .next()
+        .is_none()
+        .then(|| scope.cluster.endpoint_slices_of(service));
     slices.into_iter().flatten().flat_map(move |slice| {
-        let addresses = BTreeSet::from_iter(slice.ready_endpoints().flat_map(|it| &it.addresses));
-        let pods = all(scope, Kind::Pod).filter(|pod| is_live(pod) && !pod.spec.host_network);
+        let addresses =
+            BTreeSet::from_iter(slice.ready_endpoints().flat_map(|endpoint| &endpoint.addresses));
+        let pods = list_in_namespace(scope, Kind::Pod)
+            .filter(|pod| is_live(pod) && !pod.spec.host_network);
         pods.filter(move |pod| addresses.contains(&pod.status.pod_ip)).map(move |pod| (slice, pod))
     })
 }
 
 /// A listed pod that refuses connections, with advice.
-fn dead_end(
+fn find_endpoint_not_listening(
     scope: &Scope<'_>,
     service: &Object,
     answers: &Answers,
 ) -> Option<(String, &'static str)> {
     service.cluster_ip()?;
-    listed_pods(scope, service).find_map(|(slice, pod)| {
-        let sockets = answers.facts.sockets(pod).ok()?;
-        let mut used = slice.ports.iter().flatten().filter(|port| {
-            port.protocol() != "SCTP" && service.spec.ports.iter().any(|it| it.name == port.name)
+    pods_in_manual_endpoints(scope, service).find_map(|(slice, pod)| {
+        let sockets = answers.facts.current_sockets_of(pod).ok()?;
+        let mut used_ports = slice.ports.iter().flatten().filter(|port| {
+            port.protocol() != "SCTP"
+                && service.spec.ports.iter().any(|service_port| service_port.name == port.name)
         });
-        used.find_map(|port| {
+        used_ports.find_map(|port| {
             let reach = sockets.reach(port.protocol(), port.port, &pod.status.pod_ip);
             (reach != Reach::Open).then(|| {
                 let finding = sockets.describe(port.protocol(), port.port, reach);
@@ -141,17 +158,22 @@ fn dead_end(
 }
 
 /// The address of a LoadBalancer Service, or the reason why it has none.
-pub(super) fn balancer(service: &Object) -> Option<Step> {
+pub(super) fn load_balancer_step(service: &Object) -> Option<Step> {
     if service.spec.r#type != "LoadBalancer" {
         return None;
     }
     let step = Step::new(Stage::Route, service, "balancer");
-    let entries = items(&service.status.load_balancer["ingress"]);
-    let addresses = listed(entries.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())));
+    let entries = array_items(&service.status.load_balancer["ingress"]);
+    let addresses = join_sorted(
+        entries.filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str())),
+    );
     Some(match (service.condition(CONDITION), &*service.spec.load_balancer_class) {
         _ if !addresses.is_empty() => step.done(&format!("Its load balancer has {addresses}")),
-        (Some(why), _) => step.warning(
-            &format!("Its external address is pending ({}): {}", why.reason, why.message),
+        (Some(condition), _) => step.warning(
+            &format!(
+                "Its external address is pending ({}): {}",
+                condition.reason, condition.message
+            ),
             "",
         ),
         (None, "") => step.waiting("It has no external address yet"),
@@ -163,7 +185,11 @@ pub(super) fn balancer(service: &Object) -> Option<Step> {
 }
 
 /// Warns of nodes that drop connections because they may use only their own pods.
-pub(super) fn local_only(scope: &Scope<'_>, service: &Object, pods: &[&Object]) -> Option<Step> {
+pub(super) fn local_traffic_policy_warning(
+    scope: &Scope<'_>,
+    service: &Object,
+    pods: &[&Object],
+) -> Option<Step> {
     let spec = &service.spec;
     // A load balancer avoids such nodes by itself.
     let (field, clients) = if spec.internal_traffic_policy == "Local" {
@@ -173,13 +199,17 @@ pub(super) fn local_only(scope: &Scope<'_>, service: &Object, pods: &[&Object]) 
     } else {
         return None;
     };
-    let ready = pods.iter().filter(|pod| pod.is("Ready"));
-    let hosts = BTreeSet::from_iter(ready.map(|pod| pod.spec.node_name.as_str()));
-    let others = listed(scope.cluster.agents().filter(|node| !hosts.contains(node)));
-    (!hosts.is_empty() && !others.is_empty()).then(|| {
+    let ready = pods.iter().filter(|pod| pod.has_true_condition("Ready"));
+    let nodes_with_pod = BTreeSet::from_iter(ready.map(|pod| pod.spec.node_name.as_str()));
+    let nodes_without_pod =
+        join_sorted(scope.cluster.agents().filter(|node| !nodes_with_pod.contains(node)));
+    (!nodes_with_pod.is_empty() && !nodes_without_pod.is_empty()).then(|| {
         Step::new(Stage::Rule, service, "local").warning(
-            &format!("{field} is Local, so connections {clients} {others} find no pod"),
-            &format!("Set {field} to Cluster, or use a node with a pod: {}.", listed(hosts)),
+            &format!("{field} is Local, so connections {clients} {nodes_without_pod} find no pod"),
+            &format!(
+                "Set {field} to Cluster, or use a node with a pod: {}.",
+                join_sorted(nodes_with_pod)
+            ),
         )
     })
 }

@@ -4,17 +4,23 @@ use serde_json::Value;
 use skiff_api::gateway::{CLASS, NAME, NAMESPACE, serves_ingress};
 use skiff_api::reasons;
 
-use super::{Answers, MAX_SERVICES, Scope, Stage, Step, all, home, listed};
+use super::{
+    Answers, MAX_SERVICES, Scope, Stage, Step, join_sorted, list_in_namespace, other_namespace_with,
+};
 use crate::kind::Kind;
 use crate::names::nearest;
-use crate::object::{Condition, Object, items};
+use crate::object::{Condition, Object, array_items};
 
 /// The reason why a route is not served, or not all of it.
-pub(super) fn verdict(scope: &Scope<'_>, route: &Object, answers: &Answers) -> Option<Step> {
+pub(super) fn unserved_route_step(
+    scope: &Scope<'_>,
+    route: &Object,
+    answers: &Answers,
+) -> Option<Step> {
     let step = Step::new(Stage::Route, route, "");
     if route.kind == Kind::Ingress {
-        let has_address = items(&route.status.load_balancer["ingress"]).next().is_some();
-        return (!has_address).then(|| match foreign_class(route) {
+        let has_address = array_items(&route.status.load_balancer["ingress"]).next().is_some();
+        return (!has_address).then(|| match third_party_ingress_class(route) {
             Some(class) => step.failed(
                 &format!("No controller of class {class} has given it an address"),
                 "Set ingressClassName to skiff, or install the controller of that class.",
@@ -26,59 +32,71 @@ pub(super) fn verdict(scope: &Scope<'_>, route: &Object, answers: &Answers) -> O
         });
     }
     let mut gateways = Vec::new();
-    for name in parent_names(route).filter(|_| scope.cluster.may_read(Kind::Gateway)) {
+    for name in parent_gateway_names(route).filter(|_| scope.cluster.may_read(Kind::Gateway)) {
         let Some(gateway) = scope.cluster.find(Kind::Gateway, &route.metadata.namespace, name)
         else {
-            let advice = absent(scope, answers, Kind::Gateway, name, &|other| {
-                format!("add `namespace: {other}` to the parentRef")
-            });
+            let advice =
+                missing_reference_remedy(scope, answers, Kind::Gateway, name, &|other_namespace| {
+                    format!("add `namespace: {other_namespace}` to the parentRef")
+                });
             return Some(step.failed(&format!("Gateway {name} does not exist"), &advice));
         };
         gateways.push(gateway);
     }
-    let broken = gateways.iter().find_map(|gateway| of_gateway(route, gateway));
-    broken.or_else(|| of_status(step, route, &gateways))
+    let broken = gateways.iter().find_map(|gateway| gateway_fault_step(route, gateway));
+    broken.or_else(|| route_status_problem(step, route, &gateways))
 }
 
 /// The class of an Ingress, unless it is one that Skiff serves by default.
-pub(super) fn foreign_class(route: &Object) -> Option<&str> {
+pub(super) fn third_party_ingress_class(route: &Object) -> Option<&str> {
     let class = route.metadata.annotations.ingress_class.as_deref();
-    class.or(route.spec.ingress_class_name.as_deref()).filter(|it| !serves_ingress(Some(it), &[]))
+    let class = class.or(route.spec.ingress_class_name.as_deref());
+    class.filter(|class| !serves_ingress(Some(class), &[]))
 }
 
-pub(super) fn is_of_mesh(route: &Object) -> bool {
-    let mut parents = items(&route.spec.parent_refs);
+pub(super) fn is_mesh_route(route: &Object) -> bool {
+    let mut parents = array_items(&route.spec.parent_refs);
     parents.len() > 0 && parents.all(|parent| parent["kind"] == "Service")
 }
 
 /// The Gateways of a route in its own namespace.
-pub(super) fn parent_names(route: &Object) -> impl Iterator<Item = &str> {
-    let local = items(&route.spec.parent_refs).filter(|parent| {
+pub(super) fn parent_gateway_names(route: &Object) -> impl Iterator<Item = &str> {
+    let local = array_items(&route.spec.parent_refs).filter(|parent| {
         parent["kind"].as_str().is_none_or(|kind| kind == "Gateway")
-            && parent["namespace"].as_str().is_none_or(|own| own == route.metadata.namespace)
+            && parent["namespace"]
+                .as_str()
+                .is_none_or(|namespace| namespace == route.metadata.namespace)
     });
     local.filter_map(|parent| parent["name"].as_str())
 }
 
 /// A fault of the Gateway itself, or of a listener that the route may use.
-fn of_gateway(route: &Object, gateway: &Object) -> Option<Step> {
+fn gateway_fault_step(route: &Object, gateway: &Object) -> Option<Step> {
     let step = Step::new(Stage::Route, gateway, route.name());
     let class = &gateway.spec.gateway_class_name;
-    let is_ignored = gateway.condition("Accepted").is_none_or(|it| it.status == "Unknown");
+    let is_ignored =
+        gateway.condition("Accepted").is_none_or(|condition| condition.status == "Unknown");
     if is_ignored && !class.is_empty() && class != CLASS {
         return Some(step.failed(
             &format!("No controller of class {class} has accepted it"),
             "Set gatewayClassName to skiff, or install the controller of that class.",
         ));
     }
-    let parents = || items(&route.spec.parent_refs).filter(|it| it["name"] == gateway.name());
-    let used = gateway.status.listeners.iter().filter(|listener| {
-        parents().any(|it| it["sectionName"].as_str().is_none_or(|name| name == listener.name))
+    let parent_refs =
+        || array_items(&route.spec.parent_refs).filter(|parent| parent["name"] == gateway.name());
+    let used_listeners = gateway.status.listeners.iter().filter(|listener| {
+        parent_refs()
+            .any(|parent| parent["sectionName"].as_str().is_none_or(|name| name == listener.name))
     });
-    let faults = Vec::from_iter(used.map(|it| Some((&it.name, refusal(&it.conditions)?))));
-    if let Some((name, why)) = faults.iter().flatten().next() {
-        let message = format!("Listener {name} does not work {}", quote(why));
-        let advice = match &*why.reason {
+    // One item for each listener. The item is `None` if the listener works.
+    let faults = Vec::from_iter(
+        used_listeners
+            .map(|listener| Some((&listener.name, failed_condition(&listener.conditions)?))),
+    );
+    if let Some((name, condition)) = faults.iter().flatten().next() {
+        let message =
+            format!("Listener {name} does not work {}", format_reason_and_message(condition));
+        let advice = match &*condition.reason {
             reasons::INVALID_CERTIFICATE_REF => {
                 "Name a Secret made with `skiffctl create secret tls` in its certificateRefs."
             }
@@ -87,24 +105,26 @@ fn of_gateway(route: &Object, gateway: &Object) -> Option<Step> {
         let report = if faults.iter().all(Option::is_some) { Step::failed } else { Step::warning };
         return Some(report(step, &message, advice));
     }
-    let why = refusal(&gateway.status.conditions)?;
-    Some(step.failed(&format!("It is not served {}", quote(why)), ""))
+    let condition = failed_condition(&gateway.status.conditions)?;
+    Some(step.failed(&format!("It is not served {}", format_reason_and_message(condition)), ""))
 }
 
-fn refusal(conditions: &[Condition]) -> Option<&Condition> {
-    let is_false = |name| conditions.iter().find(|it| it.r#type == name && it.status == "False");
+fn failed_condition(conditions: &[Condition]) -> Option<&Condition> {
+    let is_false = |name| {
+        conditions.iter().find(|condition| condition.r#type == name && condition.status == "False")
+    };
     is_false("ResolvedRefs").or(is_false("Accepted"))
 }
 
-fn quote(condition: &Condition) -> String {
+fn format_reason_and_message(condition: &Condition) -> String {
     format!("({}): {}", condition.reason, condition.message)
 }
 
-fn of_status(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
+fn route_status_problem(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
     if route.status.parents.is_empty() {
-        let (who, advice) = if items(&route.spec.parent_refs).len() == 0 {
+        let (who, advice) = if array_items(&route.spec.parent_refs).len() == 0 {
             return Some(step.failed("It names no Gateway", "Add the Gateway to spec.parentRefs."));
-        } else if is_of_mesh(route) {
+        } else if is_mesh_route(route) {
             (
                 "The mesh has not",
                 "A Service as parent needs group \"\", and `skiffctl mesh enable NAMESPACE`.",
@@ -118,42 +138,59 @@ fn of_status(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
         return Some(step.warning(&format!("{who} accepted it yet"), advice));
     }
     let conditions = || route.status.parents.iter().flat_map(|parent| &parent.conditions);
-    let problem = |name, status| conditions().find(|it| it.r#type == name && it.status == status);
-    if let Some(why) = problem("Accepted", "False") {
-        if is_of_mesh(route) {
+    let find_condition = |name, status| {
+        conditions().find(|condition| condition.r#type == name && condition.status == status)
+    };
+    if let Some(condition) = find_condition("Accepted", "False") {
+        if is_mesh_route(route) {
             let advice = "Make its parentRefs name a TCP port of a Service with a cluster IP.";
-            return Some(step.failed(&format!("The mesh refuses it {}", quote(why)), advice));
+            return Some(step.failed(
+                &format!("The mesh refuses it {}", format_reason_and_message(condition)),
+                advice,
+            ));
         }
-        let advice = attachment(&why.reason, gateways);
-        return Some(step.failed(&format!("A Gateway refuses it {}", quote(why)), &advice));
+        let advice = unattached_route_remedy(&condition.reason, gateways);
+        return Some(step.failed(
+            &format!("A Gateway refuses it {}", format_reason_and_message(condition)),
+            &advice,
+        ));
     }
-    if let Some(why) = problem("ResolvedRefs", "False") {
-        let advice = match &*why.reason {
+    if let Some(condition) = find_condition("ResolvedRefs", "False") {
+        let advice = match &*condition.reason {
             reasons::REF_NOT_PERMITTED => {
                 "Create a ReferenceGrant for this route in the backend's namespace."
             }
             _ => "",
         };
-        return Some(step.failed(&format!("A backend cannot be used {}", quote(why)), advice));
+        return Some(step.failed(
+            &format!("A backend cannot be used {}", format_reason_and_message(condition)),
+            advice,
+        ));
     }
-    let message =
-        format!("Some rules are not served {}", quote(problem("PartiallyInvalid", "True")?));
+    let message = format!(
+        "Some rules are not served {}",
+        format_reason_and_message(find_condition("PartiallyInvalid", "True")?)
+    );
     Some(step.warning(&message, "Correct or remove these rules."))
 }
 
 /// The advice for a route that no listener takes.
-fn attachment(reason: &str, gateways: &[&Object]) -> String {
-    let offered = |field: &str| {
-        let listeners = gateways.iter().flat_map(|gateway| items(&gateway.spec.listeners));
-        let values = listed(listeners.map(|it| &it[field]).filter_map(Value::as_str));
+fn unattached_route_remedy(reason: &str, gateways: &[&Object]) -> String {
+    let listener_values = |field: &str| {
+        let listeners = gateways.iter().flat_map(|gateway| array_items(&gateway.spec.listeners));
+        let values =
+            join_sorted(listeners.map(|listener| &listener[field]).filter_map(Value::as_str));
         if values.is_empty() { values } else { format!(": {values}") }
     };
     match reason {
         reasons::NO_MATCHING_LISTENER_HOSTNAME => {
-            format!("Make its hostnames match that of its listener{}.", offered("hostname"))
+            format!("Make its hostnames match that of its listener{}.", listener_values("hostname"))
         }
         reasons::NO_MATCHING_PARENT => {
-            format!("Set the parentRef's sectionName and port to a listener's{}.", offered("name"))
+            format!(
+                "Set the parentRef's sectionName and port to a listener's{}.",
+                listener_values("name")
+            )
         }
         reasons::NOT_ALLOWED_BY_LISTENERS => {
             "The listener's protocol must fit the route's kind, and its \
@@ -164,12 +201,18 @@ fn attachment(reason: &str, gateways: &[&Object]) -> String {
     }
 }
 
-pub(super) fn secret_names(route: &Object) -> impl Iterator<Item = &str> {
-    items(&route.spec.tls).filter_map(|it| it["secretName"].as_str()).filter(|it| !it.is_empty())
+pub(super) fn tls_secret_names(route: &Object) -> impl Iterator<Item = &str> {
+    array_items(&route.spec.tls)
+        .filter_map(|tls| tls["secretName"].as_str())
+        .filter(|name| !name.is_empty())
 }
 
 /// Warns of an Ingress's TLS Secrets that are missing or hold no certificate.
-pub(super) fn secrets(scope: &Scope<'_>, route: &Object, answers: &Answers) -> Vec<Step> {
+pub(super) fn tls_secret_warnings(
+    scope: &Scope<'_>,
+    route: &Object,
+    answers: &Answers,
+) -> Vec<Step> {
     let check = |name: &str| {
         let step = Step::new(Stage::Route, route, &format!("tls/{name}"));
         if !scope.cluster.may_read(Kind::Secret) {
@@ -183,8 +226,9 @@ pub(super) fn secrets(scope: &Scope<'_>, route: &Object, answers: &Answers) -> V
             name,
         ) {
             Some(secret) => {
-                let key =
-                    ["tls.crt", "tls.key"].into_iter().find(|it| !secret.data.contains_key(*it))?;
+                let key = ["tls.crt", "tls.key"]
+                    .into_iter()
+                    .find(|key| !secret.data.contains_key(*key))?;
                 let advice = format!(
                     "Create it again with `skiffctl create secret tls {name} --cert FILE --key FILE`."
                 );
@@ -192,7 +236,10 @@ pub(super) fn secrets(scope: &Scope<'_>, route: &Object, answers: &Answers) -> V
             }
             None => {
                 let copy = |_: &str| "copy it, since an Ingress uses only its own".to_owned();
-                ("does not exist".into(), absent(scope, answers, Kind::Secret, name, &copy))
+                (
+                    "does not exist".into(),
+                    missing_reference_remedy(scope, answers, Kind::Secret, name, &copy),
+                )
             }
         };
         Some(step.warning(
@@ -200,23 +247,29 @@ pub(super) fn secrets(scope: &Scope<'_>, route: &Object, answers: &Answers) -> V
             &advice,
         ))
     };
-    secret_names(route).filter_map(check).take(MAX_SERVICES).collect()
+    tls_secret_names(route).filter_map(check).take(MAX_SERVICES).collect()
 }
 
-/// The advice for a reference to a missing object. `abroad` has that for another namespace.
-pub(super) fn absent(
+/// The advice for a reference to a missing object. `other_namespace_advice` has that for another namespace.
+pub(super) fn missing_reference_remedy(
     scope: &Scope<'_>,
     answers: &Answers,
     kind: Kind,
     name: &str,
-    abroad: &dyn Fn(&str) -> String,
+    other_namespace_advice: &dyn Fn(&str) -> String,
 ) -> String {
     let create =
         format!("Create {} {name} in namespace {}", kind.name(), scope.root.metadata.namespace);
-    match (nearest(name, all(scope, kind).map(Object::name)), home(answers, kind, name)) {
-        (Some(near), _) => format!("{create}, or correct the name to {near}."),
+    match (
+        nearest(name, list_in_namespace(scope, kind).map(Object::name)),
+        other_namespace_with(answers, kind, name),
+    ) {
+        (Some(similar), _) => format!("{create}, or correct the name to {similar}."),
         (None, Some(other)) => {
-            format!("{create}. If the one in namespace {other} is meant, {}.", abroad(other))
+            format!(
+                "{create}. If the one in namespace {other} is meant, {}.",
+                other_namespace_advice(other)
+            )
         }
         (None, None) => format!("{create}, or correct the name."),
     }

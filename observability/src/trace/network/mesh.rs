@@ -7,29 +7,32 @@ use skiff_api::mesh::{CONDITION, LEAVING, NAME, NAMESPACE};
 
 use super::{MAX_SERVICES, Scope, Stage, Step, route};
 use crate::kind::Kind;
-use crate::object::{Object, items};
+use crate::object::{Object, array_items};
 
 pub(in crate::trace) fn steps(scope: &Scope<'_>) -> Vec<Step> {
-    let mut steps = Vec::from_iter(scope.shown().filter_map(membership));
+    let mut steps = Vec::from_iter(scope.followed_pods().filter_map(mesh_membership_step));
     // The other members are alike.
-    let Some(pod) = scope.shown().find(|pod| pod.is(CONDITION)) else { return steps };
-    let objects = Kind::MESH.iter().flat_map(|it| scope.cluster.list(*it, &pod.metadata.namespace));
-    let found = objects.filter_map(|object| match object.kind {
-        Kind::VirtualService => Some((object, routes(scope, object)?)),
-        _ => Some((object, guard(scope, object, pod)?)),
+    let Some(pod) = scope.followed_pods().find(|pod| pod.has_true_condition(CONDITION)) else {
+        return steps;
+    };
+    let objects =
+        Kind::MESH.iter().flat_map(|kind| scope.cluster.list(*kind, &pod.metadata.namespace));
+    let objects_with_step = objects.filter_map(|object| match object.kind {
+        Kind::VirtualService => Some((object, virtual_service_step(scope, object)?)),
+        _ => Some((object, mesh_policy_step(scope, object, pod)?)),
     });
-    for (object, step) in found.take(MAX_SERVICES) {
+    for (object, step) in objects_with_step.take(MAX_SERVICES) {
         steps.push(step);
-        steps.extend(route::warnings(scope, object));
+        steps.extend(route::warning_event_steps(scope, object));
     }
     steps
 }
 
-fn membership(pod: &Object) -> Option<Step> {
+fn mesh_membership_step(pod: &Object) -> Option<Step> {
     let has_ended = matches!(&*pod.status.phase, "Succeeded" | "Failed");
     let condition = pod.condition(CONDITION).filter(|_| !has_ended)?;
     let step = Step::new(Stage::Node, pod, "mesh");
-    Some(if pod.is(CONDITION) {
+    Some(if pod.has_true_condition(CONDITION) {
         step.done("In the mesh: TCP to and from other members has mutual TLS")
     } else if condition.reason == LEAVING {
         step.waiting("Leaving the mesh")
@@ -41,24 +44,28 @@ fn membership(pod: &Object) -> Option<Step> {
     })
 }
 
-fn routes(scope: &Scope<'_>, object: &Object) -> Option<Step> {
-    let mut gateways = items(&object.spec.gateways);
+fn virtual_service_step(scope: &Scope<'_>, object: &Object) -> Option<Step> {
+    let mut gateways = array_items(&object.spec.gateways);
     if gateways.len() > 0 && !gateways.any(|name| name == "mesh") {
         return None;
     }
     let service = scope.services.iter().find(|service| {
-        let own = [service.name(), &service.metadata.namespace];
-        let mut hosts = items(&object.spec.hosts).filter_map(Value::as_str);
-        hosts.any(|host| host.split('.').zip(own).all(|(part, own)| part == own))
+        // A host such as `web` or `web.shop.svc` begins with the Service's name and namespace.
+        let expected_parts = [service.name(), &service.metadata.namespace];
+        let mut hosts = array_items(&object.spec.hosts).filter_map(Value::as_str);
+        hosts.any(|host| {
+            host.split('.').zip(expected_parts).all(|(part, expected)| part == expected)
+        })
     })?;
     let message = format!("It has routes for members that call Service {}", service.name());
     Some(Step::new(Stage::Route, object, "").done(&message))
 }
 
-fn guard(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
+fn mesh_policy_step(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
     let spec = &policy.spec;
     let mode = spec.mutual_tls.as_str().or(spec.mtls["mode"].as_str());
-    let mut effects = Vec::from_iter(mode.map(|it| format!("mutual TLS {}", it.to_lowercase())));
+    let mut effects =
+        Vec::from_iter(mode.map(|mode| format!("mutual TLS {}", mode.to_lowercase())));
     if policy.kind == Kind::AuthorizationPolicy || spec.authorization.is_some() {
         effects.push("authorization".into());
     }
@@ -68,20 +75,23 @@ fn guard(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
         effects.join(" and "),
         pod.name()
     );
-    (!effects.is_empty() && covers(scope, policy, pod))
+    (!effects.is_empty() && policy_applies_to_pod(scope, policy, pod))
         .then(|| Step::new(Stage::Rule, policy, "").unchecked(&message))
 }
 
-fn covers(scope: &Scope<'_>, policy: &Object, pod: &Object) -> bool {
-    let mut targets = items(&policy.spec.target_refs);
+fn policy_applies_to_pod(scope: &Scope<'_>, policy: &Object, pod: &Object) -> bool {
+    let mut targets = array_items(&policy.spec.target_refs);
     if targets.len() == 0 {
         let mut wanted = policy.spec.selector["matchLabels"].as_object().into_iter().flatten();
-        return wanted.all(|(key, it)| pod.metadata.labels.get(key).is_some_and(|own| it == own));
+        return wanted.all(|(key, value)| {
+            pod.metadata.labels.get(key).is_some_and(|actual| value == actual)
+        });
     }
     targets.any(|target| {
         let name = target["name"].as_str().unwrap_or_default();
         let service = scope.cluster.find(Kind::Service, &pod.metadata.namespace, name);
         target["kind"] == "Namespace"
-            || (target["kind"] == "Service" && service.is_some_and(|it| it.selects(pod)))
+            || (target["kind"] == "Service"
+                && service.is_some_and(|service| service.selects_pod(pod)))
     })
 }

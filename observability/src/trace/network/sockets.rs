@@ -2,17 +2,17 @@
 
 use serde_json::Value;
 
-use super::{Answers, Scope, Stage, Step, count, listed, route, selector};
+use super::{Answers, Scope, Stage, Step, count_with_noun, join_sorted, route, selector};
 use crate::facts::{Reach, Sockets};
 use crate::object::{Object, Port};
 
 /// Greatest number of a Service's ports that get a step.
 pub(super) const MAX_PORTS: usize = 20;
 /// Time in which a new container without any socket counts as starting.
-const START_SECONDS: i64 = 3;
+const STARTUP_ALLOWANCE_SECONDS: i64 = 3;
 
 /// A pod whose sockets are known, with the port that the Service sends to.
-struct Target<'a> {
+struct TargetPod<'a> {
     pod: &'a Object,
     number: i64,
     sockets: &'a Sockets,
@@ -20,7 +20,7 @@ struct Target<'a> {
 }
 
 /// One port of a Service.
-struct Check<'a> {
+struct ServicePortCheck<'a> {
     scope: &'a Scope<'a>,
     answers: &'a Answers,
     service: &'a Object,
@@ -34,119 +34,140 @@ pub(super) fn steps(
     answers: &Answers,
 ) -> Vec<Step> {
     let ports = service.spec.ports.iter().take(MAX_PORTS);
-    ports.filter_map(|port| Check { scope, answers, service, port }.step(pods)).collect()
+    ports
+        .filter_map(|port| ServicePortCheck { scope, answers, service, port }.check_pods(pods))
+        .collect()
 }
 
 /// The number of a Service port's target in one pod; `None` if the pod lacks its name.
-pub(super) fn target(port: &Port, pod: &Object) -> Option<i64> {
+pub(super) fn target_port_number(port: &Port, pod: &Object) -> Option<i64> {
     match &port.target_port {
-        Value::String(name) => named(pod, name, port.protocol()),
+        Value::String(name) => named_port_number(pod, name, port.protocol()),
         number => number.as_i64().or(Some(port.port)),
     }
 }
 
-pub(super) fn named(pod: &Object, name: &str, protocol: &str) -> Option<i64> {
-    let found = declared(pod).find(|own| own.name == name && own.protocol() == protocol);
-    found.map(|own| own.container_port)
+pub(super) fn named_port_number(pod: &Object, name: &str, protocol: &str) -> Option<i64> {
+    let port = declared_ports(pod).find(|port| port.name == name && port.protocol() == protocol);
+    port.map(|port| port.container_port)
 }
 
-fn declared(pod: &Object) -> impl Iterator<Item = &Port> {
-    pod.containers().flat_map(|container| &container.ports)
+fn declared_ports(pod: &Object) -> impl Iterator<Item = &Port> {
+    pod.all_containers().flat_map(|container| &container.ports)
 }
 
-impl Check<'_> {
-    fn begin(&self, stage: Stage) -> Step {
+impl ServicePortCheck<'_> {
+    fn new_step(&self, stage: Stage) -> Step {
         Step::new(stage, self.service, &format!("{}/{}", self.port.port, self.port.protocol()))
     }
 
-    fn step(&self, pods: &[&Object]) -> Option<Step> {
+    fn check_pods(&self, pods: &[&Object]) -> Option<Step> {
         let protocol = self.port.protocol();
-        let numbered = || pods.iter().filter_map(|&pod| Some((pod, target(self.port, pod)?)));
-        if numbered().next().is_none() {
-            return self.unknown_name(pods);
+        let pods_with_port =
+            || pods.iter().filter_map(|&pod| Some((pod, target_port_number(self.port, pod)?)));
+        if pods_with_port().next().is_none() {
+            return self.unknown_port_name_step(pods);
         }
         let mut known = Vec::new();
         let mut unknown = Vec::new();
-        for (pod, number) in numbered().filter(|(pod, _)| pod.is("Ready")) {
-            match self.answers.facts.sockets(pod) {
+        for (pod, number) in pods_with_port().filter(|(pod, _)| pod.has_true_condition("Ready")) {
+            match self.answers.facts.current_sockets_of(pod) {
                 _ if protocol == "SCTP" => unknown.push((pod, number, "SCTP sockets are not read")),
                 Ok(sockets) => {
-                    let reach = sockets.reach(protocol, number, self.address_of(pod));
-                    known.push(Target { pod, number, sockets, reach });
+                    let reach = sockets.reach(protocol, number, self.pod_ip_in_service_family(pod));
+                    known.push(TargetPod { pod, number, sockets, reach });
                 }
                 Err(reason) => unknown.push((pod, number, reason)),
             }
         }
-        let (open, closed): (Vec<_>, Vec<_>) = known.iter().partition(|it| it.reach == Reach::Open);
+        let (open, closed): (Vec<_>, Vec<_>) =
+            known.iter().partition(|target| target.reach == Reach::Open);
         // Neither a starting pod nor that of another workload may hide a broken one.
-        let is_foreign = |pod: &Object| !self.scope.follows_pods_of(self.scope.cluster.top(pod));
-        let worst = closed.iter().min_by_key(|it| (self.is_starting(it), is_foreign(it.pod)));
+        let is_of_other_workload =
+            |pod: &Object| !self.scope.follows_pods_of(self.scope.cluster.top_level_owner(pod));
+        let worst = closed
+            .iter()
+            .min_by_key(|target| (self.is_starting(target), is_of_other_workload(target.pod)));
         if let Some(worst) = worst {
-            return Some(self.refused(worst, &closed, &open));
+            return Some(self.connection_refused_step(worst, &closed, &open));
         }
         match unknown.first() {
-            Some(&(pod, number, reason)) => Some(self.unchecked(pod, number, reason, open.len())),
-            None => self.accepted(&open),
+            Some(&(pod, number, reason)) => {
+                Some(self.unknown_sockets_step(pod, number, reason, open.len()))
+            }
+            None => self.all_pods_listen_step(&open),
         }
     }
 
     /// The pod's address in the Service's first family.
-    fn address_of<'a>(&self, pod: &'a Object) -> &'a str {
+    fn pod_ip_in_service_family<'a>(&self, pod: &'a Object) -> &'a str {
         let is_v6 = self.service.cluster_ip().map(|ip| ip.contains(':'));
-        let mut own = pod.status.pod_ips.iter().map(|one| &one.ip);
-        own.find(|ip| Some(ip.contains(':')) == is_v6).unwrap_or(&pod.status.pod_ip)
+        let mut pod_ips = pod.status.pod_ips.iter().map(|entry| &entry.ip);
+        pod_ips.find(|ip| Some(ip.contains(':')) == is_v6).unwrap_or(&pod.status.pod_ip)
     }
 
-    fn is_starting(&self, target: &Target<'_>) -> bool {
-        let age = self.answers.facts.of(target.pod).and_then(|facts| facts.age_seconds);
-        target.sockets.is_empty() && age.is_some_and(|age| age < START_SECONDS)
+    fn is_starting(&self, target: &TargetPod<'_>) -> bool {
+        let age =
+            self.answers.facts.current_facts_of(target.pod).and_then(|facts| facts.age_seconds);
+        target.sockets.is_empty() && age.is_some_and(|age| age < STARTUP_ALLOWANCE_SECONDS)
     }
 
-    fn unknown_name(&self, pods: &[&Object]) -> Option<Step> {
+    fn unknown_port_name_step(&self, pods: &[&Object]) -> Option<Step> {
         let name = self.port.target_port.as_str()?;
         let protocol = self.port.protocol();
-        let step = self.begin(Stage::Endpoint);
-        let ports = || pods.iter().flat_map(|pod| declared(pod)).filter(|it| !it.name.is_empty());
+        let step = self.new_step(Stage::Endpoint);
+        let ports =
+            || pods.iter().flat_map(|pod| declared_ports(pod)).filter(|port| !port.name.is_empty());
         if let Some(other) = ports().find(|port| port.name == name).map(Port::protocol) {
             let message = format!("The pods' port {name} is {other}, the Service's {protocol}");
             return Some(step.failed(&message, "Give both ports the same protocol."));
         }
-        let advice = match listed(ports().map(|port| &port.name)) {
+        let advice = match join_sorted(ports().map(|port| &port.name)) {
             names if names.is_empty() => "a number".to_owned(),
             names => format!("a name that the pods have: {names}"),
         };
-        let owners = listed(selector::owners(self.scope, pods));
+        let owners = join_sorted(selector::owning_workloads(self.scope, pods));
         let advice =
             format!("Name a container port {name} in {owners}, or set targetPort to {advice}.");
         Some(step.failed(&format!("No selected pod has a port named {name}"), &advice))
     }
 
-    fn unchecked(&self, pod: &Object, number: i64, reason: &str, open: usize) -> Step {
-        let step = self.begin(Stage::Socket);
+    fn unknown_sockets_step(
+        &self,
+        pod: &Object,
+        number: i64,
+        reason: &str,
+        listening_pods: usize,
+    ) -> Step {
+        let step = self.new_step(Stage::Socket);
         let name = pod.name();
         if self.answers.is_pending {
             return step.waiting(&format!("Asking whether pod {name} listens on {number}"));
         }
         let message = format!("Not checked whether pod {name} listens on {number}: {reason}");
         // Without facts, the declarations are the best hint. Programs need not keep to them.
-        let declared = Vec::from_iter(declared(pod).map(|port| port.container_port));
+        let declared = Vec::from_iter(declared_ports(pod).map(|port| port.container_port));
         match declared.first() {
-            _ if open > 0 => step.unchecked(&format!("{message}. Open in {}", count(open, "pod"))),
+            _ if listening_pods > 0 => step.unchecked(&format!(
+                "{message}. Open in {}",
+                count_with_noun(listening_pods, "pod")
+            )),
             Some(first) if !declared.contains(&number) => step.warning(
-                &format!("{message}. It declares only {}", listed(&declared)),
+                &format!("{message}. It declares only {}", join_sorted(&declared)),
                 &format!("Set targetPort to {first}, unless the program also listens on {number}."),
             ),
             _ => step.unchecked(&message),
         }
     }
 
-    fn accepted(&self, open: &[&Target<'_>]) -> Option<Step> {
-        let step = self.begin(Stage::Socket);
+    fn all_pods_listen_step(&self, open: &[&TargetPod<'_>]) -> Option<Step> {
+        let step = self.new_step(Stage::Socket);
         let port = self.port.port;
         let protocol = self.port.protocol();
-        let &&Target { pod, number, sockets, .. } = open.first()?;
+        let &&TargetPod { pod, number, sockets, .. } = open.first()?;
         // Only the gateway translates the ports of a headless Service.
-        if self.is_only_a_name() && sockets.reach(protocol, port, &pod.status.pod_ip) != Reach::Open
+        if self.is_headless_without_route()
+            && sockets.reach(protocol, port, &pod.status.pod_ip) != Reach::Open
         {
             return Some(step.warning(
                 &format!(
@@ -155,53 +176,65 @@ impl Check<'_> {
                 &format!("Set port to {number} and connect to that, or remove `clusterIP: None`."),
             ));
         }
-        let owners = selector::owners(self.scope, &pods_of(open));
-        let who = match open.len() {
+        let owners = selector::owning_workloads(self.scope, &pods_of(open));
+        let listeners = match open.len() {
             1 => format!("pod {} listens", pod.name()),
-            all => format!("all {all} ready pods listen ({})", listed(owners)),
+            pod_count => format!("all {pod_count} ready pods listen ({})", join_sorted(owners)),
         };
-        let numbers = listed(open.iter().map(|it| it.number));
-        let mut message = format!("Port {port} leads to {numbers}/{protocol}, where {who}");
-        if self.service.spec.cluster_ips == ["None"] && !self.is_only_a_name() && number != port {
+        let numbers = join_sorted(open.iter().map(|target| target.number));
+        let mut message = format!("Port {port} leads to {numbers}/{protocol}, where {listeners}");
+        if self.service.spec.cluster_ips == ["None"]
+            && !self.is_headless_without_route()
+            && number != port
+        {
             message += &format!(", for routes only: it is headless, so pods must use {numbers}");
         }
         Some(step.done(&message))
     }
 
-    fn is_only_a_name(&self) -> bool {
+    fn is_headless_without_route(&self) -> bool {
         self.service.spec.cluster_ips == ["None"]
-            && route::leading_to(self.scope, self.service, self.port).next().is_none()
+            && route::routes_leading_to(self.scope, self.service, self.port).next().is_none()
     }
 
-    fn refused(&self, worst: &Target<'_>, closed: &[&Target<'_>], open: &[&Target<'_>]) -> Step {
-        let mut step = self.begin(Stage::Socket);
-        let Target { pod, number, sockets, reach } = worst;
+    fn connection_refused_step(
+        &self,
+        worst: &TargetPod<'_>,
+        closed: &[&TargetPod<'_>],
+        open: &[&TargetPod<'_>],
+    ) -> Step {
+        let mut step = self.new_step(Stage::Socket);
+        let TargetPod { pod, number, sockets, reach } = worst;
         if self.is_starting(worst) {
             return step.waiting(&format!("Pod {} does not listen on {number} yet", pod.name()));
         }
         let finding = sockets.describe(self.port.protocol(), *number, *reach);
         let mut message = format!("Pod {} {finding}", pod.name());
-        let all = open.len() + closed.len();
+        let total = open.len() + closed.len();
         let mut port = self.port.port.to_string();
         if self.is_fault_of_workload(worst, closed, open) {
-            step = step.about(self.scope.cluster.top(pod));
+            step = step.attributed_to(self.scope.cluster.top_level_owner(pod));
             port += &format!(" of Service {}", self.service.name());
         }
         message += &match open {
             [] => format!(": connections to port {port} are refused"),
             _ => {
-                format!(": {} of {all} ready pods refuse connections to port {port}", closed.len())
+                format!(
+                    ": {} of {total} ready pods refuse connections to port {port}",
+                    closed.len()
+                )
             }
         };
         let advice = match (reach.remedy(), open) {
             (Some(remedy), _) => remedy.to_owned(),
-            (None, []) => self.remedy_for_all(worst),
-            (None, _) => self.remedy_for_some(worst, &pods_of(closed), &pods_of(open)),
+            (None, []) => self.remedy_if_no_pod_listens(worst),
+            (None, _) => self.remedy_if_some_pods_listen(worst, &pods_of(closed), &pods_of(open)),
         };
         // Such a Service often has a placeholder for a port, and a route uses only its own.
         let root = self.scope.root;
-        let is_unused = root.kind.is_route() && !route::uses(root, self.service, self.port);
-        if self.is_only_a_name() || is_unused {
+        let is_unused =
+            root.kind.is_route() && !route::uses_service_port(root, self.service, self.port);
+        if self.is_headless_without_route() || is_unused {
             step.warning(&message, &advice)
         } else {
             step.failed(&message, &advice)
@@ -211,15 +244,17 @@ impl Check<'_> {
     /// Whether no other port or selector in the Service would help.
     fn is_fault_of_workload(
         &self,
-        worst: &Target<'_>,
-        closed: &[&Target<'_>],
-        open: &[&Target<'_>],
+        worst: &TargetPod<'_>,
+        closed: &[&TargetPod<'_>],
+        open: &[&TargetPod<'_>],
     ) -> bool {
         let serves_nothing =
             !worst.pod.spec.host_network && worst.sockets.ports(self.port.protocol()).is_empty();
         match worst.reach {
             Reach::Only(_) => true,
-            _ if !open.is_empty() => !self.are_apart(&pods_of(closed), &pods_of(open)),
+            _ if !open.is_empty() => {
+                !self.belong_to_different_workloads(&pods_of(closed), &pods_of(open))
+            }
             // The number of a named port stands in the pod.
             Reach::Closed => serves_nothing || self.port.target_port.is_string(),
             Reach::Open | Reach::OtherProtocol => false,
@@ -227,15 +262,21 @@ impl Check<'_> {
     }
 
     /// Whether two sets of pods have no workload in common.
-    fn are_apart(&self, some: &[&Object], others: &[&Object]) -> bool {
-        selector::owners(self.scope, some).is_disjoint(&selector::owners(self.scope, others))
+    fn belong_to_different_workloads(&self, some: &[&Object], others: &[&Object]) -> bool {
+        selector::owning_workloads(self.scope, some)
+            .is_disjoint(&selector::owning_workloads(self.scope, others))
     }
 
-    fn remedy_for_some(&self, worst: &Target<'_>, closed: &[&Object], open: &[&Object]) -> String {
-        if self.are_apart(closed, open) {
-            selector::narrower(self.scope, open, closed)
+    fn remedy_if_some_pods_listen(
+        &self,
+        worst: &TargetPod<'_>,
+        closed: &[&Object],
+        open: &[&Object],
+    ) -> String {
+        if self.belong_to_different_workloads(closed, open) {
+            selector::narrow_selector_remedy(self.scope, open, closed)
         } else if worst.sockets.is_empty() {
-            silent(worst)
+            no_listening_socket_remedy(worst)
         } else {
             format!(
                 "Its pods use different ports. Give the port one name in all versions, and set \
@@ -245,13 +286,15 @@ impl Check<'_> {
         }
     }
 
-    fn remedy_for_all(&self, worst: &Target<'_>) -> String {
-        let Target { pod, number, sockets, reach } = worst;
+    fn remedy_if_no_pod_listens(&self, worst: &TargetPod<'_>) -> String {
+        let TargetPod { pod, number, sockets, reach } = worst;
         let protocol = self.port.protocol();
         let ports = || self.service.spec.ports.iter();
-        let is_taken = |number: i64, has_protocol: bool| {
-            ports().any(|it| {
-                (it.protocol() == protocol) == has_protocol && target(it, pod) == Some(number)
+        // Returns whether a Service port with the same (or another) protocol forwards to `number`.
+        let is_taken = |number: i64, with_same_protocol: bool| {
+            ports().any(|port| {
+                (port.protocol() == protocol) == with_same_protocol
+                    && target_port_number(port, pod) == Some(number)
             })
         };
         if *reach == Reach::OtherProtocol && !is_taken(*number, false) {
@@ -259,16 +302,17 @@ impl Check<'_> {
             return format!("Set the protocol of the Service's port to {other}.");
         }
         let open = sockets.ports(protocol);
-        let free = Vec::from_iter(open.iter().filter(|&&it| !is_taken(it.into(), true)));
+        let unused_ports =
+            Vec::from_iter(open.iter().filter(|&&port| !is_taken(port.into(), true)));
         let field = match &self.port.target_port {
             Value::String(name) => format!("the containerPort named {name}"),
-            _ if self.is_only_a_name() => "port and targetPort".into(),
+            _ if self.is_headless_without_route() => "port and targetPort".into(),
             _ => "targetPort".into(),
         };
-        match free[..] {
+        match unused_ports[..] {
             [only] => format!("Set {field} to {only}, or make the program listen on {number}."),
-            [_, ..] => format!("Set {field} to one of {}.", listed(free)),
-            [] if sockets.is_empty() => silent(worst),
+            [_, ..] => format!("Set {field} to one of {}.", join_sorted(unused_ports)),
+            [] if sockets.is_empty() => no_listening_socket_remedy(worst),
             [] if pod.spec.host_network => format!("Set {field} to the program's port."),
             [] if ports().len() > 1 => format!(
                 "Make the program listen on 0.0.0.0:{number}, or remove port {} from Service {}.",
@@ -281,7 +325,7 @@ impl Check<'_> {
 }
 
 /// The advice for a pod without any socket.
-fn silent(Target { pod, number, .. }: &Target<'_>) -> String {
+fn no_listening_socket_remedy(TargetPod { pod, number, .. }: &TargetPod<'_>) -> String {
     format!(
         "Check that its command starts a server: `skiffctl logs {}`. If it only starts slowly, \
          add a readinessProbe for port {number}.",
@@ -289,6 +333,6 @@ fn silent(Target { pod, number, .. }: &Target<'_>) -> String {
     )
 }
 
-fn pods_of<'a>(targets: &[&Target<'a>]) -> Vec<&'a Object> {
+fn pods_of<'a>(targets: &[&TargetPod<'a>]) -> Vec<&'a Object> {
     targets.iter().map(|target| target.pod).collect()
 }
