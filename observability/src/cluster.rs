@@ -1,4 +1,7 @@
-//! Objects with the revisions at which they reached their milestones.
+//! An in-memory copy of the cluster's objects, from which traces are computed.
+//!
+//! For each object, the copy also records the revisions at which the object reached its milestones,
+//! such as "scheduled" or "ready".
 
 use std::collections::BTreeMap;
 
@@ -7,17 +10,17 @@ pub use crate::marks::Mark;
 use crate::marks::{Milestone, ObjectHistory, SpecChange};
 use crate::object::{Object, Reference, array_items};
 
-/// Number of changes of its spec that are kept for an object.
+/// Maximum number of spec changes that are remembered for each object.
 const MAX_SPEC_CHANGES: usize = 5;
 
-/// Identifies an object.
+/// Identifies an object by its kind, namespace and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// Its kind.
+    /// The object's kind.
     pub kind: Kind,
-    /// Its namespace; empty for nodes.
+    /// The object's namespace. It is empty for a cluster-scoped object, such as a Node.
     pub namespace: String,
-    /// Its name.
+    /// The object's name.
     pub name: String,
 }
 
@@ -30,45 +33,53 @@ impl Key {
 
 /// One version of an object.
 pub struct Version<'a> {
-    /// The object.
+    /// This version of the object, encoded as JSON.
     pub json: &'a [u8],
-    /// The write that created the object.
+    /// The write to the store that created the object.
     pub created: Mark,
-    /// The write of this version.
+    /// The write to the store that produced this version of the object.
     pub modified: Mark,
 }
 
-/// The objects that one observer may read.
+/// A copy of the cluster's objects, limited to the kinds that one observer (such as the user who
+/// requests a trace) may read.
 #[derive(Default)]
 pub struct Cluster {
     objects: BTreeMap<Key, Box<Object>>,
-    /// The kinds that the observer does not get.
+    /// The kinds of objects that are hidden from the user of this copy of the cluster.
     hidden_kinds: Vec<Kind>,
 }
 
 impl Cluster {
-    /// An empty cluster for an observer that gets only these kinds.
+    /// Creates an empty cluster for an observer that may read only the given `kinds`.
     pub fn of(kinds: &[Kind]) -> Self {
         let hidden = Kind::ALL.iter().copied().filter(|kind| !kinds.contains(kind)).collect();
         Self { hidden_kinds: hidden, ..Self::default() }
     }
 
-    /// Whether the observer gets this kind. If not, the absence of an object proves nothing.
+    /// Returns whether objects of this kind are visible here. If they are not, an object that
+    /// cannot be found may still exist in the real cluster.
     pub fn may_read(&self, kind: Kind) -> bool {
         !self.hidden_kinds.contains(&kind)
     }
 
-    /// The revision of the known version of an object.
+    /// Returns the revision of the object's newest known version, or `None` if the object is
+    /// unknown.
     pub fn revision(&self, key: &Key) -> Option<u64> {
         self.get(key).map(|object| object.marks.modified.revision)
     }
 
-    /// Adds the next version of an object.
+    /// Adds the next version of an object, and records the spec changes and milestones that this
+    /// version shows.
     pub fn put(&mut self, key: &Key, version: Version<'_>) -> serde_json::Result<()> {
         let Version { json, created, modified } = version;
         let old = self.objects.remove(key);
         let mut object = Box::new(Object::parse(key.kind, json)?);
+        // An old object with another UID was deleted, so its history does not apply to the new
+        // object.
         let old = old.filter(|old| old.metadata.uid == object.metadata.uid);
+        // A milestone can be dated only if the previous version is known, or if this is the first
+        // version.
         let can_date_milestones = old.is_some() || created.revision == modified.revision;
         let mut marks = ObjectHistory {
             created,
@@ -94,6 +105,7 @@ impl Cluster {
                     .drain(..marks.spec_changes.len().saturating_sub(MAX_SPEC_CHANGES));
             }
         }
+        // A milestone that an earlier version has already reached keeps its revision and time.
         let mut earlier_milestones = std::mem::take(&mut marks.milestones);
         for milestone in reached_milestones(&object) {
             let this_write = || can_date_milestones.then(|| modified.clone());
@@ -105,17 +117,18 @@ impl Cluster {
         Ok(())
     }
 
-    /// The number of objects.
+    /// Returns the number of objects in this copy of the cluster.
     pub fn size(&self) -> usize {
         self.objects.len()
     }
 
-    /// Forgets an object.
+    /// Removes an object and its history from this copy of the cluster.
     pub fn remove(&mut self, key: &Key) {
         self.objects.remove(key);
     }
 
-    /// The ready nodes that have an agent to ask.
+    /// Returns the names of the nodes whose agent can be queried. These nodes are ready and have an
+    /// internal IP address.
     pub fn agents(&self) -> impl Iterator<Item = &str> {
         let has_address = |node: &&Object| {
             array_items(&node.status.addresses).any(|address| address["type"] == "InternalIP")
@@ -126,7 +139,7 @@ impl Cluster {
             .map(Object::name)
     }
 
-    /// The top-level workloads and pods whose traces depend on an object.
+    /// Returns the top-level workloads and standalone pods whose traces depend on the object `key`.
     pub fn affected(&self, key: &Key) -> Vec<Key> {
         let Some(object) = self.get(key) else { return Vec::new() };
         let find_referenced = |reference: &Reference| {
@@ -161,7 +174,7 @@ impl Cluster {
         self.get(&Key::new(kind, namespace, name))
     }
 
-    /// The objects of a kind, in one namespace unless that is empty.
+    /// Returns the objects of a kind in `namespace`, or in all namespaces if `namespace` is empty.
     pub(crate) fn list<'a>(
         &'a self,
         kind: Kind,
@@ -174,20 +187,24 @@ impl Cluster {
             .map(|(_, object)| &**object)
     }
 
+    /// Returns the owner that is the controller of `object`, if that owner is known.
     pub(crate) fn controlling_owner(&self, object: &Object) -> Option<&Object> {
         let owner = object.controller_reference()?;
         self.find(Kind::named(&owner.kind)?, &object.metadata.namespace, &owner.name)
     }
 
-    /// The top-level workload of an object, or the object itself.
+    /// Follows the owners of `object` up to its top-level workload, such as a pod's Deployment.
+    /// Returns `object` itself if it has no known owner.
     pub(crate) fn top_level_owner<'a>(&'a self, object: &'a Object) -> &'a Object {
-        // The limit ends circles of owners.
+        // Follow at most two owner references, so that a cycle of owners cannot cause an endless
+        // loop.
         std::iter::successors(Some(object), |child| self.controlling_owner(child))
             .take(3)
             .last()
             .unwrap_or(object)
     }
 
+    /// Returns the objects of a kind that have `owner` as their controller.
     pub(crate) fn owned_objects<'a>(
         &'a self,
         owner: &'a Object,
@@ -208,8 +225,10 @@ impl Cluster {
             .filter(|slice| slice.service_name() == Some(service.name()))
     }
 
-    /// The events about an object, the newest first. Their names begin with its name.
+    /// Returns the Events about an object, newest first.
     pub(crate) fn events_about(&self, object: &Object) -> Vec<&Object> {
+        // The name of an Event begins with the object's name and a dot. In ASCII, `/` follows `.`,
+        // so the range of keys below contains exactly these names.
         let key_ending_in = |end| {
             Key::new(Kind::Event, &object.metadata.namespace, &format!("{}{end}", object.name()))
         };
@@ -222,6 +241,7 @@ impl Cluster {
     }
 }
 
+/// Lists the milestones that this version of the object has reached.
 fn reached_milestones(object: &Object) -> Vec<Milestone> {
     let endpoints = object
         .ready_endpoints()

@@ -1,21 +1,26 @@
-//! Stands for a value of a ConfigMap or Secret. Files and secret values are not kept.
+//! A short summary (digest) that replaces a value of a ConfigMap or Secret in memory.
+//!
+//! Long values, such as files, and the values of Secrets are not kept.
 
 use std::hash::{DefaultHasher, Hasher};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Deserialize;
 
-/// Longer values are files rather than passwords.
+/// Maximum length in bytes of a value whose text is examined. A longer value is probably a file,
+/// not a password.
 const MAX_SHORT_VALUE_BYTES: usize = 512;
 
+/// The facts that a trace needs about one value of a ConfigMap or Secret.
 #[derive(Deserialize)]
 #[serde(from = "String")]
 pub(crate) struct Digest {
-    /// Tells versions of the value apart.
+    /// A hash of the value, which shows whether the value has changed.
     pub(crate) hash: u64,
-    /// Whether it is the base64 of one line with its line break, as `echo | base64` prints it.
+    /// Whether the value is the base64 encoding of one line that ends with a newline. This happens
+    /// if a user encodes a password with `echo` instead of `echo -n`.
     pub(crate) has_stray_newline: bool,
-    /// A short value of a ConfigMap; otherwise empty.
+    /// The value itself, if it is short and belongs to a ConfigMap. Otherwise this field is empty.
     pub(crate) text: String,
 }
 

@@ -1,6 +1,7 @@
-//! Facts about pods that only their node knows: listening sockets and image ids.
+//! Facts about pods that only their node knows: the listening sockets and the image IDs.
 //!
-//! A fact that is missing was not checked. It never counts as good or as bad.
+//! If a fact is missing, it was not checked. A trace treats a missing fact neither as a success nor
+//! as a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,45 +10,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::object::Object;
 
-/// Greatest number of sockets in a message.
+/// Maximum number of sockets that one message lists.
 const MAX_LISTED_SOCKETS: usize = 8;
 
-/// The pods to ask about: by node and UID, with the revision of each pod.
+/// The pods whose facts are requested from the nodes. The map leads from a node's name to a pod's
+/// UID, and then to the pod's revision.
 pub type Wanted = BTreeMap<String, BTreeMap<String, u64>>;
 
-/// An agent's answer at `/podFacts`, by pod UID.
+/// The response of an agent's `/podFacts` endpoint: the facts about each pod, keyed by the pod's
+/// UID.
 pub type NodeFacts = BTreeMap<String, PodFacts>;
 
-/// The answers by node, or the reason why a node gave none.
+/// The facts that each node has reported about its pods, keyed by node name. An `Err` explains why
+/// a node did not respond.
 #[derive(Debug, Default)]
 pub struct Facts(pub BTreeMap<String, Result<NodeFacts, String>>);
 
-/// The facts about one pod.
+/// The sockets and images of one pod, as its node reports them.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodFacts {
-    /// `None` if the node cannot see them.
+    /// The pod's listening sockets, or `None` if the node cannot inspect them.
     pub sockets: Option<Sockets>,
-    /// The reason why it cannot.
+    /// The reason why the node cannot inspect the pod's sockets.
     pub unseen: String,
-    /// By container name. A container without an entry was not checked.
+    /// The image of each container, keyed by container name. If a container has no entry, its image
+    /// was not checked.
     pub images: BTreeMap<String, ImageFacts>,
-    /// The time since the last start of a container.
+    /// The number of seconds since the most recent start of one of the pod's running containers.
     pub age_seconds: Option<i64>,
-    /// The pod's revision at the time of the question.
+    /// The revision that the pod had when these facts were requested.
     #[serde(skip)]
     pub revision: Option<u64>,
 }
 
-/// The image of one container.
+/// The facts that a node reports about the image of one container.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ImageFacts {
-    /// The id of the running container's image.
+    /// The ID of the image that the container is running.
     pub running: Option<String>,
-    /// The id that the name in the spec has on the node now; `None` if the node lacks it.
+    /// The ID of the image to which the image name in the pod's spec now refers on the node. It is
+    /// `None` if the node has no image with that name.
     pub tagged: Option<String>,
-    /// If the node lacks it: the full names that it has of the same repository.
+    /// The full names of the node's other images from the same repository. This list is filled only
+    /// if the node lacks the image in the pod's spec.
     pub other_tags: Vec<String>,
 }
 
@@ -57,40 +64,42 @@ pub struct ImageFacts {
 pub struct Sockets {
     tcp: BTreeSet<SocketAddr>,
     udp: BTreeSet<SocketAddr>,
-    /// The TCP ports whose IPv6 socket refuses IPv4.
+    /// The TCP ports whose IPv6 socket does not accept IPv4 connections.
     ipv6_only: BTreeSet<u16>,
-    /// Whether the pod uses its node's network. The node's ports are never listed.
+    /// Whether the pod uses its node's network (`hostNetwork`). The sockets then belong to the
+    /// whole node, so messages never list them.
     of_node: bool,
 }
 
-/// The fate of a packet to one port of a pod's address.
+/// Says whether a socket receives the packets that are sent to one port of a pod's IP address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// A socket takes it.
+    /// A socket listens on the port and receives the packets.
     Open,
-    /// The port's socket has this other address, such as the loopback.
+    /// A socket listens on the port, but only on this other address, such as the loopback address.
     Only(SocketAddr),
     /// The port is open for TCP instead of UDP, or the reverse.
     OtherProtocol,
-    /// No socket has the port.
+    /// No socket listens on the port.
     Closed,
 }
 
-/// The answer of `/skiff/socket`.
+/// The response of `/skiff/socket`, which says whether a pod listens on a given address and port.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Listening {
-    /// `None` if not checked.
+    /// Whether the pod listens on the address and port, or `None` if this could not be checked.
     pub open: Option<bool>,
-    /// The finding, or the reason why there is none.
+    /// A description of the result, or the reason why the pod's sockets could not be checked.
     pub reason: String,
-    /// A change that would help.
+    /// A suggested change that would make the port reachable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
 }
 
 impl Listening {
-    /// Checks one address of a pod.
+    /// Checks whether one of a pod's `sockets` listens on `address`. If `sockets` is an `Err`, it
+    /// contains the reason why the sockets are unknown.
     pub fn new(sockets: Result<&Sockets, &str>, protocol: &str, address: SocketAddr) -> Self {
         let sockets = match sockets {
             Ok(sockets) => sockets,
@@ -106,7 +115,8 @@ impl Listening {
 }
 
 impl Facts {
-    /// Ties each answer to the revision of the pod that was asked about.
+    /// Combines the responses of the nodes. For each pod, it records the revision that the pod had
+    /// when its facts were requested.
     pub fn answering(
         wanted: &Wanted,
         mut nodes: BTreeMap<String, Result<NodeFacts, String>>,
@@ -119,7 +129,8 @@ impl Facts {
         Self(nodes)
     }
 
-    /// The facts about a pod, unless it has changed since.
+    /// Returns the facts about a pod. Returns `None` if there are none, or if the pod has changed
+    /// since the facts were requested.
     pub(crate) fn current_facts_of(&self, pod: &Object) -> Option<&PodFacts> {
         let facts = self.0.get(&pod.spec.node_name)?.as_ref().ok()?.get(&pod.metadata.uid)?;
         facts
@@ -128,13 +139,14 @@ impl Facts {
             .then_some(facts)
     }
 
-    /// The sockets of a pod, or the reason why they were not checked.
+    /// Returns the listening sockets of a pod, or the reason why they are unknown or outdated.
     pub(crate) fn current_sockets_of(&self, pod: &Object) -> Result<&Sockets, &str> {
         let sockets = self.sockets_of(&pod.spec.node_name, &pod.metadata.uid)?;
         self.current_facts_of(pod).map(|_| sockets).ok_or("the pod has just changed")
     }
 
-    /// The sockets that a node has reported for a pod UID, or the reason why it has not.
+    /// Returns the sockets that `node` has reported for the pod with this UID, or the reason why
+    /// the node has reported none.
     pub fn sockets_of(&self, node: &str, uid: &str) -> Result<&Sockets, &str> {
         let response = self.0.get(node).ok_or("the pod's node was not queried")?;
         let pods = response.as_ref().map_err(String::as_str)?;
@@ -144,7 +156,8 @@ impl Facts {
 }
 
 impl Reach {
-    /// The remedy for a socket with the wrong address.
+    /// Returns advice if the socket listens on the right port but on the wrong address. Returns
+    /// `None` in all other cases.
     pub fn remedy(self) -> Option<&'static str> {
         let Self::Only(socket) = self else { return None };
         Some(match socket.ip() {
@@ -158,20 +171,23 @@ impl Reach {
 }
 
 impl ImageFacts {
-    /// Whether the name stands for another image than the one that runs.
+    /// Returns whether the image name in the spec now refers to a different image than the
+    /// container is running.
     pub fn is_rebuilt(&self) -> bool {
         self.running.is_some() && self.tagged.is_some() && self.running != self.tagged
     }
 }
 
 impl Sockets {
-    /// Finds the socket for `port` of `pod_ip`. Any protocol but `UDP` counts as TCP.
+    /// Checks whether a socket receives the packets that are sent to `port` of `pod_ip`. Every
+    /// protocol except `UDP` is treated as TCP.
     pub fn reach(&self, protocol: &str, port: i64, pod_ip: &str) -> Reach {
         let (same_protocol, other_protocol) = self.partition_by_protocol(protocol);
         let has_port = |socket: &&SocketAddr| i64::from(socket.port()) == port;
         let pod_ip = pod_ip.parse::<IpAddr>().ok();
         let accepts = |socket: &SocketAddr| match pod_ip {
-            // `[::]` usually takes IPv4 too, but `0.0.0.0` takes no IPv6.
+            // A socket on `[::]` usually accepts IPv4 too, but a socket on `0.0.0.0` never accepts
+            // IPv6.
             Some(ip) if socket.ip().is_unspecified() => {
                 let is_dual_stack = protocol == "UDP" || !self.ipv6_only.contains(&socket.port());
                 socket.is_ipv6() == ip.is_ipv6() || (socket.is_ipv6() && is_dual_stack)
@@ -187,18 +203,18 @@ impl Sockets {
         }
     }
 
-    /// The ports that are open to other pods, in ascending order.
+    /// Returns the listening ports that other pods can reach, in ascending order.
     pub fn ports(&self, protocol: &str) -> Vec<u16> {
         let open = self.listable_sockets(protocol).filter(|socket| !socket.ip().is_loopback());
         BTreeSet::from_iter(open.map(SocketAddr::port)).into_iter().collect()
     }
 
-    /// Whether the pod certainly listens on nothing.
+    /// Returns whether the pod has no listening TCP or UDP socket at all.
     pub fn is_empty(&self) -> bool {
         self.tcp.is_empty() && self.udp.is_empty()
     }
 
-    /// Puts the result of [`Self::reach`] into words, such as "listens on 5000, not on 80".
+    /// Describes the result of [`Self::reach`] in words, such as "listens on 5000, not on 80".
     pub fn describe(&self, protocol: &str, port: i64, reach: Reach) -> String {
         let open = self.ports(protocol).into_iter().map(|port| port.to_string());
         let loopback = self.listable_sockets(protocol).filter(|socket| socket.ip().is_loopback());
@@ -222,11 +238,13 @@ impl Sockets {
         }
     }
 
+    /// Returns the sockets of a protocol that a message may list. A node's own sockets are private.
     fn listable_sockets(&self, protocol: &str) -> impl Iterator<Item = &SocketAddr> {
         self.partition_by_protocol(protocol).0.iter().filter(|_| !self.of_node)
     }
 
-    /// The sockets of a protocol, and those of the other one.
+    /// Returns first the sockets of `protocol` (TCP or UDP), and then the sockets of the other
+    /// protocol.
     fn partition_by_protocol(
         &self,
         protocol: &str,

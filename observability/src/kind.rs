@@ -1,8 +1,8 @@
-//! The kinds that this crate reads.
+//! The kinds of API objects that this crate reads, such as Pod, Deployment and Service.
 
 macro_rules! kinds {
     ($($kind:ident $group:literal $plural:literal,)*) => {
-        /// A kind of object.
+        /// A kind of API object that this crate reads.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             #[default]
@@ -10,20 +10,20 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// All kinds.
+            /// All kinds that this crate reads.
             pub const ALL: &[Self] = &[$(Self::$kind),*];
 
-            /// The name in manifests.
+            /// Returns the kind's name as it is written in manifests, such as `Pod`.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$kind => stringify!($kind),)* }
             }
 
-            /// The API group.
+            /// Returns the kind's API group, which is empty for the core group.
             pub fn group(self) -> &'static str {
                 match self { $(Self::$kind => $group,)* }
             }
 
-            /// The name in paths.
+            /// Returns the name of the kind's resource in URLs, such as `pods`.
             pub fn plural(self) -> &'static str {
                 match self { $(Self::$kind => $plural,)* }
             }
@@ -67,7 +67,7 @@ kinds! {
 }
 
 impl Kind {
-    /// The kinds that lead requests to Services.
+    /// The kinds that route requests to Services: Ingress, and the routes of the Gateway API.
     pub const ROUTES: &[Self] = &[
         Self::Ingress,
         Self::HTTPRoute,
@@ -77,7 +77,8 @@ impl Kind {
         Self::UDPRoute,
     ];
 
-    /// The further kinds that a trace names for a member of the mesh.
+    /// The kinds of policies and routes that a trace also shows if a pod is a member of the service
+    /// mesh.
     pub const MESH: &[Self] = &[
         Self::TrafficPolicy,
         Self::PeerAuthentication,
@@ -86,7 +87,8 @@ impl Kind {
         Self::VirtualService,
     ];
 
-    /// The kinds that pods refer to, or that act on them.
+    /// The kinds that pods refer to, such as ConfigMap, and the kinds that act on pods, such as
+    /// HorizontalPodAutoscaler.
     pub const RELATED: &[Self] = &[
         Self::ConfigMap,
         Self::Secret,
@@ -96,17 +98,17 @@ impl Kind {
         Self::PodDisruptionBudget,
     ];
 
-    /// Finds a kind by its name in manifests.
+    /// Finds a kind by the name that it has in manifests, such as `Pod`.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 
-    /// Finds a kind by its group and its name in paths.
+    /// Finds a kind by its API group and its resource name, such as `apps` and `deployments`.
     pub fn of_resource(group: &str, plural: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.plural() == plural && kind.group() == group)
     }
 
-    /// Whether a trace can start at this kind.
+    /// Returns whether a user can request the trace of an object of this kind.
     pub fn is_traceable(self) -> bool {
         match self {
             Self::PersistentVolumeClaim
@@ -117,14 +119,15 @@ impl Kind {
         }
     }
 
-    /// Whether the dashboard's picture needs this kind.
+    /// Returns whether the dashboard needs objects of this kind to draw its picture of the cluster.
     pub fn is_drawn(self) -> bool {
         !matches!(self, Self::Event | Self::Gateway | Self::NetworkPolicy | Self::Namespace)
             && !Self::MESH.contains(&self)
             && !Self::RELATED.contains(&self)
     }
 
-    /// The kind through which this one owns its pods, if not directly.
+    /// Returns the kind that stands between this kind and its pods. For example, a Deployment owns
+    /// its pods through a ReplicaSet. Returns `None` if there is no such kind.
     pub fn intermediate(self) -> Option<Self> {
         match self {
             Self::Deployment => Some(Self::ReplicaSet),
@@ -133,12 +136,12 @@ impl Kind {
         }
     }
 
-    /// Whether its objects belong to a namespace.
+    /// Returns whether objects of this kind belong to a namespace.
     pub fn is_namespaced(self) -> bool {
         !matches!(self, Self::Node | Self::Namespace)
     }
 
-    /// Whether it leads requests to Services.
+    /// Returns whether this kind routes requests to Services, as Ingress and HTTPRoute do.
     pub fn is_route(self) -> bool {
         Self::ROUTES.contains(&self)
     }

@@ -1,11 +1,13 @@
-//! Traces, the dashboard's picture and state metrics, as pure functions over objects.
+//! Computes traces, the dashboard's picture of the cluster, and state metrics. All of them are pure
+//! functions of API objects.
 //!
-//! No component records a trace. The store keeps recent versions of objects for
-//! watches anyway; [`cluster`] replays them and notes the revision at which each
-//! milestone was reached. [`trace`] turns the result into steps with advice, for
-//! `skiffctl trace`, the dashboard and [`otlp`].
+//! No component records a trace. The store already keeps recent versions of objects, because
+//! watches need them. The module [`cluster`] replays these versions, and records the revision at
+//! which an object reached each milestone, such as "scheduled" or "ready". The module [`trace`]
+//! turns the result into steps with advice. `skiffctl trace`, the dashboard and [`otlp`] use these
+//! steps.
 //!
-//! The API server does all I/O. The dashboard's own files are in `dashboard/`.
+//! The API server does all I/O. The dashboard's HTML, CSS and JavaScript files are in `dashboard/`.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

@@ -1,53 +1,60 @@
-//! The writes at which an object changed or reached a milestone.
+//! The history of an object: the writes that created it, changed it, or brought it to a milestone
+//! such as "scheduled" or "ready".
 
 use std::collections::HashMap;
 
 use jiff::Timestamp;
 
-/// One write to the store.
+/// A record of one write to the store: its revision, its time and the request that caused it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// Its revision.
+    /// The store's revision after the write.
     pub revision: u64,
-    /// Its time on the master's clock, if that is still known.
+    /// The time of the write on the master's clock, or `None` if the master no longer remembers it.
     pub time: Option<Timestamp>,
-    /// Program and id of its request, if this master served it.
+    /// The client's name and the ID of the request that caused the write. Only the master that
+    /// served the request knows them.
     pub request: Option<(String, String)>,
 }
 
-/// A state that an object reaches.
+/// A state that an object can reach and whose time a trace shows, such as "the pod is scheduled".
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) enum Milestone {
     Scheduled,
-    /// The container of this name has started, with its restart count.
+    /// A container of the pod has started. The fields are the container's name and its restart
+    /// count.
     Started(String, i64),
     Ready,
-    /// The slice has the pod with this UID as a ready endpoint.
+    /// The EndpointSlice lists the pod with this UID as a ready endpoint.
     Endpoint(String),
-    /// A key of a ConfigMap or Secret has the value with this hash.
+    /// A key of a ConfigMap or Secret has received a value. The fields are the key and the hash of
+    /// the value.
     Value(String, u64),
 }
 
 /// A change of an object's spec.
 pub(crate) struct SpecChange {
     pub(crate) mark: Mark,
-    /// The new number of replicas, if it changed.
+    /// The new number of replicas, or `None` if this change did not scale the object.
     pub(crate) scaled_to: Option<i64>,
 }
 
-/// The history of one object.
+/// The history of one object: the writes that created it, changed it, or brought it to a milestone.
 #[derive(Default)]
 pub(crate) struct ObjectHistory {
     pub(crate) created: Mark,
     pub(crate) modified: Mark,
     pub(crate) spec_changes: Vec<SpecChange>,
-    /// The last write that changed the ready endpoints of a slice.
+    /// For an EndpointSlice, the last write that changed its ready endpoints.
     pub(crate) endpoints_changed: Mark,
-    /// Milestones that hold now. `None`: reached before the first known version.
+    /// The milestones that are true of the object now, each with the write that reached it. The
+    /// write is `None` if it happened before the oldest known version of the object.
     pub(crate) milestones: HashMap<Milestone, Option<Mark>>,
 }
 
 impl ObjectHistory {
+    /// Returns the write at which the object reached `milestone`. Returns `None` if the object has
+    /// not reached it, or if that write is unknown.
     pub(crate) fn when_reached(&self, milestone: &Milestone) -> Option<&Mark> {
         self.milestones.get(milestone)?.as_ref()
     }

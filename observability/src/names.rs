@@ -1,6 +1,7 @@
-//! Finds the name that a mistyped one was meant to be.
+//! Finds the name that a user probably meant, for suggestions such as "Did you mean web?".
 
-/// The candidate that differs from `name` only by a slip, by case, or by an added word.
+/// Returns the candidate that is most similar to `name`, but not equal to it. A candidate is
+/// similar if it differs only by a typo, by upper and lower case, or by an added word.
 pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let normalize = |text: &str| text.to_lowercase().replace('_', "-");
     let wanted = normalize(name);
@@ -22,7 +23,8 @@ pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     others.filter_map(rank).min().map(|(_, candidate)| candidate)
 }
 
-/// Whether so many insertions, deletions, replacements or swaps make two texts equal.
+/// Returns whether at most `max_edits` edits turn the text `a` into the text `b`. An edit inserts,
+/// deletes or replaces one byte, or swaps two adjacent bytes.
 fn is_within_edit_distance(max_edits: usize, a: &[u8], b: &[u8]) -> bool {
     let common_prefix = a.iter().zip(b).take_while(|(a, b)| a == b).count();
     let a = &a[common_prefix..];
@@ -30,6 +32,7 @@ fn is_within_edit_distance(max_edits: usize, a: &[u8], b: &[u8]) -> bool {
     if max_edits == 0 || a.is_empty() || b.is_empty() {
         return a.len() + b.len() <= max_edits;
     }
+    // Each possible edit is written as the numbers of bytes that it consumes from `a` and from `b`.
     let swap = (a.get(1) == b.first() && b.get(1) == a.first()).then_some((2, 2));
     let mut edits = [(1, 0), (0, 1), (1, 1)].into_iter().chain(swap);
     edits.any(|(skip_a, skip_b)| is_within_edit_distance(max_edits - 1, &a[skip_a..], &b[skip_b..]))

@@ -1,8 +1,8 @@
-//! The fields that this crate reads, in one type for all kinds.
+//! One struct, `Object`, that contains the fields that this crate reads from objects of any kind.
 //!
-//! Parsing skips everything else, so objects are small. Of a Secret's values it keeps
-//! only digests. Commands and variables may be confidential: a trace
-//! examines them and never quotes them.
+//! Parsing skips all other fields, so the objects need little memory. The values of a Secret are
+//! kept only as digests. Commands and environment variables may be confidential, so a trace
+//! examines them but never quotes them.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -18,7 +18,8 @@ use crate::digest::Digest;
 use crate::kind::Kind;
 use crate::marks::ObjectHistory;
 
-/// Declares parts of objects. Fields have their names in the API and may be absent.
+/// Declares the structs for the parts of an object. Each field has the same name as in the API, and
+/// gets its default value if the JSON omits it.
 macro_rules! parts {
     ($($name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {$(
         #[derive(Default, Deserialize)]
@@ -36,15 +37,15 @@ parts! {
         metadata: Metadata,
         spec: Large<Spec>,
         status: Large<Status>,
-        // EndpointSlices
+        // Fields of EndpointSlices.
         endpoints: Option<Vec<Endpoint>>,
         ports: Option<Vec<Port>>,
-        // Ingresses: all annotations
+        // All annotations of an Ingress. For other kinds, this map is empty.
         #[serde(skip)] options: StringMap,
-        // ConfigMaps and Secrets
+        // Fields of ConfigMaps and Secrets.
         data: BTreeMap<String, Digest>,
         binary_data: BTreeMap<String, Digest>,
-        // Events
+        // Fields of Events.
         involved_object: Large<Reference>,
         last_timestamp: OptionalTime,
         r#type: String,
@@ -83,7 +84,7 @@ parts! {
         controller: bool,
     }
     Spec {
-        // Workloads
+        // Fields of workloads, such as Deployments and Jobs.
         replicas: Option<i64>,
         completions: Option<i64>,
         paused: bool,
@@ -95,12 +96,12 @@ parts! {
         parallelism: Option<i64>,
         update_strategy: Value,
         time_zone: String,
-        // Claims
+        // A field of PersistentVolumeClaims.
         volume_name: String,
-        // Autoscalers
+        // Fields of HorizontalPodAutoscalers.
         scale_target_ref: Reference,
         metrics: Value,
-        // Pods
+        // Fields of pods.
         node_name: String,
         host_network: bool,
         dns_policy: String,
@@ -115,7 +116,7 @@ parts! {
         dns_config: Option<IgnoredAny>,
         init_containers: Vec<Container>,
         containers: Vec<Container>,
-        // Services
+        // Fields of Services.
         r#type: String,
         selector: Value,
         #[serde(rename = "clusterIPs")] cluster_ips: Vec<String>,
@@ -125,22 +126,22 @@ parts! {
         load_balancer_class: String,
         internal_traffic_policy: String,
         external_traffic_policy: String,
-        // Gateways
+        // Fields of Gateways.
         gateway_class_name: String,
         listeners: Value,
-        // Routes
+        // Fields of Ingresses and of the Gateway API's routes.
         tls: Value,
         rules: Value,
         hostnames: Value,
         default_backend: Value,
         ingress_class_name: Option<String>,
         parent_refs: Value,
-        // NetworkPolicies
+        // Fields of NetworkPolicies.
         pod_selector: Value,
         policy_types: Vec<String>,
         ingress: Vec<Value>,
         egress: Vec<Value>,
-        // The mesh's policies and VirtualServices
+        // Fields of the service mesh's policies and of VirtualServices.
         target_refs: Value,
         scale_to_zero: Value,
         #[serde(rename = "mutualTLS")] mutual_tls: Value,
@@ -148,7 +149,7 @@ parts! {
         authorization: Option<IgnoredAny>,
         hosts: Value,
         gateways: Value,
-        // Nodes
+        // Fields of Nodes.
         unschedulable: bool,
         taints: Value,
     }
@@ -240,7 +241,7 @@ parts! {
     }
     Status {
         conditions: Vec<Condition>,
-        // Workloads
+        // Fields of workloads, such as Deployments and Jobs.
         observed_generation: i64,
         replicas: i64,
         ready_replicas: i64,
@@ -253,10 +254,10 @@ parts! {
         update_revision: String,
         current_number_scheduled: i64,
         updated_number_scheduled: i64,
-        // Disruption budgets
+        // Fields of PodDisruptionBudgets.
         expected_pods: i64,
         desired_healthy: i64,
-        // Pods
+        // Fields of pods.
         phase: String,
         reason: String,
         message: String,
@@ -265,13 +266,13 @@ parts! {
         #[serde(rename = "hostIP")] host_ip: String,
         init_container_statuses: Vec<ContainerStatus>,
         container_statuses: Vec<ContainerStatus>,
-        // Services
+        // A field of Services and Ingresses.
         load_balancer: Value,
-        // Routes
+        // A field of the Gateway API's routes.
         parents: Vec<Parent>,
-        // Gateways
+        // A field of Gateways.
         listeners: Vec<Listener>,
-        // Nodes
+        // Fields of Nodes.
         addresses: Value,
         capacity: StringMap,
         allocatable: StringMap,
@@ -326,7 +327,8 @@ parts! {
 
 type OptionalTime = Option<Timestamp>;
 
-/// A large part that many kinds lack. If it is absent, it takes no memory and reads as empty.
+/// Wraps a large field, such as `spec`, that many kinds of objects do not have. An absent field
+/// needs no allocation, and reading it gives the default value.
 #[derive(Default, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Large<T>(Option<Box<T>>);
@@ -376,16 +378,19 @@ impl Object {
             object.data.values_mut().for_each(|value| value.text = String::new());
         }
         if kind == Kind::Namespace {
-            // Each observer has all of them, and reads only their names and labels.
+            // Every observer keeps a copy of all Namespaces, but reads only their names and labels.
+            // Dropping the spec and the status saves memory.
             (object.spec, object.status) = Default::default();
         }
-        // A list has room for four of these large items, and most pods have one.
+        // A `Vec` reserves room for at least four items. These items are large and most pods have
+        // only one container, so release the unused room.
         object.spec.0.iter_mut().for_each(|spec| spec.containers.shrink_to_fit());
         object.status.0.iter_mut().for_each(|status| status.container_statuses.shrink_to_fit());
         Ok(object)
     }
 
-    /// An annotation of ingress-nginx, under its present or its former prefix.
+    /// Returns an ingress-nginx annotation of this Ingress. Both the prefix
+    /// `nginx.ingress.kubernetes.io/` and the older `ingress.kubernetes.io/` are accepted.
     pub(crate) fn nginx_annotation(&self, name: &str) -> Option<&str> {
         let with_prefix =
             |prefix| self.options.get(&format!("{prefix}ingress.kubernetes.io/{name}"));
@@ -396,7 +401,7 @@ impl Object {
         &self.metadata.name
     }
 
-    /// Kind and name, as `kubectl` takes them.
+    /// Returns the kind and the name in the form that `kubectl` accepts, such as `deployment/web`.
     pub(crate) fn kind_and_name(&self) -> String {
         format!("{}/{}", self.kind.name().to_lowercase(), self.name())
     }
@@ -409,7 +414,7 @@ impl Object {
         conditions::find(&self.status.conditions, name)
     }
 
-    /// Whether a condition is true.
+    /// Returns whether the object has a condition of the type `name` whose status is `True`.
     pub(crate) fn has_true_condition(&self, name: &str) -> bool {
         conditions::is_true(&self.status.conditions, name)
     }
@@ -418,6 +423,7 @@ impl Object {
         self.metadata.deletion_timestamp.is_some()
     }
 
+    /// Returns a pod's init containers, followed by its regular containers.
     pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
         self.spec.init_containers.iter().chain(&self.spec.containers)
     }
@@ -426,7 +432,8 @@ impl Object {
         self.status.init_container_statuses.iter().chain(&self.status.container_statuses)
     }
 
-    /// The ConfigMaps and Secrets in a pod's variables and volumes.
+    /// Returns the references to ConfigMaps and Secrets in a pod's environment variables and
+    /// volumes.
     pub(crate) fn config_map_and_secret_refs(&self) -> impl Iterator<Item = (Kind, &Source)> {
         let of_volumes = self.spec.volumes.iter().flat_map(Volume::config_map_and_secret_refs);
         self.all_containers().flat_map(Container::config_map_and_secret_refs).chain(of_volumes)
@@ -439,7 +446,7 @@ impl Object {
             .filter_map(|volume| Some(&*volume.persistent_volume_claim.as_ref()?.name))
     }
 
-    /// The keys of a ConfigMap or Secret.
+    /// Returns the keys of a ConfigMap or Secret.
     pub(crate) fn data_keys(&self) -> impl Iterator<Item = &str> {
         self.data.keys().chain(self.binary_data.keys()).map(String::as_str)
     }
@@ -448,16 +455,18 @@ impl Object {
         self.endpoints.iter().flatten().filter(|endpoint| endpoint.conditions.ready != Some(false))
     }
 
-    /// The Service of an EndpointSlice.
+    /// Returns the name of the Service to which this EndpointSlice belongs.
     pub(crate) fn service_name(&self) -> Option<&str> {
         self.metadata.labels.get("kubernetes.io/service-name").map(String::as_str)
     }
 
+    /// Returns the key and the value of each label that a Service's selector requires.
     pub(crate) fn selector_labels(&self) -> impl Iterator<Item = (&String, &str)> {
         let pairs = self.spec.selector.as_object().into_iter().flatten();
         pairs.filter_map(|(key, value)| Some((key, value.as_str()?)))
     }
 
+    /// Returns whether this Service's selector matches `pod`. An empty selector matches no pod.
     pub(crate) fn selects_pod(&self, pod: &Self) -> bool {
         let pod_has_label = |(key, value)| {
             pod.metadata.labels.get::<String>(key).is_some_and(|actual| actual == value)
@@ -465,19 +474,22 @@ impl Object {
         self.selector_labels().next().is_some() && self.selector_labels().all(pod_has_label)
     }
 
-    /// Whether a Service works without endpoints: an alias in DNS, or the cluster's DNS
-    /// address, which each node answers itself.
+    /// Returns whether a Service works without endpoints. This is true of an ExternalName Service,
+    /// which is an alias in DNS. It is also true of the cluster's DNS Service without a selector,
+    /// because each node responds to its queries itself.
     pub(crate) fn needs_no_endpoints(&self) -> bool {
         let is_dns = self.metadata.namespace == "kube-system" && self.name() == "kube-dns";
         self.spec.r#type == "ExternalName" || (is_dns && self.selector_labels().next().is_none())
     }
 
-    /// The first cluster IP of a Service that has one.
+    /// Returns the first cluster IP of a Service, or `None` if the Service has none (for example,
+    /// because it is headless).
     pub(crate) fn cluster_ip(&self) -> Option<&str> {
         self.spec.cluster_ips.first().map(String::as_str).filter(|ip| *ip != "None")
     }
 
-    /// The Services of a route in its own namespace, each with a port's number or name.
+    /// Returns the backend Services of an Ingress or route that are in the same namespace as the
+    /// route. Each item contains the Service's name, and the number or name of its port.
     pub(crate) fn backend_services(&self) -> impl Iterator<Item = (&str, &Value)> {
         let rules = || array_items(&self.spec.rules);
         let paths = rules().flat_map(|rule| array_items(&rule["http"]["paths"]));
@@ -501,7 +513,7 @@ impl Object {
 }
 
 impl Container {
-    /// The ConfigMaps and Secrets in its variables.
+    /// Returns the references to ConfigMaps and Secrets in the container's `env` and `envFrom`.
     pub(crate) fn config_map_and_secret_refs(&self) -> impl Iterator<Item = (Kind, &Source)> {
         let references = self.env.iter().map(|variable| &variable.value_from).chain(&self.env_from);
         references.filter_map(|sources| config_map_or_secret(&sources.config_map, &sources.secret))
@@ -518,12 +530,14 @@ impl Volume {
 }
 
 impl ContainerStatus {
-    /// Whether its last exit is that of an earlier instance.
+    /// Returns whether the container's most recent exit is in `lastState`. This means that the
+    /// container was restarted, or waits for a restart.
     pub(crate) fn is_restarted(&self) -> bool {
         self.state.terminated.is_none() && self.last_state.terminated.is_some()
     }
 }
 
+/// Returns whichever of the two references is set, together with its kind.
 fn config_map_or_secret<'a>(
     config_map: &'a Option<Box<Source>>,
     secret: &'a Option<Box<Source>>,
@@ -534,7 +548,7 @@ fn config_map_or_secret<'a>(
     }
 }
 
-/// The items of a list; none for other values.
+/// Iterates over the items of a JSON array. For any other JSON value, the iterator is empty.
 pub(crate) fn array_items(list: &Value) -> std::slice::Iter<'_, Value> {
     list.as_array().map_or(&[][..], Vec::as_slice).iter()
 }

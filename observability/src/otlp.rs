@@ -1,7 +1,8 @@
-//! Converts steps to OpenTelemetry spans, in the JSON encoding of OTLP.
+//! Converts the steps of a trace to OpenTelemetry spans, in the JSON encoding of OTLP.
 //!
-//! Each request is the root span of one trace. A later step is its child and lasts from
-//! the step before it. Ids are hashes, so that a step has the same ones in each export.
+//! Each API request becomes the root span of one OpenTelemetry trace. Each later step becomes a
+//! child of that span, and starts when the previous step ends. The IDs are hashes, so that a step
+//! has the same IDs in every export.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,8 +16,9 @@ const KIND_INTERNAL: u8 = 1;
 const STATUS_OK: u8 = 1;
 const STATUS_ERROR: u8 = 2;
 
-/// The spans of a trace's finished and failed steps after `since`, by span id.
-/// Failures without a time of their own end `now`.
+/// Converts the steps of a trace to spans, keyed by span ID. Only steps that have finished, failed
+/// or warned, and that did not end before `since`, get a span. If a failure or warning has no time,
+/// its span ends at `now`.
 pub fn spans(
     trace: &Trace,
     namespace: &str,
@@ -75,18 +77,19 @@ pub fn spans(
     spans
 }
 
-/// The body of a request to `/v1/traces`.
+/// Builds the JSON body of an OTLP request to `/v1/traces` that contains these spans.
 pub fn request(spans: &[Value]) -> String {
     let resource = json!({"attributes": [attribute("service.name", "skiff")]});
     let scope = json!({"scope": {"name": "skiff"}, "spans": spans});
     json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]}).to_string()
 }
 
-/// An attribute with a text as its value.
+/// Builds an OTLP attribute with a string value.
 pub fn attribute(key: &str, value: &str) -> Value {
     json!({"key": key, "value": {"stringValue": value}})
 }
 
+/// Returns the first `bytes` bytes of the SHA-256 hash of `text`, in hexadecimal.
 fn truncated_hex_hash(text: &str, bytes: usize) -> String {
     Sha256::digest(text).iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,6 +1,7 @@
-//! Files of the dashboard, compiled into the program.
+//! The HTML, CSS and JavaScript files of the dashboard, which are compiled into the binary.
 
-/// Allows the page's own files and API requests, and no markup made from strings.
+/// The dashboard's `Content-Security-Policy` header. The page may load only its own files and call
+/// only its own server. It may not create HTML from strings.
 pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; \
     style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
@@ -9,7 +10,7 @@ macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("../dashboard/", $name)))),*] };
 }
 
-/// Name and content of each file.
+/// The name and the content of each file of the dashboard.
 pub static FILES: &[(&str, &str)] = files! {
     "actions.js" "cards.js" "code.js" "drafts.js" "drain.js" "parts.js" "summary.js" "workload.js"
     "index.html" "style.css" "icon.svg" "main.js" "api.js" "dom.js" "picture.js" "list.js"
@@ -17,18 +18,19 @@ pub static FILES: &[(&str, &str)] = files! {
     "slow.js" "slow.css" "direct.js" "ages.js" "logs.js"
 };
 
-/// One file of the page.
+/// One file of the dashboard's web page.
 #[derive(Debug, Clone, Copy)]
 pub struct File {
-    /// Its name in `dashboard/`.
+    /// The file's name in the directory `dashboard/`.
     pub name: &'static str,
-    /// Its `Content-Type`.
+    /// The `Content-Type` with which the file is served.
     pub media_type: &'static str,
-    /// Its content.
+    /// The file's content.
     pub text: &'static str,
 }
 
-/// The file at a path below `/ui/`.
+/// Returns the dashboard's file for a URL path that begins with `/ui/`. The path `/ui/` itself
+/// refers to `index.html`.
 pub fn find(path: &str) -> Option<File> {
     let requested = path.strip_prefix("/ui/")?;
     let wanted = if requested.is_empty() { "index.html" } else { requested };

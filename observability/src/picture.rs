@@ -1,5 +1,7 @@
-//! Items of the dashboard's picture. Each depends on one object only, so a change
-//! costs the same in a cluster of any size. The page joins them.
+//! Converts objects into the items of the picture of the cluster that the dashboard draws.
+//!
+//! Each item depends on only one object, so an update costs the same in a cluster of any size. The
+//! JavaScript of the dashboard connects the items with each other.
 
 use std::collections::BTreeMap;
 
@@ -11,36 +13,39 @@ use crate::object::{Object, array_items};
 use crate::trace::{State, pod_status};
 use crate::traffic::{self, FlowIndex, Reports};
 
-/// One object in the picture.
+/// The data that the dashboard needs to draw one object in its picture of the cluster.
 #[derive(Debug, Default, Serialize)]
 pub struct Item {
     state: State,
-    /// A short status.
+    /// A short description of the object's status, such as `2/3 ready`.
     text: String,
-    /// Id of its controller; for an EndpointSlice, of its Service.
+    /// The ID of the item that owns this object. For an EndpointSlice, this is its Service.
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     node: String,
-    /// Ids of the objects to which it sends traffic.
+    /// The IDs of the pods or Services to which this object sends traffic.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     targets: Vec<String>,
-    /// The images of a pod.
+    /// The image names of a pod's containers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     images: Vec<String>,
-    /// The template that a workload rolls out, or that a ReplicaSet or pod has.
+    /// The revision of the pod template. For a workload, this is the revision that it rolls out.
+    /// For a ReplicaSet or pod, it is the revision from which the object was created.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<String>,
-    /// The store's revision at its creation, which orders objects by age.
+    /// The store's revision when the object was created. The dashboard uses it to sort objects by
+    /// age.
     created: u64,
 }
 
-/// The id of an object in the picture.
+/// Returns the ID of an object in the dashboard's picture, such as `Pod/default/web`.
 pub fn id(key: &Key) -> String {
     format!("{}/{}/{}", key.kind.name(), key.namespace, key.name)
 }
 
-/// The item of an object, if it exists.
+/// Builds the item that shows an object in the dashboard's picture. Returns `None` if the object
+/// does not exist.
 pub fn item(cluster: &Cluster, key: &Key) -> Option<Item> {
     let object = cluster.get(key)?;
     let id = |kind: &str, name: &str| format!("{kind}/{}/{name}", key.namespace);
@@ -73,7 +78,8 @@ fn template_revision(object: &Object) -> Option<&String> {
     }
 }
 
-/// The packets of each Service and the requests of each route that has any, by id.
+/// Returns the number of packets of each Service and the number of requests of each route, keyed by
+/// item ID. Objects without traffic are left out.
 pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
     let flows = FlowIndex::new(reports);
     let service_packets = cluster.list(Kind::Service, "").filter_map(|service| {
@@ -92,6 +98,7 @@ pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
     service_packets.chain(route_requests).collect()
 }
 
+/// Returns the state of an object and the short status text that the dashboard shows for it.
 fn state_and_status_text(object: &Object) -> (State, String) {
     let spec = &object.spec;
     let status = &object.status;
@@ -102,7 +109,7 @@ fn state_and_status_text(object: &Object) -> (State, String) {
         let state = if has_failed { State::Failed } else { done_if(observed >= desired) };
         (state, format!("{}/{desired} {word}", observed.min(desired)))
     };
-    // A rollout is not done while pods of an earlier template are left.
+    // A rollout is not finished while pods from an earlier template still exist.
     let rollout = |ready: i64, updated: i64, existing: i64, desired: i64| {
         let (mut state, mut text) = progress(ready, desired, "ready");
         if updated < existing {
@@ -133,7 +140,8 @@ fn state_and_status_text(object: &Object) -> (State, String) {
         Kind::Service if object.needs_no_endpoints() => {
             (State::Done, object.cluster_ip().unwrap_or(&spec.r#type).into())
         }
-        // A Service is as good as the best of its slices.
+        // A Service starts as `Failed`. The dashboard then gives it the best state of its
+        // EndpointSlices.
         Kind::Service => {
             let ports: Vec<_> =
                 spec.ports.iter().take(4).map(|port| port.port.to_string()).collect();
@@ -160,7 +168,7 @@ fn state_and_status_text(object: &Object) -> (State, String) {
         Kind::Node if !object.has_true_condition("Ready") => (State::Failed, "Not ready".into()),
         Kind::Node if spec.unschedulable => (State::Warning, "Cordoned".into()),
         Kind::Node => (State::Done, "Ready".into()),
-        // The other kinds are not drawn.
+        // The dashboard's picture does not show the other kinds.
         _ => (State::Done, String::new()),
     }
 }

@@ -1,4 +1,5 @@
-//! Metrics about objects, under the names of kube-state-metrics.
+//! Computes Prometheus metrics about the state of objects. The metrics have the same names as in
+//! kube-state-metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -9,7 +10,7 @@ use skiff_metrics::{Family, Labels};
 use crate::kind::Kind;
 use crate::object::{Object, StringMap};
 
-/// The kinds that have metrics.
+/// The kinds of objects for which state metrics are computed.
 pub const KINDS: [Kind; 9] = [
     Kind::Pod,
     Kind::Node,
@@ -22,22 +23,23 @@ pub const KINDS: [Kind; 9] = [
     Kind::CronJob,
 ];
 
-/// Collects the samples of objects.
+/// Collects the metric samples of objects, and renders them as one page for Prometheus.
 #[derive(Default)]
 pub struct Page {
     families: BTreeMap<String, Family>,
-    /// The current object's kind in lower case, and the labels that identify it.
+    /// The kind of the object that is being added, in lower case.
     current_kind: String,
+    /// The Prometheus labels that identify the object that is being added.
     identifying_labels: Vec<(String, String)>,
 }
 
 impl Page {
-    /// Adds the samples of one object.
+    /// Parses one object from `json`, and adds its metric samples to the page.
     pub fn add(&mut self, kind: Kind, json: &[u8]) -> serde_json::Result<()> {
         let object = Object::parse(kind, json)?;
         let meta = &object.metadata;
         self.current_kind = kind.name().to_lowercase();
-        // Prometheus uses the label `job` itself.
+        // Prometheus reserves the label `job`, so the name of a Job goes into the label `job_name`.
         let name_label = if kind == Kind::Job { "job_name" } else { &self.current_kind };
         self.identifying_labels = vec![(name_label.into(), meta.name.clone())];
         if kind != Kind::Node {
@@ -74,7 +76,7 @@ impl Page {
         Ok(())
     }
 
-    /// All samples in Prometheus' text format.
+    /// Returns all collected samples in Prometheus' text format.
     pub fn finish(self) -> String {
         skiff_metrics::page(self.families.into_values())
     }

@@ -1,4 +1,7 @@
-//! Reports of nodes about their service rules, counted packets, and requests of routes.
+//! The traffic reports that nodes send to the API server.
+//!
+//! A report says which Service rules the node has loaded, how many packets it has counted, and
+//! which requests its gateway has served for each route.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -7,73 +10,81 @@ use serde::Deserialize;
 
 use crate::object::{Object, array_items};
 
-/// Age up to which an answer says something about the present.
+/// Maximum age of a gateway's response that still counts as evidence of a route's current health.
 const MAX_RESPONSE_AGE: SignedDuration = SignedDuration::from_mins(10);
 
-/// Reports by node, or the reason why a node gave none.
+/// The traffic report of each node, keyed by node name. An `Err` explains why a node sent no
+/// report.
 pub type Reports = BTreeMap<String, Result<Report, String>>;
 
-/// An agent's answer at `/serviceTraffic`.
+/// The response of an agent's `/serviceTraffic` endpoint, which describes the node's Service rules
+/// and traffic.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Report {
-    /// Time of the answer on the master's clock.
+    /// The time at which the master received this report, on the master's clock.
     #[serde(skip)]
     pub received: Timestamp,
-    /// Recent passes of the proxy, the oldest first.
+    /// The recent runs in which the node's Service proxy loaded its rules, oldest first.
     passes: Vec<Pass>,
-    /// Whether the last attempt to load rules failed.
+    /// Whether the node's last attempt to load its Service rules failed.
     pub(crate) failed: bool,
-    /// `None` if packets are not counted.
+    /// The node's packet counters, or `None` if the node does not count packets.
     pub(crate) flows: Option<Vec<Flow>>,
-    /// The routes that the node's gateway has served.
+    /// The request statistics of each route that the node's gateway has served.
     routes: Vec<Served>,
 }
 
-/// The requests of one route since a gateway's start.
+/// Statistics about the requests that a gateway has served for one route since the gateway started.
 #[derive(Debug, Clone, Deserialize)]
 struct Served {
     kind: String,
     namespace: String,
     name: String,
-    /// Responses by class, from 1xx to 5xx.
+    /// The number of responses in each HTTP status class, from 1xx to 5xx.
     classes: [u64; 5],
-    /// Its last answers. An older gateway keeps none.
+    /// The most recent responses for this route. An older version of the gateway does not report
+    /// them.
     recent: Option<Vec<Answer>>,
 }
 
-/// The answer to one request.
+/// The HTTP response that a gateway sent for one request.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Answer {
     pub(crate) status: u16,
-    /// Whether the gateway made it, not a backend.
+    /// Whether the gateway generated the response itself, instead of forwarding it from a backend.
     pub(crate) by_gateway: bool,
     age_millis: i64,
 }
 
-/// Revisions of the newest Service and EndpointSlice.
+/// The revisions of the newest Service and the newest EndpointSlice that a node's rules must
+/// reflect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Revisions {
-    /// Of Services.
+    /// The revision of the newest Service.
     pub services: u64,
-    /// Of EndpointSlices.
+    /// The revision of the newest EndpointSlice.
     pub slices: u64,
 }
 
+/// One run in which a node's Service proxy loaded its rules. `services` and `slices` are the
+/// revisions of the Services and EndpointSlices that the rules reflect.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Pass {
     services: u64,
     slices: u64,
-    /// An age does not depend on the node's clock.
+    /// The time since the rules were loaded. The node sends an age instead of a timestamp, because
+    /// its clock may differ from the master's clock.
     age_micros: i64,
-    /// Its time from an earlier report.
+    /// The time at which the rules were loaded, if it was already computed from an earlier report.
     #[serde(skip)]
     time: Option<Timestamp>,
 }
 
-/// Packets in both directions between clients of one frontend and one endpoint.
+/// The number of packets, in both directions, between the clients of one Service address and port,
+/// and one endpoint of that Service.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Flow {
     address: String,
@@ -82,14 +93,17 @@ pub(crate) struct Flow {
     packets: u64,
 }
 
+/// Says whether a node has loaded the Service rules for the wanted revisions.
 pub(crate) enum RuleLoadState {
+    /// The node has not loaded the rules yet.
     Behind,
-    /// With the time of the pass, if the report reaches back that far.
+    /// The node has loaded the rules. The value is the time of loading, or `None` if the report
+    /// does not reach back that far.
     Applied(Option<Timestamp>),
 }
 
 impl Report {
-    /// Whether the node has loaded the rules of these revisions.
+    /// Returns whether the node has loaded Service rules that reflect the `wanted` revisions.
     pub fn covers(&self, wanted: Revisions) -> bool {
         wanted == Revisions::default()
             || matches!(self.rule_load_state(wanted), RuleLoadState::Applied(_))
@@ -99,12 +113,15 @@ impl Report {
         let covers = |pass: &Pass| pass.services >= wanted.services && pass.slices >= wanted.slices;
         match self.passes.iter().position(covers) {
             None => RuleLoadState::Behind,
+            // The oldest reported pass is new enough, so the rules may have been loaded even
+            // earlier.
             Some(0) => RuleLoadState::Applied(None),
             Some(index) => RuleLoadState::Applied(self.time_of_pass(&self.passes[index])),
         }
     }
 
-    /// Takes the times of known passes from `earlier`: each answer has another delay.
+    /// Copies the times of the proxy's passes from an `earlier` report of the same node. Each
+    /// report arrives with a different delay, so a recomputed time would change with every report.
     pub(crate) fn keep_pass_times_from(&mut self, earlier: &Self) {
         let known: HashMap<_, _> =
             earlier.passes.iter().map(|pass| ((pass.services, pass.slices), pass)).collect();
@@ -120,8 +137,8 @@ impl Report {
     }
 }
 
-/// The flows of all nodes by port and address. Only the first node on a connection's
-/// path translates it, so no packet counts twice.
+/// The packet counters of all nodes, indexed by port and then by address. No packet is counted
+/// twice, because only the first node on a connection's path translates the Service's address.
 pub(crate) struct FlowIndex<'a>(HashMap<i64, HashMap<&'a str, Vec<&'a Flow>>>);
 
 impl<'a> FlowIndex<'a> {
@@ -133,7 +150,7 @@ impl<'a> FlowIndex<'a> {
         flows
     }
 
-    /// The packets of a Service by endpoint address.
+    /// Returns the number of packets of a Service, keyed by the address of the endpoint.
     pub(crate) fn packets_by_endpoint(&self, service: &Object) -> BTreeMap<&'a str, u64> {
         let spec = &service.spec;
         let load_balancer_ips = array_items(&service.status.load_balancer["ingress"])
@@ -162,12 +179,13 @@ impl<'a> FlowIndex<'a> {
     }
 }
 
-/// The sum of packets of all endpoints.
+/// Adds up the packets of all endpoints of a Service.
 pub(crate) fn total_packets(packets: &BTreeMap<&str, u64>) -> u64 {
     packets.values().copied().fold(0, u64::saturating_add)
 }
 
-/// The recent answers of a route to requests after `since`, the newest first.
+/// Returns the recent responses that the gateways sent for a route after `since`, newest first. The
+/// tuple `route` contains the route's kind, namespace and name.
 pub(crate) fn recent_responses(
     reports: &Reports,
     route: (&str, &str, &str),
@@ -193,7 +211,8 @@ pub(crate) fn recent_responses(
     responses
 }
 
-/// All requests and those with a server error, by kind, namespace and name of their route.
+/// Counts the requests of each route on all nodes. A key contains the route's kind, namespace and
+/// name. A value contains the number of all requests and the number of 5xx responses.
 pub(crate) fn request_counts_by_route(
     reports: &Reports,
 ) -> HashMap<(&str, &str, &str), (u64, u64)> {

@@ -1,4 +1,6 @@
-//! Verdicts for the dashboard's cards. Each is taken from a trace, so both name the same cause.
+//! Computes the verdicts on the dashboard's cards. A verdict explains why an object is unhealthy.
+//!
+//! Each verdict is taken from a trace, so that the card and the trace report the same cause.
 
 use serde::Serialize;
 
@@ -6,15 +8,17 @@ use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 use crate::trace::{Answers, DEFAULT_PODS, Scope, State, Step};
 
-/// The cause of an object's trouble.
+/// The reason why an object is unhealthy, as the object's card in the dashboard shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     state: State,
     message: String,
 }
 
-/// The objects that have a card: those that can be traced and that no other card owns.
+/// Returns the objects that have a card in the dashboard. These are the traceable objects that are
+/// not owned by another traceable object.
 pub fn subjects(cluster: &Cluster) -> Vec<Key> {
+    // A verdict is reliable only if the user may also read the next kind on the way to the pods.
     let is_visible = |kind: Kind| {
         let next_kind = if kind.is_route() { Some(Kind::Service) } else { kind.intermediate() };
         kind.is_traceable()
@@ -29,14 +33,17 @@ pub fn subjects(cluster: &Cluster) -> Vec<Key> {
         .collect()
 }
 
-/// The verdict on an object whose trace has a warning or a failure.
+/// Returns the verdict on an object, or `None` if the object's trace has no warning and no failure.
 pub fn verdict(cluster: &Cluster, key: &Key, answers: &Answers) -> Option<Verdict> {
     let mut verdicts = of_trace(cluster, key, answers).into_iter();
     verdicts.rfind(|(subject, _)| subject == key).map(|(_, verdict)| verdict)
 }
 
-/// The verdicts that follow from one trace: that on its object, and those on objects that have
-/// no item in the picture, such as NetworkPolicies. Of several on one object the last counts.
+/// Returns all verdicts that follow from the trace of the object `key`.
+///
+/// They include the verdict on the traced object, and verdicts on objects that the dashboard's
+/// picture does not show, such as NetworkPolicies. If an object has several verdicts, the last
+/// verdict applies.
 pub fn of_trace(cluster: &Cluster, key: &Key, answers: &Answers) -> Vec<(Key, Verdict)> {
     let Some(scope) = Scope::of(cluster, key, DEFAULT_PODS) else { return Vec::new() };
     let trace = scope.trace_for_card(answers);
@@ -50,7 +57,8 @@ pub fn of_trace(cluster: &Cluster, key: &Key, answers: &Answers) -> Vec<(Key, Ve
         }
     }
     if let Some(last) = trace.steps.last().filter(|_| trace.state >= State::Warning) {
-        // No path in the picture leads to such an object, so the card names it.
+        // The dashboard does not draw some objects. If such an object is the cause, the user cannot
+        // find it in the picture, so the message includes its name.
         let message = match undrawn_object_of(last) {
             Some(_) => format!("{}: {}", last.object, last.message),
             None => last.message.clone(),

@@ -1,4 +1,4 @@
-//! Objects of the released kinds.
+//! The released form of `Key` and `Cluster`, which support only the released kinds of objects.
 
 pub use current::{Mark, Version};
 use skiff_observability::cluster as current;
@@ -17,6 +17,7 @@ impl Key {
         Self { kind, namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
+    /// Converts this key into the key type of `skiff-observability`.
     pub(crate) fn current(&self) -> current::Key {
         current::Key::new(self.kind.current(), &self.namespace, &self.name)
     }
@@ -25,7 +26,8 @@ impl Key {
 pub struct Cluster(pub(crate) current::Cluster);
 
 impl Default for Cluster {
-    /// Objects of newer kinds count as unknown, not as missing.
+    /// Creates an empty cluster that can read only the released kinds. Traces therefore treat an
+    /// object of a newer kind as unknown, not as missing.
     fn default() -> Self {
         Self(current::Cluster::of(&Vec::from_iter(Kind::ALL.iter().map(|kind| kind.current()))))
     }

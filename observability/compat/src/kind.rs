@@ -1,4 +1,4 @@
-//! The released kinds.
+//! The released form of the enum `Kind`. It lacks the kinds that `skiff-observability` has added.
 
 use skiff_observability::kind::Kind as Current;
 
@@ -13,6 +13,7 @@ macro_rules! kinds {
         impl Kind {
             pub const ALL: &[Self] = &[$(Self::$kind),*];
 
+            /// Converts this kind into the `Kind` of `skiff-observability`.
             pub(crate) fn current(self) -> Current {
                 match self { $(Self::$kind => Current::$kind,)* }
             }

@@ -1,7 +1,10 @@
-//! The released interface of `skiff-observability`. Skiff itself does not use it.
+//! The released interface of `skiff-observability`, for other programs. Skiff itself does not use
+//! this crate.
 //!
-//! That crate's enums and structs have grown, which would break the matches and literals of other
-//! programs. These types keep their released shape, and convert.
+//! The enums and structs of `skiff-observability` have more variants and fields than the released
+//! ones. The additions would break the `match` expressions and struct literals of other programs.
+//! The types in this crate therefore keep their released shape, and convert to and from the current
+//! types.
 
 #![expect(missing_docs, reason = "each item is documented at its namesake in skiff-observability")]
 

@@ -1,4 +1,4 @@
-//! Traces with the released states, stages, questions and answers.
+//! The released form of traces, with only the released states, stages, questions and answers.
 
 use std::collections::BTreeMap;
 
@@ -118,7 +118,8 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Turns one form of a trace into the other.
+/// Converts a trace from the current form into the released form, or back. Both forms read and
+/// write the same JSON.
 pub(crate) fn convert_via_json<T: DeserializeOwned>(trace: &impl Serialize) -> T {
     serde_json::to_value(trace).and_then(serde_json::from_value).expect("both forms have one JSON")
 }

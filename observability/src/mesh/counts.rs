@@ -1,28 +1,32 @@
-//! The counts and latencies of a short period.
+//! Counts the mesh's requests, failures and connections in a short period, and estimates their
+//! latency from a histogram.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// With this resolution, a quantile is off by less than 5%.
+/// Number of histogram buckets between a latency and twice that latency. With this resolution, the
+/// error of an estimated quantile is less than 5%.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
-/// Traffic in a period. Counts of several periods and nodes add up, which quantiles do not.
+/// The counts of the traffic in one period. Latencies are kept as a histogram, because histograms
+/// of several periods and nodes can be added up, while quantiles cannot.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
-    /// Requests that failed.
+    /// The number of requests that failed.
     pub failures: u32,
-    /// Requests and connections that were turned away.
+    /// The number of requests and connections that the mesh rejected.
     pub refusals: u32,
-    /// Connections of other protocols than HTTP that were passed on.
+    /// The number of non-HTTP connections that the mesh proxy forwarded.
     pub connections: u32,
-    /// Requests by the logarithm of their latency in microseconds, sorted, without empty buckets.
+    /// The latency histogram, as sorted pairs of a bucket and its number of requests. The bucket is
+    /// a logarithm of the latency in microseconds. Empty buckets are left out.
     latencies: Vec<(u8, u32)>,
 }
 
 impl Counts {
-    /// Counts a request.
+    /// Counts one request with the given latency.
     pub fn record(&mut self, latency: Duration) {
         let bucket = (latency.as_secs_f64() * 1e6).log2() * BUCKETS_PER_DOUBLING;
         self.add_to_bucket(bucket as u8, 1);
@@ -36,18 +40,20 @@ impl Counts {
         other.latencies.iter().for_each(|&(bucket, count)| self.add_to_bucket(bucket, count));
     }
 
-    /// The number of requests.
+    /// Returns the number of counted requests.
     pub fn requests(&self) -> u64 {
         self.latencies.iter().map(|&(_, count)| u64::from(count)).sum()
     }
 
-    /// Estimates a quantile of the latency; `None` without requests.
+    /// Estimates a quantile of the latency in milliseconds. Returns `None` if no request was
+    /// counted.
     pub fn quantile_millis(&self, quantile: f64) -> Option<f64> {
         let mut rank = quantile * self.requests() as f64;
         let (bucket, _) = self.latencies.iter().find(|&&(_, count)| {
             rank -= f64::from(count);
             rank <= 0.0
         })?;
+        // Convert the middle of the bucket back to microseconds, and then to milliseconds.
         Some(((f64::from(*bucket) + 0.5) / BUCKETS_PER_DOUBLING).exp2().round() / 1e3)
     }
 

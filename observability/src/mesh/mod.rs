@@ -1,6 +1,8 @@
-//! The mesh's measurements, from each node's process through the API server to users.
+//! The types for the service mesh's measurements. The mesh proxy on each node sends them to the API
+//! server, which passes them on to users.
 //!
-//! A process reports [`Series`], and [`summary`] adds them up. [`tap`] describes single requests.
+//! Each mesh proxy reports its traffic as [`Series`], and the module [`summary`] adds up the
+//! series. The module [`tap`] describes single requests.
 
 mod counts;
 pub mod summary;
@@ -11,122 +13,128 @@ use std::fmt;
 pub use counts::Counts;
 use serde::{Deserialize, Serialize};
 
-/// The period that rates and latencies cover unless a caller names one.
+/// The default length of the time window over which request rates and latencies are computed.
 pub const DEFAULT_WINDOW_SECONDS: u64 = 30;
-/// The longest such period.
+/// The maximum length of the time window over which request rates and latencies are computed.
 pub const MAX_WINDOW_SECONDS: u64 = 60;
 
-/// A workload or a route. Without a kind, the name is a word such as `outside`.
+/// Identifies a workload or a route in the mesh's measurements. If the traffic belongs to no
+/// object, `kind` is empty and `name` is a word such as `outside`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Name {
     /// The object's namespace.
     pub namespace: String,
-    /// `Deployment`, `HTTPRoute` and so on.
+    /// The object's kind, such as `Deployment` or `HTTPRoute`.
     pub kind: String,
     /// The object's name.
     pub name: String,
 }
 
-/// The end of a connection that has measured it.
+/// The side of a connection (client or server) at which a mesh proxy measured the traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
-    /// The client's end, where routes, retries and faults apply.
+    /// The client's side, where the mesh proxy applies routes, retries and injected faults.
     #[default]
     Source,
-    /// The server's end, where guards apply.
+    /// The server's side, where the mesh proxy enforces access rules.
     Destination,
 }
 
-/// The properties that all traffic of a series shares.
+/// The properties that identify a series of measurements, such as its client and its server.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Labels {
-    /// The end that has measured.
+    /// The side of the connection (client or server) that measured the traffic.
     pub reporter: Side,
     /// The client's workload.
     pub source: Name,
-    /// The server's workload, or the route if no endpoint was tried.
+    /// The server's workload. If the mesh proxy tried no endpoint, this is the route instead.
     pub destination: Name,
-    /// The route or Service at the client's end.
+    /// The route or Service that the mesh proxy on the client's side used.
     pub route: Option<Name>,
-    /// The protection on the network.
+    /// Says whether the traffic was encrypted on the network.
     pub security: Security,
-    /// The client's SPIFFE id; empty without mutual TLS.
+    /// The client's SPIFFE ID. It is empty if the traffic did not use mutual TLS.
     pub source_identity: String,
-    /// The server's SPIFFE id; empty without mutual TLS.
+    /// The server's SPIFFE ID. It is empty if the traffic did not use mutual TLS.
     pub destination_identity: String,
 }
 
-/// The protection of traffic on the network.
+/// Says whether the mesh encrypted some traffic on the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Security {
-    /// Nothing was sent: the client's end has answered.
+    /// Nothing was sent over the network, because the mesh proxy on the client's side responded
+    /// itself.
     #[default]
     Unsent,
-    /// As the application sent it.
+    /// The mesh forwarded the traffic as the application sent it, without adding encryption.
     Plain,
-    /// Mutual TLS.
+    /// The mesh encrypted the traffic with mutual TLS.
     #[serde(rename = "mTLS")]
     Mutual,
-    /// Some of both, in a sum.
+    /// Part of the traffic used mutual TLS, and part did not. This occurs only in a sum of several
+    /// series.
     Mixed,
 }
 
-/// The traffic with the same labels on one node.
+/// The measurements of all traffic on one node that has the same [`Labels`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Series {
-    /// The shared properties.
+    /// The properties that all traffic in this series shares, such as its client and its server.
     pub labels: Labels,
-    /// The traffic in the window.
+    /// The traffic in the time window that the caller has requested.
     pub recent: Counts,
-    /// An estimate of the requests in the window's first seconds, which `recent` lacks.
+    /// The estimated number of requests in the first seconds of the time window. The field `recent`
+    /// does not include these requests.
     pub earlier_requests: f64,
-    /// The age of the oldest traffic in the window.
+    /// The age of the oldest traffic in the time window, or 0 if the window contains no traffic.
     pub covered_seconds: f64,
-    /// The age of the newest traffic.
+    /// The number of seconds since the most recent traffic of this series.
     pub idle_seconds: f64,
-    /// The traffic since the series began.
+    /// The counts of all traffic since the series was created.
     pub totals: Totals,
 }
 
-/// Counts that no window limits. Connections and bytes are those of other protocols than HTTP.
+/// The counts of all traffic of a series, without a time window. The counts of connections and
+/// bytes include only protocols other than HTTP.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Totals {
-    /// HTTP and gRPC requests.
+    /// The number of HTTP and gRPC requests.
     pub requests: u64,
-    /// Connections that were passed on.
+    /// The number of non-HTTP connections that the mesh proxy forwarded.
     pub connections: u64,
-    /// Connections that are open now.
+    /// The number of non-HTTP connections that are open now.
     pub open_connections: u64,
-    /// Bytes from clients.
+    /// The number of bytes received from clients.
     pub received_bytes: u64,
-    /// Bytes to clients.
+    /// The number of bytes sent to clients.
     pub sent_bytes: u64,
 }
 
 impl Name {
-    /// Copies the three parts.
+    /// Creates a `Name` from a namespace, a kind and an object's name.
     pub fn new(namespace: &str, kind: &str, name: &str) -> Self {
         Self { namespace: namespace.into(), kind: kind.into(), name: name.into() }
     }
 
-    /// Tests for a namespace. The empty one stands for all.
+    /// Returns whether the object is in `namespace`. An empty `namespace` matches every object.
     pub fn is_in(&self, namespace: &str) -> bool {
         namespace.is_empty() || self.namespace == namespace
     }
 
-    /// Tests for `NAME` or `KIND/NAME`. The empty pattern matches all.
+    /// Returns whether the object matches a pattern of the form `NAME` or `KIND/NAME`. An empty
+    /// pattern matches every object.
     pub fn matches(&self, pattern: &str) -> bool {
         let (kind, name) = pattern.split_once('/').unwrap_or((&self.kind, pattern));
         pattern.is_empty() || (kind.eq_ignore_ascii_case(&self.kind) && name == self.name)
     }
 }
 
-/// Writes `deployment/web`.
+/// Formats the name with its kind in lower case, such as `deployment/web`.
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind.as_str() {
@@ -137,19 +145,19 @@ impl fmt::Display for Name {
 }
 
 impl Labels {
-    /// The workload that has measured.
+    /// Returns the workload on the side of the connection that measured the traffic.
     pub fn own(&self) -> &Name {
         if self.reporter == Side::Source { &self.source } else { &self.destination }
     }
 
-    /// Tests whether either end is in a namespace.
+    /// Returns whether the client or the server is in `namespace`.
     pub fn touches(&self, namespace: &str) -> bool {
         self.source.is_in(namespace) || self.destination.is_in(namespace)
     }
 }
 
 impl Security {
-    /// The word in tables, metrics and JSON.
+    /// Returns the word that represents this value in tables, metrics and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unsent => "unsent",
@@ -159,6 +167,7 @@ impl Security {
         }
     }
 
+    /// Returns the value that describes the sum of two series.
     fn combined_with(self, other: Self) -> Self {
         match (self, other) {
             (Self::Unsent, security) | (security, Self::Unsent) => security,

@@ -1,8 +1,10 @@
-//! Sums the series of all nodes by workload, by pair of workloads, and by route.
+//! Adds up the mesh's measurements from all nodes: by workload, by pair of workloads (an edge), and
+//! by route.
 //!
-//! Both ends report a call between members. A workload's row has the server's view. An edge has
-//! the client's, which includes retries, time-outs and injected faults; the server's view stands
-//! in for clients that report nothing, such as the gateway and pods outside the mesh.
+//! If one mesh member calls another, both sides report the call. The row of a workload uses the
+//! server's report. The row of an edge uses the client's report, which includes the effects of
+//! retries, timeouts and injected faults. Some clients report nothing, such as the gateway and pods
+//! outside the mesh. For these clients, the edge uses the server's report instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,57 +12,62 @@ use serde::{Deserialize, Serialize};
 
 use super::{Counts, Name, Security, Series, Side, Totals};
 
-/// The answer of `/skiff/mesh/stats`.
+/// The response of `/skiff/mesh/stats`, which contains the mesh's traffic statistics.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Summary {
-    /// A row for each destination.
+    /// One row for each workload that receives traffic.
     pub workloads: Vec<Row>,
-    /// A row for each source and destination.
+    /// One row for each pair of a client workload and a server workload.
     pub edges: Vec<Row>,
-    /// A row for each route and destination.
+    /// One row for each pair of a route and a server workload.
     pub routes: Vec<Row>,
-    /// The reason for each node whose traffic is missing.
+    /// One message for each node whose measurements are missing, with the reason.
     pub warnings: Vec<String>,
 }
 
-/// A sum of series. Rates, latencies and refusals cover the window.
+/// One row of the mesh's statistics, which is the sum of several series. The rates, latencies and
+/// refusals cover only the requested time window.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Row {
-    /// The client of an edge, or the route.
+    /// The client workload in a row of `edges`, or the route in a row of `routes`. It is `None` in
+    /// a row of `workloads`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<Name>,
-    /// The server.
+    /// The workload that receives the traffic.
     pub destination: Name,
-    /// The protection of the traffic in the window, or else of the newest.
+    /// Says whether the traffic in the time window was encrypted. If the window contains no
+    /// traffic, this describes the most recent traffic.
     pub security: Security,
-    /// The clients' SPIFFE ids in that traffic.
+    /// The SPIFFE IDs of the clients, taken from the same traffic as the field `security`.
     pub source_identities: BTreeSet<String>,
-    /// The servers' SPIFFE ids in that traffic.
+    /// The SPIFFE IDs of the servers, taken from the same traffic as the field `security`.
     pub destination_identities: BTreeSet<String>,
-    /// The window has no traffic, and no connection is open.
+    /// True if the time window contains no traffic and no connection is open.
     pub idle: bool,
-    /// The rate since the oldest traffic in the window.
+    /// The request rate, averaged over the time since the oldest traffic in the window.
     pub requests_per_second: f64,
     /// The share of requests that did not fail, from 0 to 1.
     pub success_rate: Option<f64>,
     /// The median latency.
     pub p50_millis: Option<f64>,
-    /// The 95th percentile.
+    /// The 95th percentile of the latency.
     pub p95_millis: Option<f64>,
-    /// The 99th percentile.
+    /// The 99th percentile of the latency.
     pub p99_millis: Option<f64>,
-    /// Requests and connections that were turned away.
+    /// The number of requests and connections that the mesh rejected.
     pub refusals: u32,
-    /// The traffic since the series began.
+    /// The counts of all traffic since the series were created.
     pub totals: Totals,
 }
 
+/// Series that are grouped by their source (a client or a route) and their destination.
 type SeriesGroups<'a> = BTreeMap<(Option<&'a Name>, &'a Name), Vec<&'a Series>>;
 
 impl Summary {
-    /// Sums the series that have an end in `namespace`; all if it is empty.
+    /// Adds up the series whose client or server is in `namespace`. If `namespace` is empty, all
+    /// series are included.
     pub fn of(all: &[Series], namespace: &str) -> Self {
         let [mut workloads, mut edges, mut routes]: [SeriesGroups<'_>; 3] = Default::default();
         for series in all.iter().filter(|series| series.labels.touches(namespace)) {
@@ -96,7 +103,9 @@ fn sum_series_into_row(source: Option<&Name>, destination: &Name, group: &[&Seri
     let client_reports = group
         .iter()
         .any(|series| is_mutual_at(series, Side::Source) && (idle || is_active(series)));
-    // A strict workload must not look mixed because of the plain connections that it turns away.
+    // If some traffic was forwarded, only that traffic decides `security`. Otherwise a workload
+    // that requires mutual TLS would appear as `Mixed` because of the plain connections that it
+    // rejects.
     let was_forwarded = |series: &Series| {
         series.recent.requests() > 0
             || series.recent.connections > 0
@@ -112,7 +121,9 @@ fn sum_series_into_row(source: Option<&Name>, destination: &Name, group: &[&Seri
     let mut covered_seconds = 1f64;
     for &series in group {
         if client_reports && is_mutual_at(series, Side::Destination) {
-            // Only the server can tell its guards' answers from the application's.
+            // The client has already counted these requests. Take only the refusals from the
+            // server, because only the server can distinguish a rejection by an access rule from an
+            // error response of the application.
             recent.refusals = recent.refusals.saturating_add(series.recent.refusals);
         } else {
             recent.add(&series.recent);
@@ -152,7 +163,7 @@ mod tests {
     use super::*;
     use crate::mesh::Labels;
 
-    /// Traffic of ten seconds from `front/web` to `back/db`.
+    /// Builds a series with ten seconds of traffic from `front/web` to `back/db`.
     fn web_to_db_series(reporter: Side, security: Security, requests: u32) -> Series {
         let [source, destination] = [("front", "web"), ("back", "db")]
             .map(|(namespace, name)| Name::new(namespace, "Pod", name));

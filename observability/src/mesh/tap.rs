@@ -1,69 +1,71 @@
-//! Taps: live descriptions of single requests and connections, without bodies or credentials.
+//! The types of a tap, which is a live stream of the single requests and connections in the mesh.
+//!
+//! A tap never contains request bodies, response bodies or credentials.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{Labels, Name, Side};
 
-/// One line of `/skiff/mesh/tap`.
+/// One line in the streamed response of `/skiff/mesh/tap`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Line {
-    /// A request has ended, or a connection has begun.
+    /// Describes a request that has finished, or a connection that was opened.
     Event(Box<Event>),
-    /// The reason why events are missing.
+    /// Explains why some events are missing from the stream.
     Warning(String),
 }
 
-/// A request, or a connection of another protocol.
+/// Describes one HTTP request, or one connection of a protocol other than HTTP.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Event {
-    /// The time by the node's clock.
+    /// The time of the event, on the node's clock.
     pub time: Timestamp,
-    /// Workloads, route and protection.
+    /// The client's and the server's workload, the route, and whether the traffic was encrypted.
     pub labels: Labels,
-    /// The client's pod, if it is one.
+    /// The name of the client's pod. It is empty if the client is not a pod.
     pub source_pod: String,
     /// The client's IP address.
     pub source_address: String,
-    /// The server's pod, if it is one.
+    /// The name of the server's pod. It is empty if the server is not a pod.
     pub destination_pod: String,
     /// The server's IP address and port.
     pub destination_address: String,
-    /// Absent for other protocols.
+    /// The details of the HTTP request, or `None` if the connection uses another protocol.
     pub http: Option<Http>,
-    /// It counts as a failure or as a refusal.
+    /// True if the request or connection failed or was rejected.
     pub error: bool,
-    /// The reason why the mesh answered in place of the server.
+    /// If the mesh proxy responded instead of the server, this field explains why.
     pub reason: Option<String>,
 }
 
-/// A request and its response.
+/// The details of an HTTP request and its response.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Http {
-    /// The method.
+    /// The request's HTTP method.
     pub method: String,
-    /// The host that the client named.
+    /// The host name that the client specified in the request.
     pub host: String,
-    /// The path, and the names of the query's parameters.
+    /// The request's path and query. The values of the query parameters are hidden.
     pub path: String,
-    /// The response's status.
+    /// The response's HTTP status code.
     pub status: u16,
     /// The response's gRPC status.
     pub grpc_status: Option<u8>,
-    /// The time until the head of the response.
+    /// The time in milliseconds until the response's status and headers were available.
     pub latency_millis: f64,
     /// The length of the response's body.
     pub response_bytes: u64,
-    /// `name: value`, with most values hidden.
+    /// The request's headers in the form `name: value`. Most values are hidden.
     pub request_headers: Vec<String>,
-    /// `name: value`, with most values hidden.
+    /// The response's headers in the form `name: value`. Most values are hidden.
     pub response_headers: Vec<String>,
 }
 
-/// The conditions of a tap. An empty one always holds.
+/// The conditions that select the events of a tap. An empty condition matches every event.
 #[derive(Debug)]
 pub struct Filter {
     namespace: String,
@@ -76,19 +78,22 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Reads the parameters of a query.
+    /// Creates a filter from the query parameters of a tap request. The function `parameter`
+    /// returns the value of the parameter with a given name.
     pub fn new(parameter: &dyn Fn(&str) -> String) -> Self {
         let [namespace, target, from, to, method, path, errors] =
             ["namespace", "target", "from", "to", "method", "path", "errors"].map(parameter);
         Self { namespace, target, from, to, method, path, only_errors: errors == "true" }
     }
 
-    /// Tests whether the pods of a namespace report to this tap. The user's right ends there.
+    /// Returns whether this tap may receive the events that the pods in `namespace` report. The
+    /// user is authorized only for the tap's namespace, or for all namespaces if it is empty.
     pub fn covers(&self, namespace: &str) -> bool {
         self.namespace.is_empty() || self.namespace == namespace
     }
 
-    /// Tests an event. It has no credentials, so conditions cannot be used to guess them.
+    /// Returns whether an event meets all conditions of the filter. Events contain no credentials,
+    /// so a user cannot guess credentials by trying different filters.
     pub fn matches(&self, event: &Event) -> bool {
         let labels = &event.labels;
         let side_matches = |pattern: &str, side| {

@@ -1,13 +1,14 @@
-//! The difference between two versions of an object, as lines of YAML.
+//! Computes the difference between two versions of an object, as lines of YAML.
 //!
-//! The comparison follows the structure, so each change stands below the keys that lead to
-//! it. Left out: fields that change with every write, and the values of Secrets.
+//! The comparison follows the structure of the object, so each changed line appears below its
+//! parent keys. The result omits fields that change with every write, and hides the values of
+//! Secrets.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-/// Bookkeeping that would bury the decision.
+/// Bookkeeping fields that a diff omits, because they would distract from the important changes.
 const BOOKKEEPING_FIELDS: [&str; 8] = [
     "managedFields",
     "resourceVersion",
@@ -18,10 +19,12 @@ const BOOKKEEPING_FIELDS: [&str; 8] = [
     "lastHeartbeatTime",
     "endpoints.kubernetes.io/last-change-trigger-time",
 ];
-/// Fields that tell the items of a list apart.
+/// The fields that can identify an item of a list, so that its old and its new version can be
+/// matched.
 const LIST_ITEM_KEYS: [&str; 4] = ["type", "name", "ip", "addresses"];
 
-/// The changed lines with their parents. `Null` stands for an absent object.
+/// Returns the lines of YAML that differ between `old` and `new`, each below its parent keys. Pass
+/// `Null` as `old` for a created object, or as `new` for a deleted object.
 pub fn between(old: &Value, new: &Value) -> Vec<String> {
     if new.is_null() {
         let name = json!({"kind": old["kind"], "metadata": {"name": old["metadata"]["name"]}});
@@ -52,7 +55,8 @@ fn without_bookkeeping_fields(value: &Value) -> Value {
     }
 }
 
-/// Hides the values, but not the fact that one differs from that in `before`.
+/// Replaces the values of a Secret by a placeholder. The placeholder shows whether the value
+/// differs from the value in `before`, the Secret's previous version.
 fn hide_secret_values(secret: &mut Value, before: &Value) {
     for path in ["/data", "/stringData", "/metadata/annotations"] {
         if let Some(Value::Object(values)) = secret.pointer_mut(path) {
@@ -91,11 +95,13 @@ fn diff_fields(indent: &str, old: &Value, new: &Value) -> Vec<String> {
     diff
 }
 
-/// Compares two lists without regard to their order.
+/// Compares two lists without regard to their order, and returns the lines of the diff.
 fn diff_list_items(indent: &str, old: &[Value], new: &[Value]) -> Vec<String> {
     let mut removed = Vec::from_iter(old.iter().filter(|item| !new.contains(item)));
     let mut diff = Vec::new();
     for item in new.iter().filter(|item| !old.contains(item)) {
+        // If a removed item has the same identifying field, show this item as changed instead of
+        // added.
         let key = LIST_ITEM_KEYS.into_iter().find(|key| item.get(key).is_some());
         let old_index = key.and_then(|key| removed.iter().position(|old| old[key] == item[key]));
         if let Some((key, index)) = key.zip(old_index) {
@@ -112,6 +118,7 @@ fn diff_list_items(indent: &str, old: &[Value], new: &[Value]) -> Vec<String> {
         .collect()
 }
 
+/// Formats `value` as YAML, and puts `sign` and `indent` in front of each line.
 fn prefixed_yaml_lines(sign: char, indent: &str, value: &Value) -> Vec<String> {
     let text = skiff_yaml::write(value).unwrap_or_else(|_| value.to_string());
     text.lines().map(|line| format!("{sign} {indent}{line}")).collect()

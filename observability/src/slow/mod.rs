@@ -1,8 +1,8 @@
-//! Slow motion: the steps of a paused lab, and their descriptions.
+//! The types of slow motion, in which a lab is paused and the user lets it run one step at a time.
 //!
-//! A step is one action of the scheduler, a controller or an agent. [`seen`] words its
-//! inputs, [`diff`] its write, and [`sources`] names the function that decided it. The API
-//! server holds the actions and releases them.
+//! A step is one action of the scheduler, a controller or an agent. The module [`seen`] describes
+//! the inputs of the action, [`diff`] describes what it writes, and [`sources`] finds the function
+//! that decided on it. The API server delays the actions until the user releases them.
 
 pub mod diff;
 pub mod seen;
@@ -10,29 +10,31 @@ pub mod sources;
 
 use serde::{Deserialize, Serialize};
 
-/// Path of the [`Mode`]. The operations of slow motion are below it.
+/// The URL path at which the API server serves the [`Mode`]. The paths of all operations of slow
+/// motion begin with this path.
 pub const PATH: &str = "/skiff/slow";
 
-/// The parts that can be paused.
+/// The parts of the cluster that slow motion can pause.
 pub const PARTS: [&str; 3] = [CONTROLLERS, SCHEDULER, AGENTS];
-/// All controllers, as a part.
+/// The name with which a user pauses all controllers.
 pub const CONTROLLERS: &str = "controllers";
-/// The scheduler, as a part.
+/// The name with which a user pauses the scheduler.
 pub const SCHEDULER: &str = "scheduler";
-/// The agents of all nodes, as a part.
+/// The name with which a user pauses the agents of all nodes.
 pub const AGENTS: &str = "agents";
 
-/// The paused parts, as every user may see them.
+/// Says which parts of the cluster are paused by slow motion. Every user may read this.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Mode {
-    /// Some of [`PARTS`].
+    /// The names of the paused parts of the cluster. Each name is one of [`PARTS`].
     pub paused: Vec<String>,
-    /// Whether this is a lab in which the user may pause and step.
+    /// Whether the cluster is a lab that this user may pause and run step by step.
     pub steerable: bool,
 }
 
 impl Mode {
-    /// A line for users who wonder why nothing happens. `None` if all parts run.
+    /// Returns a message that tells users that the lab is paused, and how to continue. Returns
+    /// `None` if nothing is paused.
     pub fn notice(&self) -> Option<String> {
         let how_to_continue = "`skiff lab step` lets one action through, `skiff lab resume` all";
         (!self.paused.is_empty())
@@ -40,45 +42,50 @@ impl Mode {
     }
 }
 
-/// One action.
+/// One action of the scheduler, a controller or an agent, as slow motion shows it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Step {
-    /// Counts from 1 in each pause; 0 while the action waits.
+    /// The step's number, which starts again at 1 with each pause. It is 0 while the action is
+    /// still waiting.
     pub number: usize,
-    /// One of [`PARTS`].
+    /// The part of the cluster that takes the action. It is one of [`PARTS`].
     pub part: String,
-    /// Such as `replicaset controller`.
+    /// The component that takes the action, such as `replicaset controller`.
     pub actor: String,
-    /// Continues the sentence that the actor begins.
+    /// The description of the action, such as `creates Pod default/web-…`. Together, `actor` and
+    /// `action` form a sentence.
     pub action: String,
-    /// The state from which the actor decided.
+    /// Lines that describe the objects on which the component based its decision.
     pub saw: Vec<String>,
-    /// Lines of YAML that begin with `+`, `-` or a space.
+    /// The change that the action makes to an object, as lines of YAML. Each line begins with `+`,
+    /// `-` or a space.
     pub diff: Vec<String>,
-    /// The rule that the function follows.
+    /// A sentence that explains the rule by which the component decided on this action.
     pub rule: String,
-    /// Path of the function's file in Skiff's sources.
+    /// The path of the source file of Skiff that contains the deciding function.
     pub file: String,
-    /// The function that decided.
+    /// The name of the function in Skiff's source code that decided on this action.
     pub function: String,
-    /// False while the action runs, or if its actor never reported the end.
+    /// Whether the action has finished. It remains false if the component never reports the end of
+    /// the action.
     pub finished: bool,
-    /// The reason if the action failed.
+    /// The error message, if the action failed.
     pub error: Option<String>,
 }
 
-/// The recent and the next steps.
+/// The progress of slow motion: the steps that were taken recently, and the steps that come next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Progress {
-    /// Changes with any other field.
+    /// A token that changes whenever any other field changes. Clients use it to wait for the next
+    /// change.
     pub version: String,
-    /// Some of [`PARTS`].
+    /// The names of the paused parts of the cluster. Each name is one of [`PARTS`].
     pub paused: Vec<String>,
-    /// The last steps, the oldest first.
+    /// The steps that were taken most recently, oldest first.
     pub taken: Vec<Step>,
-    /// The first of the waiting actions, in order.
+    /// The first few waiting actions, in the order in which they will run.
     pub next: Vec<Step>,
-    /// Number of all waiting actions.
+    /// The total number of waiting actions.
     pub waiting: usize,
 }

@@ -1,13 +1,15 @@
-//! Words the inputs of a decision: an object, and those that depend on it.
+//! Describes, for slow motion, the inputs of a component's decision: an object, and the objects
+//! that depend on it.
 
 use serde_json::Value;
 use skiff_api::scheduling::Explanation;
 use skiff_api::untyped::{items, text};
 
-/// Number of dependents or nodes that get a line each.
+/// Maximum number of dependent objects or nodes that are described, each on its own line.
 const MAX_LISTED_OBJECTS: usize = 6;
 
-/// The fields from which controllers decide, with the words before their values.
+/// The fields on which controllers base their decisions. Each entry contains the JSON pointer of a
+/// field, and the label that is printed before its value.
 const SUMMARY_FIELDS: [(&str, &str); 17] = [
     ("/metadata/annotations/deployment.kubernetes.io~1revision", "revision"),
     ("/spec/replicas", "desired replicas"),
@@ -28,7 +30,8 @@ const SUMMARY_FIELDS: [(&str, &str); 17] = [
     ("/spec/volumeName", "volume"),
 ];
 
-/// Such as `Pod default/web`, or `Pod default/web-…` before the server has chosen the name.
+/// Returns the kind and name of an object, such as `Pod default/web`. If the API server has not
+/// generated the name yet, the result looks like `Pod default/web-…`.
 pub fn name(object: &Value) -> String {
     let kind = text(&object["kind"]);
     let metadata = &object["metadata"];
@@ -40,7 +43,8 @@ pub fn name(object: &Value) -> String {
     }
 }
 
-/// One line about an object.
+/// Describes an object in one line, with its name and the fields on which controllers base their
+/// decisions.
 pub fn summary(object: &Value) -> String {
     let mut facts = Vec::from_iter(SUMMARY_FIELDS.iter().filter_map(|(path, label)| {
         let value = object.pointer(path)?;
@@ -66,7 +70,8 @@ pub fn summary(object: &Value) -> String {
     if facts.is_empty() { name(object) } else { format!("{}: {}", name(object), facts.join(", ")) }
 }
 
-/// The summaries of an object and its dependents. `list` reads a group's resource in the
+/// Returns one summary line for `object`, and one for each of the first few objects that it owns or
+/// selects. The function `list` takes an API group and a resource, and lists that resource in the
 /// object's namespace.
 pub fn with_dependents(object: &Value, list: impl Fn(&str, &str) -> Vec<Value>) -> Vec<String> {
     let mut lines = vec![summary(object)];
@@ -97,13 +102,13 @@ pub fn with_dependents(object: &Value, list: impl Fn(&str, &str) -> Vec<Value>) 
     lines
 }
 
-/// The labels that a Service selects.
+/// Returns the labels in a Service's selector. For any other kind of object, the iterator is empty.
 fn service_selector(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     let labels = object["spec"]["selector"].as_object();
     labels.filter(|_| object["kind"] == "Service").into_iter().flatten()
 }
 
-/// The containers in a status that an agent reports.
+/// Describes each container in a pod status that an agent reports, one line for each container.
 pub fn containers(status: &Value) -> Vec<String> {
     let status_lists =
         ["initContainerStatuses", "containerStatuses"].map(|list| items(&status[list]));
@@ -120,7 +125,8 @@ pub fn containers(status: &Value) -> Vec<String> {
     status_lists.into_iter().flatten().map(describe).collect()
 }
 
-/// The nodes that the scheduler has ranked or refused.
+/// Describes the nodes that the scheduler considered for a pod: first the nodes that fit, with
+/// their scores, and then the rejected nodes, with the reasons.
 pub fn nodes(explanation: &Explanation) -> Vec<String> {
     let ranked = explanation.ranking.iter();
     let ranked = ranked.map(|node| format!("Node {}: fits, {} points", node.name, node.score));

@@ -1,13 +1,16 @@
-//! Finds the function that decides an action, in the table `sources.txt`.
+//! Finds the function in Skiff's source code that decides on an action. The table `sources.txt`
+//! lists these functions.
 //!
-//! A table keeps slow motion out of the controllers' code. The tests below keep it true.
+//! Because of this table, the controllers need no code for slow motion. The tests in this file
+//! check that the table matches the code.
 
 use super::Step;
 
 const TABLE: &str = include_str!("sources.txt");
 
-/// A step with the rule, file and function by which `actor` decides on `action`, such as
-/// `update pods/status`. They are empty for an unknown actor.
+/// Looks up how the component `actor` decides on an `action`, such as `update pods/status`. In the
+/// returned step, only `rule`, `file` and `function` are set. They are empty if the component is
+/// unknown.
 pub fn decided_by(actor: &str, action: &str) -> Step {
     let applies = |pattern: &str| {
         pattern == "*"
@@ -21,8 +24,9 @@ pub fn decided_by(actor: &str, action: &str) -> Step {
     Step { file, function, rule, ..Step::default() }
 }
 
-/// Group, resource, namespace and name of the objects that the `key` of a controller's
-/// pass may mean. Keys are printed as `default/web`, `"node-1"` or `Job(default/web)`.
+/// Returns the objects to which a `key` from a controller's work queue may refer, each as API
+/// group, resource, namespace and name. A key looks like `default/web`, `"node-1"` or
+/// `Job(default/web)`.
 pub fn subjects<'a>(controller: &str, key: &'a str) -> Vec<[&'a str; 4]> {
     let key = key.split_once('(').map_or(key, |(_, inner)| inner).trim_matches([')', '"']);
     let (namespace, name) = key.split_once('/').unwrap_or(("", key));
@@ -32,7 +36,8 @@ pub fn subjects<'a>(controller: &str, key: &'a str) -> Vec<[&'a str; 4]> {
     resources.map(|(group, resource)| [group, resource, namespace, name]).collect()
 }
 
-/// The heading of an actor, and then its rows.
+/// Returns the lines of `sources.txt` that belong to the component `actor`: first its heading, and
+/// then its rows.
 fn table_section_of(actor: &str) -> impl Iterator<Item = &'static str> {
     let names =
         |text: &'static str| text.split_whitespace().take(1).flat_map(|actors| actors.split(','));
@@ -56,7 +61,7 @@ mod tests {
         [env!("CARGO_MANIFEST_DIR"), "..", path].iter().collect()
     }
 
-    /// The code of a file or directory, without its tests.
+    /// Reads the source code of a file, or of all files in a directory, without the test modules.
     fn read_code_without_tests(path: PathBuf) -> String {
         if let Ok(entries) = fs::read_dir(&path) {
             return entries.map(|entry| read_code_without_tests(entry.unwrap().path())).collect();

@@ -1,6 +1,8 @@
-//! Remedies for pods and workloads, and the pieces that remedies are made of.
+//! Builds the advice that a trace gives for failing pods and workloads, and contains helpers for
+//! such texts.
 //!
-//! A remedy follows from facts or from the exact error. An unknown error gets none.
+//! Advice is given only if it follows from known facts or from the exact error message. An unknown
+//! error gets no advice.
 
 use skiff_api::messages::{self, INSUFFICIENT};
 use skiff_api::reasons;
@@ -13,10 +15,11 @@ use crate::cluster::Cluster;
 use crate::kind::Kind;
 use crate::object::Object;
 
-/// Greatest number of names in a list.
+/// Maximum number of names that one message lists.
 const MAX_LISTED_NAMES: usize = 8;
 
-/// A cause with its remedy, which is empty if none fits.
+/// The cause of a problem, and the advice that fixes it. The field `remedy` is empty if no advice
+/// is known.
 pub(super) struct Finding {
     pub(super) cause: String,
     pub(super) remedy: String,
@@ -27,18 +30,20 @@ impl Finding {
         Self { cause: cause.into(), remedy: remedy.into() }
     }
 
-    /// Fails a step with a symptom and this cause.
+    /// Marks `step` as failed. The step's message is the `symptom` followed by this finding's
+    /// cause, and its advice is this finding's remedy.
     pub(super) fn into_failed_step(self, step: Step, symptom: &str) -> Step {
         step.failed(&format!("{symptom}. {}", self.cause), &self.remedy)
     }
 }
 
-/// Whether a text contains one of `parts`, in any case.
+/// Returns whether `text` contains at least one of `parts`, ignoring upper and lower case.
 pub(super) fn contains_any_phrase(text: &str, parts: &[&str]) -> bool {
     let text = text.to_lowercase();
     parts.iter().any(|part| text.contains(&part.to_lowercase()))
 }
 
+/// Joins the first few items with `separator`. If there are more items, the list ends with "more".
 pub(super) fn join_first_items(
     items: impl IntoIterator<Item: ToString>,
     separator: &str,
@@ -49,7 +54,7 @@ pub(super) fn join_first_items(
     shown.join(separator)
 }
 
-/// An object as the arguments of a command.
+/// Formats an object as the arguments of a `skiffctl` command, such as `pod/web -n default`.
 pub(super) fn command_arguments_for(object: &Object) -> String {
     format!("{} -n {}", object.kind_and_name(), object.metadata.namespace)
 }
@@ -58,7 +63,8 @@ pub(super) fn describe_command(object: &Object) -> String {
     format!("skiffctl describe {}", command_arguments_for(object))
 }
 
-/// The end of a sentence that says how to replace a pod.
+/// Returns advice on how to replace a pod by a new pod. The text begins in lower case, so that it
+/// can continue a sentence.
 pub(super) fn how_to_replace_pod(cluster: &Cluster, pod: &Object) -> String {
     let owners = std::iter::successors(cluster.controlling_owner(pod), |child| {
         cluster.controlling_owner(child)
@@ -79,7 +85,8 @@ pub(super) fn how_to_replace_pod(cluster: &Cluster, pod: &Object) -> String {
     }
 }
 
-/// For a pod that the API server refused to create.
+/// Returns advice for a pod that the API server refused to create with the error `message`. The
+/// result is empty if the error is unknown.
 pub(super) fn rejected_pod_remedy(message: &str, lookup: ReferenceLookup<'_>) -> String {
     let namespace = &lookup.referrer.metadata.namespace;
     let message_has = |part| message.contains(part);
@@ -116,11 +123,13 @@ pub(super) fn rejected_pod_remedy(message: &str, lookup: ReferenceLookup<'_>) ->
     }
 }
 
+/// Returns advice for a pod that the scheduler cannot place on any node.
 pub(super) fn unschedulable_pod_remedy(
     lookup: ReferenceLookup<'_>,
     explanation: &Explanation,
 ) -> String {
-    // The scheduler's own way out comes first: its message may quote a provisioner.
+    // Prefer the fixes that the scheduler suggests, because its message may only quote the error of
+    // a volume provisioner. Use the message only if the scheduler has no specific fix.
     let has_no_specific_fix =
         explanation.changes.iter().all(|change| change.starts_with(SOLVE_THIS));
     lookup.remedy_for_error(&explanation.message).filter(|_| has_no_specific_fix).unwrap_or_else(
@@ -135,7 +144,8 @@ pub(super) fn unschedulable_pod_remedy(
     )
 }
 
-/// Finds `cpu: 500` in place of `500m`.
+/// Returns a hint if a pod does not fit because its CPU request lacks the unit, as in `cpu: 500`
+/// instead of `cpu: 500m`.
 fn missing_cpu_unit_hint(pod: &Object, message: &str) -> Option<String> {
     let mut cores = pod
         .all_containers()
@@ -145,7 +155,7 @@ fn missing_cpu_unit_hint(pod: &Object, message: &str) -> Option<String> {
     Some(format!("cpu: {cores} means whole cores; thousandths are written {cores}m. "))
 }
 
-/// For a pod on a node that is not ready.
+/// Returns advice for a pod whose node is not ready.
 pub(super) fn unready_node_remedy(pod: &Object) -> String {
     let node = &pod.spec.node_name;
     let check = format!("Check that its agent and Docker run: skiffctl describe node {node}");
@@ -157,9 +167,11 @@ pub(super) fn unready_node_remedy(pod: &Object) -> String {
     )
 }
 
-/// For an Event about a volume that is not attached or mounted.
+/// Returns advice for an Event that reports a failure to attach or mount a volume. The result is
+/// empty if the error is unknown.
 pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>) -> String {
-    // The volume's name is no part of the error.
+    // Search only the error itself, because the volume's name could contain one of the phrases by
+    // chance.
     let error = messages::volume_cause_in(&event.message).unwrap_or(&event.message);
     let node = &lookup.referrer.spec.node_name;
     let error_has = |parts: &[&str]| contains_any_phrase(error, parts);
@@ -192,7 +204,7 @@ pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>)
     }
 }
 
-/// For a pod that its node rejected or ended.
+/// Returns advice for a pod that its node has rejected or terminated.
 pub(super) fn terminated_by_node_remedy(pod: &Object) -> String {
     match pod.status.reason.as_str() {
         reasons::DEADLINE_EXCEEDED => "Raise or remove activeDeadlineSeconds.".into(),

@@ -1,23 +1,29 @@
-//! Attributes each finding to the object that must be changed.
+//! Decides which object is responsible for each fault in a trace, so that the user knows which
+//! object to change.
 //!
-//! A trace also shows its object's neighbours, such as the Services in front of a Deployment.
-//! Their faults never mark the Deployment's card. They fail its trace only if they cut its
-//! pods off from requests, and are warnings otherwise. A fault on the way that requests take
-//! from a Service or route counts as its own.
+//! A trace also shows the neighbours of the traced object, such as the Services in front of a
+//! Deployment. A neighbour's fault never changes the Deployment's card in the dashboard. It makes
+//! the Deployment's trace fail only if it keeps requests from reaching the pods. Otherwise it
+//! becomes a warning.
+//!
+//! If the traced object is a Service or a route, every fault on the path from that object to the
+//! pods counts as the object's own fault.
 
 use super::{Scope, Stage, State, Step};
 use crate::kind::Kind;
 use crate::object::Object;
 
 impl<'a> Scope<'a> {
-    /// The object that a step is about.
+    /// Returns the object that a step is about, if that object exists in the trace's namespace.
     pub(crate) fn object_of_step(&self, step: &Step) -> Option<&'a Object> {
         let (kind_name, name) = step.object.split_once('/')?;
         let kind = Kind::ALL.iter().find(|kind| kind.name().eq_ignore_ascii_case(kind_name))?;
         self.cluster.find(*kind, &self.root.metadata.namespace, name)
     }
 
-    /// Whether a step reports a fault of another object, without which the traced one works.
+    /// Returns whether a step reports a fault of a neighbour. A neighbour is another object that
+    /// the traced object does not need in order to work, such as the Service in front of a
+    /// Deployment.
     pub(super) fn is_fault_of_neighbour(&self, step: &Step) -> bool {
         if step.state < State::Warning {
             return false;
@@ -33,22 +39,23 @@ impl<'a> Scope<'a> {
             kind if kind == Kind::NetworkPolicy || Kind::MESH.contains(&kind) => {
                 !is_service_or_route
             }
-            // Another workload may be behind the same Service.
+            // A socket's fault may belong to another workload whose pods the same Service selects.
             _ => {
                 step.stage == Stage::Socket && !is_service_or_route && !self.follows_pods_of(object)
             }
         }
     }
 
-    /// Whether a neighbour's fault keeps requests from the traced object. A broken Service does
-    /// not while the object `has_working_service` by another one.
+    /// Returns whether the fault in `step` keeps requests from reaching the traced object. A broken
+    /// Service does not count if another Service in front of the object works.
     pub(super) fn blocks_requests(&self, step: &Step, has_working_service: bool) -> bool {
         let is_service =
             self.object_of_step(step).is_some_and(|object| object.kind == Kind::Service);
         step.state == State::Failed && !(is_service && has_working_service)
     }
 
-    /// Whether one of the Services in front of the traced object has no fault.
+    /// Returns whether at least one Service in front of the traced object has no warning and no
+    /// failure.
     pub(super) fn has_working_service(&self, steps: &[Step]) -> bool {
         let faults = || steps.iter().filter(|step| step.state >= State::Warning);
         self.services
@@ -56,22 +63,24 @@ impl<'a> Scope<'a> {
             .any(|service| faults().all(|step| step.object != service.kind_and_name()))
     }
 
-    /// Whether a followed pod belongs to a top-level workload.
+    /// Returns whether the trace shows at least one pod of the top-level `workload`.
     pub(super) fn follows_pods_of(&self, workload: &Object) -> bool {
         self.followed_pods().any(|pod| std::ptr::eq(self.cluster.top_level_owner(pod), workload))
     }
 
-    /// Begins a step's advice with the object to change. For a pod that is its workload, which
-    /// has the template.
+    /// Puts the name of the object that must be changed in front of a step's advice, as in
+    /// `For deployment/web: ...`. If the step is about a pod, this object is the pod's workload,
+    /// because the workload contains the pod template.
     pub(super) fn prefix_advice_with_object(&self, step: &mut Step) {
         let Some(advice) = &step.advice else { return };
         let Some(object) = self.object_of_step(step) else { return };
         let object_to_change =
             if object.kind == Kind::Pod { self.cluster.top_level_owner(object) } else { object };
         let needs_name = match step.stage {
-            // These remedies name their node.
+            // The advice of this stage already says which node is affected.
             Stage::Node => false,
-            // A workload's own steps are about the object to change, and its commands name it.
+            // A workload's controller steps need no prefix, because they are about the workload
+            // itself and their commands contain its name. Autoscalers and budgets do need it.
             Stage::Controller => Kind::RELATED.contains(&object.kind),
             _ => object_to_change.kind != Kind::Pod || !std::ptr::eq(object_to_change, self.root),
         };

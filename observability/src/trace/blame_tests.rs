@@ -1,4 +1,5 @@
-//! Each fault lands on the object to change, in traces and on cards.
+//! Tests that traces and the dashboard's cards attribute each fault to the object that must be
+//! changed.
 
 use serde_json::{Value, json};
 
@@ -9,7 +10,8 @@ use crate::facts::Facts;
 use crate::kind::Kind;
 use crate::verdicts;
 
-/// The StatefulSet `web`, whose pod has one socket, behind the sound Service `good`.
+/// Builds a cluster with the StatefulSet `web` and the working Service `good` in front of it. The
+/// StatefulSet's pod listens only on `socket`.
 fn stateful_set_listening_on(socket: &str) -> (Cluster, Answers) {
     let mut cluster = Cluster::default();
     put_object(&mut cluster, Kind::StatefulSet, "web", [1, 1], json!({"spec": {"replicas": 1}}));
@@ -33,7 +35,7 @@ fn service_spec(target_port: Value) -> Value {
     json!({"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": target_port}]})
 }
 
-/// The names of all objects with a verdict.
+/// Returns the names of all objects that get a verdict in the dashboard.
 fn names_with_verdict(cluster: &Cluster, answers: &Answers) -> Vec<String> {
     let subjects = verdicts::subjects(cluster);
     let all_verdicts = subjects.iter().flat_map(|key| verdicts::of_trace(cluster, key, answers));
@@ -53,7 +55,8 @@ fn the_fault_of_a_neighbour_leaves_a_workload_healthy() {
         (Kind::Service, service_spec(json!("http")), &["broken"]),
         (Kind::Ingress, json!({"defaultBackend": backend}), &["broken"]),
         (Kind::PodDisruptionBudget, budget, &["broken"]),
-        // The policy blocks the Service's way.
+        // The NetworkPolicy blocks the traffic from the Service `good` to the pod, so both get a
+        // verdict.
         (Kind::NetworkPolicy, closed, &["broken", "good"]),
     ];
     for (kind, spec, expected) in cases {
@@ -62,7 +65,7 @@ fn the_fault_of_a_neighbour_leaves_a_workload_healthy() {
         put_object(&mut cluster, kind, "broken", [4, 4], json!({"spec": spec, "status": status}));
         assert_eq!(names_with_verdict(&cluster, &answers), expected, "{spec}");
         let title = format!("{}/broken", kind.name().to_lowercase());
-        // Requests for the Ingress have no other way to the pods.
+        // If the Ingress is broken, its requests cannot reach the pods by any other path.
         let is_cut_off = kind == Kind::Ingress;
         for (kind, name) in [(Kind::StatefulSet, "web"), (Kind::Pod, "p")] {
             let trace = compute_trace(&cluster, kind, name, &answers);

@@ -1,19 +1,22 @@
-//! Picks the few lines of a log that tell why a container failed or waits.
+//! Selects the few lines of a container's log that best explain why the container failed or is
+//! waiting.
 //!
-//! The cause is often not the last line: stack frames and a shutdown follow it. So lines with
-//! errors come first, then the last line, then the lines around the worst error.
+//! The cause is often not in the last line, because stack frames and shutdown messages follow it.
+//! The selection therefore prefers lines with errors, then the last line, and then the lines around
+//! the most severe error.
 
 use std::cmp::Reverse;
 
 use super::advice::contains_any_phrase;
 
-/// Greatest number of lines, without the marks for gaps, and of characters in each.
+/// Maximum number of log lines in an excerpt. The ellipses that mark gaps do not count.
 const MAX_LINES: usize = 5;
+/// Maximum number of characters in each line of an excerpt.
 const MAX_LINE_CHARACTERS: usize = 240;
-/// Stands for lines or characters that are left out.
+/// The text that replaces omitted lines or characters in an excerpt.
 const ELLIPSIS: &str = "…";
 
-/// Texts that mark an error, from the weakest to the strongest.
+/// Phrases that indicate an error in a log line, in three groups from the least to the most severe.
 const ERROR_PHRASES: [&[&str]; 3] = [
     &[
         "fail",
@@ -37,7 +40,8 @@ const ERROR_PHRASES: [&[&str]; 3] = [
     &["error", "exception"],
     &["fatal", "panic", "emerg", "critical"],
 ];
-/// Log levels, each with the highest severity that its lines can have.
+/// The names of log levels, each with the highest severity that a line of this level can get. For
+/// example, an `info` line is never rated as an error.
 const MAX_SEVERITY_BY_LEVEL: &[(&str, usize)] = &[
     ("debug", 0),
     ("info", 0),
@@ -47,10 +51,11 @@ const MAX_SEVERITY_BY_LEVEL: &[(&str, usize)] = &[
     ("error", 3),
     ("fatal", 3),
 ];
-/// Number of first words among which a line names its level.
+/// Number of words at the start of a log line that are searched for the line's log level.
 const WORDS_SEARCHED_FOR_LEVEL: usize = 6;
 
-/// The telling lines in their own order, without repetitions and safe to print.
+/// Returns the lines of a log that best explain a failure, in their original order. The result has
+/// no repeated lines, and is safe to print in a terminal.
 pub(super) fn most_relevant_lines(log: &str) -> Vec<String> {
     let lines = log.split(['\n', '\r']).map(sanitize_for_terminal);
     let lines = Vec::from_iter(lines.filter(|line| !line.is_empty()));
@@ -72,7 +77,7 @@ pub(super) fn most_relevant_lines(log: &str) -> Vec<String> {
     shown
 }
 
-/// The indexes of the lines that are worth showing, the best first.
+/// Returns the indexes of the log lines that are worth showing, with the most relevant line first.
 fn indexes_by_relevance(lines: &[String]) -> Vec<usize> {
     let Some(last) = lines.len().checked_sub(1) else { return Vec::new() };
     let rated = lines.iter().enumerate().map(|(index, line)| (error_severity(line), index));
@@ -80,7 +85,8 @@ fn indexes_by_relevance(lines: &[String]) -> Vec<usize> {
     errors.sort_by_key(|error| Reverse(*error));
     let (worst_severity, worst_index) = errors.first().copied().unwrap_or((0, last));
     let mut best = Vec::from_iter(errors.iter().take(2).map(|(_, index)| *index));
-    // The first of equal errors may have caused the others.
+    // Also show the earliest of the most severe errors, because it may have caused the later
+    // errors.
     best.extend(
         errors.iter().rfind(|(severity, _)| *severity == worst_severity).map(|(_, index)| *index),
     );
@@ -92,9 +98,11 @@ fn indexes_by_relevance(lines: &[String]) -> Vec<usize> {
     best
 }
 
-/// Rates a line from 0, which is no error, to the number of [`MARKERS`].
+/// Rates how severe the error in a log line is. The result ranges from 0 (no error) to the number
+/// of groups in [`ERROR_PHRASES`].
 fn error_severity(line: &str) -> usize {
-    // Stack frames are indented, and their names often contain "error".
+    // An indented line is probably a stack frame. It is not an error, although the names in stack
+    // frames often contain "error".
     if line.starts_with(' ') {
         return 0;
     }
@@ -109,7 +117,8 @@ fn error_severity(line: &str) -> usize {
     level.map_or(phrase_severity, |(_, highest)| phrase_severity.min(*highest))
 }
 
-/// Drops colours, and replaces the characters that steer a terminal or reorder text.
+/// Makes a log line safe to print. It removes ANSI colour codes, and replaces the characters that
+/// could control a terminal or change the order of the text.
 fn sanitize_for_terminal(line: &str) -> String {
     let mut text = String::new();
     let mut characters = line.chars().peekable();

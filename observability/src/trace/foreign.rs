@@ -1,9 +1,10 @@
-//! Texts of other programs that the diagnosis recognizes. Lists of phrases match in any case.
+//! Phrases in the error messages of other software, such as registries, Docker and the kernel, that
+//! a trace recognizes. The lists of phrases are matched without regard to upper and lower case.
 //!
-//! Skiff's own wordings are in [`skiff_api::messages`] and [`skiff_api::reasons`], and those in
-//! the logs of users' programs in `container/log.rs`.
+//! The phrases of Skiff's own messages are in [`skiff_api::messages`] and [`skiff_api::reasons`].
+//! The phrases in the logs of users' applications are in `container/log.rs`.
 
-/// Errors of a pull, from registries and from Docker's client for them.
+/// Phrases in the errors that a registry or Docker reports when an image pull fails.
 pub(super) mod registry {
     pub(crate) const RATE_LIMIT: &[&str] = &["toomanyrequests", "rate limit"];
     pub(crate) const OTHER_PLATFORM: &[&str] = &["no matching manifest"];
@@ -12,14 +13,16 @@ pub(super) mod registry {
     pub(crate) const UNREACHABLE: &[&str] = &["dial tcp", "timeout", "deadline exceeded"];
 }
 
-/// Errors of Docker, containerd and runc.
+/// Phrases in the error messages of Docker, containerd and runc.
 pub(super) mod runtime {
     pub(crate) const BEFORE_CAUSE: &str = "unable to start container process: ";
     pub(crate) const AFTER_CAUSE: &str = ": unknown";
-    /// With the next, surrounds a program that cannot run.
+    /// The text before the name of a binary that the runtime cannot execute. `AFTER_PROGRAM` is the
+    /// text after that name.
     pub(crate) const BEFORE_PROGRAM: &str = "exec: \"";
     pub(crate) const AFTER_PROGRAM: &str = "\": ";
-    /// The last two are a shell's.
+    /// Phrases which say that a command was not found. The runtime writes the first phrase, and a
+    /// shell writes the other two.
     pub(crate) const NO_PROGRAM: &[&str] = &[BEFORE_PROGRAM, ": not found", "command not found"];
     pub(crate) const MOUNT: &[&str] = &["mount"];
     pub(crate) const NO_MEMORY: &[&str] = &["oom-killed", "memory limit"];
@@ -27,7 +30,7 @@ pub(super) mod runtime {
     pub(crate) const SYSCTL: &[&str] = &["sysctl"];
 }
 
-/// Errors of the kernel, in the words of the C library and of `mount`.
+/// Phrases with which the C library and `mount` describe the kernel's errors.
 pub(super) mod system {
     pub(crate) const NO_FILE: &[&str] = &["no such file"];
     pub(crate) const NO_DIRECTORY: &[&str] = &["not a directory"];
@@ -38,7 +41,7 @@ pub(super) mod system {
     pub(crate) const NFS: &[&str] = &["nfs"];
 }
 
-/// Reasons that a kubelet writes, and Skiff's agent does not.
+/// Reasons of Events that Kubernetes' kubelet writes, but Skiff's agent does not.
 pub(super) mod kubelet {
     pub(crate) const DNS_CONFIG_FORMING: &str = "DNSConfigForming";
     pub(crate) const FAILED_MAP_VOLUME: &str = "FailedMapVolume";

@@ -1,4 +1,5 @@
-//! The errors that are recognized in logs, and the steps that get an excerpt.
+//! Tests which errors a trace recognizes in container logs, and which steps get an excerpt of a
+//! log.
 
 use serde_json::json;
 
@@ -8,7 +9,7 @@ use super::{Answers, Diagnosis, Scope, State, Trace};
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 
-/// Lines of logs, each with a part of its cause or remedy.
+/// Pairs of a log line and a phrase that the trace's message or advice must contain for that line.
 const LOG_LINE_CASES: &[(&str, &str)] = &[
     ("wget: bad address 'db:80'", "host db,"),
     ("nslookup: can't resolve 'db'", "host db,"),
@@ -147,7 +148,8 @@ fn the_instance_in_trouble_gets_an_excerpt_beside_its_step() {
         let excerpt = sent.trace.steps.iter().find_map(|step| sent.logs.get(&step.id));
         assert_eq!(excerpt.map(|excerpt| excerpt.previous), previous, "{name}");
         if *state != running {
-            // Released clients find the same log in the advice.
+            // Released clients find the log to read by parsing the advice. The advice must refer to
+            // the same log as the excerpt.
             let advised = sent.trace.steps.iter().find_map(|step| step.log());
             assert_eq!(advised, previous.map(|previous| ("c", previous)), "{name}");
         }

@@ -1,7 +1,9 @@
-//! The logs that a trace reads, and the excerpts that it shows beside its steps.
+//! Decides which container logs a trace reads, and attaches excerpts of these logs to the trace's
+//! steps.
 //!
-//! Excerpts are no part of a [`Step`], so spans and cards, which are made from steps, cannot
-//! contain them. They come only from [`Answers::logs`], which has what the user may read.
+//! Logs may be confidential. An excerpt is therefore not part of a [`Step`], so that it cannot
+//! appear in the exported spans or the dashboard's cards, which are built from steps. Excerpts come
+//! only from [`Answers::logs`], which contains only the logs that the user may read.
 
 use std::collections::BTreeMap;
 
@@ -10,32 +12,33 @@ use serde::{Deserialize, Serialize};
 use super::{Answers, MAX_LOOKUPS, Scope, Stage, State, Step, Trace, excerpt};
 use crate::object::{ContainerStatus, Object};
 
-/// A trace with excerpts of logs, as the API server sends it.
+/// A trace together with excerpts of container logs. The API server sends this to clients.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Diagnosis {
-    /// The steps.
+    /// The trace, with all its steps.
     #[serde(flatten)]
     pub trace: Trace,
-    /// The excerpts by the id of their step.
+    /// The log excerpts, keyed by the ID of the step that each excerpt explains.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub logs: BTreeMap<String, Excerpt>,
 }
 
-/// The lines of a container's log that tell why it failed or waits.
+/// The lines of a container's log that best explain why the container failed or is waiting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Excerpt {
     /// The container's name.
     pub container: String,
-    /// Whether they are from the instance before the last restart.
+    /// Whether the lines come from the container's previous run, before its last restart.
     pub previous: bool,
-    /// The lines, without control characters. An ellipsis marks a gap.
+    /// The selected log lines, without control characters. An ellipsis replaces omitted lines.
     pub lines: Vec<String>,
 }
 
-/// The instance behind each log, by pod and container. The text changes when the instance ends.
+/// Identifies the container run from which each log is read, keyed by pod name and container name.
+/// The value changes when that run exits, so the caller knows that it must read the log again.
 pub type LogSources = BTreeMap<(String, String), String>;
 
 impl From<Trace> for Diagnosis {
@@ -45,7 +48,8 @@ impl From<Trace> for Diagnosis {
 }
 
 impl<'a> Scope<'a> {
-    /// Computes the trace, with excerpts for the containers that fail or hold up their pod.
+    /// Computes the trace, and adds log excerpts for the containers that fail or that delay the
+    /// start of their pod.
     pub fn diagnosis(&self, answers: &Answers) -> Diagnosis {
         let trace = self.trace(answers);
         let mut logs = BTreeMap::new();
@@ -62,7 +66,7 @@ impl<'a> Scope<'a> {
         Diagnosis { trace, logs }
     }
 
-    /// Identifies the instances whose logs the trace would read now.
+    /// Identifies the container runs whose logs the trace would read now.
     pub fn log_sources(&self) -> LogSources {
         let sources = self.followed_containers().filter_map(|(pod, status)| {
             let state =
@@ -74,7 +78,9 @@ impl<'a> Scope<'a> {
         sources.collect()
     }
 
-    /// The logs that may show a cause: pod, container, and whether of its previous instance.
+    /// Returns the container logs that may show the cause of a problem. Each item contains the
+    /// pod's name, the container's name, and whether to read the log of the container's previous
+    /// run.
     pub(super) fn logs_to_read(&self) -> Vec<(String, String, bool)> {
         let with_useful_log =
             self.followed_containers().filter(|(pod, status)| match &status.state.terminated {
@@ -111,21 +117,24 @@ pub(super) fn container_log<'a>(
     answers.logs.get(&(pod.name().to_owned(), container.to_owned())).map(String::as_str)
 }
 
-/// Whether the previous instance has the telling log. A pod waits for the running instance of an
-/// init container, whatever happened before.
+/// Returns whether the log of the container's previous run is more useful than the current log.
+/// This is usually true after a restart. A running init container is the exception, because the pod
+/// is waiting for its current run.
 pub(super) fn needs_previous_log(pod: &Object, status: &ContainerStatus) -> bool {
     status.is_restarted()
         && !(status.state.running.is_some() && is_regular_init_container(pod, status))
 }
 
-/// Whether it is an init container other than a sidecar.
+/// Returns whether the container is an init container that must exit before the pod continues,
+/// which means that it is not a sidecar.
 fn is_regular_init_container(pod: &Object, status: &ContainerStatus) -> bool {
     let mut init_containers = pod.spec.init_containers.iter();
     init_containers
         .any(|container| container.name == status.name && container.restart_policy != "Always")
 }
 
-/// The step that reports trouble of the instance whose log was read.
+/// Finds the step to which a container's log excerpt belongs. This step reports a problem of the
+/// container run whose log was read.
 fn step_explained_by_log<'a>(
     trace: &'a Trace,
     pod: &Object,

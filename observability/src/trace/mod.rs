@@ -1,8 +1,10 @@
-//! Traces: the steps from a request to packets, and advice where they stop.
+//! Computes the trace of an object. A trace lists the steps from the API request that created the
+//! object to the packets that reach its pods. If a step fails, the trace gives advice.
 //!
-//! A [`Scope`] finds the objects that belong together. Some facts are in no object,
-//! so the caller answers the scope's [`Questions`]: the scheduler's reasons, logs, and the
-//! sockets, images, rules and packet counts of nodes.
+//! A [`Scope`] finds the objects that belong to one trace. Some facts are not stored in any object,
+//! so the caller must gather them by answering the scope's [`Questions`]. These facts are the
+//! scheduler's reasons, container logs, and the sockets, images, Service rules and packet counts of
+//! nodes.
 
 mod questions;
 mod step;
@@ -38,37 +40,43 @@ pub use network::DNS_REMEDY;
 pub use questions::{Answers, Elsewhere, PodQuestion, Questions};
 pub use step::{Stage, State, Step, Trace};
 
-/// Number of pods that a trace follows unless told otherwise.
+/// Default number of pods whose steps a trace shows.
 pub const DEFAULT_PODS: usize = 3;
-/// Time for which a start, or the end of one container before another, raises no suspicion.
+/// A trace treats delays up to this length as normal. Examples are a slow start, or one container
+/// that exits shortly before another.
 const NORMAL_DELAY_SECONDS: i64 = 10;
-/// Time for which a past failure is worth a warning.
+/// A trace warns about a past failure only if the failure is at most this old.
 const RECENT_FAILURE_SECONDS: i64 = 300;
-/// Greatest number of logs that a trace reads, and of missing objects that it searches for.
+/// Maximum number of container logs that a trace reads. The same limit applies to the missing
+/// objects that it searches for in other namespaces.
 const MAX_LOOKUPS: usize = 8;
-/// Greatest number of Services, and of routes, in a trace.
+/// Maximum number of Services in a trace. The same limit applies to routes.
 const MAX_SERVICES: usize = 10;
-/// Greatest number of nodes that are asked for rules and packets.
+/// Maximum number of nodes from which a trace requests Service rules and packet counts.
 pub const MAX_NODES: usize = 16;
 
-/// The objects of one trace.
+/// The objects that belong to one trace: the traced object, its pods and its Services.
 pub struct Scope<'a> {
     cluster: &'a Cluster,
+    /// The object whose trace the user has requested.
     root: &'a Object,
     /// The current ReplicaSet of a Deployment, or the last Job of a CronJob.
     intermediate: Option<&'a Object>,
-    /// All pods: those in trouble first, then the newest.
+    /// All pods that belong to the traced object. The pods in the worst state come first, and among
+    /// equal states, the newest pods.
     pods: Vec<&'a Object>,
+    /// Maximum number of pods that the trace follows, which means that it shows their steps.
     max_pods: usize,
     services: Vec<&'a Object>,
 }
 
 impl Answers {
+    /// Returns the number of seconds from `time` until now, or `None` if either time is unknown.
     fn seconds_since(&self, time: Option<Timestamp>) -> Option<i64> {
         Some(self.now?.as_second() - time?.as_second())
     }
 
-    /// Whether an object was written lately.
+    /// Returns whether the object was last written less than `RECENT_FAILURE_SECONDS` ago.
     fn was_written_recently(&self, object: &Object) -> bool {
         let written = object.marks.modified.time.or(object.last_timestamp);
         self.seconds_since(written).is_some_and(|age| age < RECENT_FAILURE_SECONDS)
@@ -76,7 +84,7 @@ impl Answers {
 }
 
 impl Trace {
-    /// The trace of an object that does not exist.
+    /// Creates the trace of an object that does not exist.
     pub fn absent(key: &Key) -> Self {
         let object = format!("{}/{}", key.kind.name().to_lowercase(), key.name);
         let summary = format!("{object} does not exist in namespace {}.", key.namespace);
@@ -85,7 +93,8 @@ impl Trace {
 }
 
 impl<'a> Scope<'a> {
-    /// Finds the objects below `key`. Only `max_pods` of its pods get steps.
+    /// Collects the pods and Services that belong to the object `key`. The trace shows the steps of
+    /// at most `max_pods` pods. Returns `None` if the object does not exist.
     pub fn of(cluster: &'a Cluster, key: &Key, max_pods: usize) -> Option<Self> {
         let root = cluster.get(key)?;
         let list = |kind| cluster.list(kind, &root.metadata.namespace);
@@ -95,6 +104,7 @@ impl<'a> Scope<'a> {
                 (rollout_revision, child.marks.created.revision)
             })
         });
+        // A Service or a route leads to Services, and these Services select the pods of the trace.
         let backend_names = match root.kind {
             Kind::Service => BTreeSet::from([root.name()]),
             _ => root.backend_services().map(|(name, _)| name).collect(),
@@ -114,7 +124,7 @@ impl<'a> Scope<'a> {
                 .collect(),
         };
         if root.kind != Kind::Pod {
-            // A failed pod is history once another one has taken its place.
+            // Leave out terminating pods, and failed pods that another pod has replaced.
             let has_others = pods.iter().any(|pod| pod.status.phase != "Failed");
             let is_replaced =
                 has_others && !intermediate.unwrap_or(root).has_true_condition("Failed");
@@ -123,12 +133,14 @@ impl<'a> Scope<'a> {
             });
         }
         pods.sort_by_cached_key(|pod| Reverse((pod_status(pod).0, pod.marks.created.revision)));
+        // For a workload or pod, the Services of the trace are those that select its pods.
         if backend_names.is_empty() {
             let selects_followed_pod =
                 |service: &&Object| pods.iter().take(max_pods).any(|pod| service.selects_pod(pod));
             services =
                 list(Kind::Service).filter(selects_followed_pod).take(MAX_SERVICES).collect();
-            // A Service of the same name that selects nothing was probably meant for these pods.
+            // If a Service has the traced object's name but selects no pod, the user probably meant
+            // it for these pods. Include it, so that the trace reports its selector.
             let selects_nothing = |service: &&Object| {
                 !pods.is_empty()
                     && service.selector_labels().next().is_some()
@@ -141,7 +153,8 @@ impl<'a> Scope<'a> {
         Some(Self { cluster, root, intermediate, pods, max_pods, services })
     }
 
-    /// The objects that are referred to, but are not in the namespace.
+    /// Returns the kinds and names of the objects that the pods refer to, but that do not exist in
+    /// the namespace.
     fn missing_referenced_objects(&self) -> Vec<(Kind, String)> {
         let failure = self.intermediate.unwrap_or(self.root).condition("ReplicaFailure");
         let missing_at_creation =
@@ -156,7 +169,7 @@ impl<'a> Scope<'a> {
         missing.map(|(kind, name)| (kind, name.to_owned())).take(MAX_LOOKUPS).collect()
     }
 
-    /// Computes the trace.
+    /// Computes the trace from the objects in this scope and the facts in `answers`.
     pub fn trace(&self, answers: &Answers) -> Trace {
         let steps = self.collect_steps(answers);
         let has_working_service = self.has_working_service(&steps);
@@ -165,7 +178,8 @@ impl<'a> Scope<'a> {
         })
     }
 
-    /// The trace for a card, whose state no neighbour's fault changes.
+    /// Computes the trace for the object's card in the dashboard. A fault of a neighbouring object,
+    /// such as a Service in front of a Deployment, never changes the state of this trace.
     pub(crate) fn trace_for_card(&self, answers: &Answers) -> Trace {
         self.build_trace(self.collect_steps(answers), |step| self.is_fault_of_neighbour(step))
     }
@@ -184,7 +198,8 @@ impl<'a> Scope<'a> {
         steps
     }
 
-    /// Derives the state from the steps. Those that are set aside become warnings.
+    /// Builds the trace from its sorted steps. A step for which `is_neighbour_fault` returns true
+    /// becomes a warning, and does not affect the state of the trace.
     fn build_trace(&self, steps: Vec<Step>, is_neighbour_fault: impl Fn(&Step) -> bool) -> Trace {
         let (neighbour_faults, mut steps): (Vec<_>, Vec<_>) =
             steps.into_iter().partition(is_neighbour_fault);
@@ -194,7 +209,8 @@ impl<'a> Scope<'a> {
         if let Some(step) = neighbour_faults.last().filter(|_| state < State::Warning) {
             summary += &format!(" See the warning about {}.", step.object);
         }
-        // The object's own faults stay last.
+        // Insert the faults of neighbouring objects before the traced object's own faults, because
+        // clients show the last step as the cause.
         let own_faults = steps.split_off(steps.partition_point(|step| step.state < State::Warning));
         steps.extend(
             neighbour_faults.into_iter().map(|step| Step { state: State::Warning, ..step }),
@@ -205,11 +221,12 @@ impl<'a> Scope<'a> {
         Trace { object, uid, state, summary, steps }
     }
 
+    /// Returns the pods whose steps the trace shows.
     fn followed_pods(&self) -> impl Iterator<Item = &'a Object> {
         self.pods.iter().copied().take(self.max_pods)
     }
 
-    /// The pods of a Deployment's earlier revisions.
+    /// Returns the live pods that belong to a Deployment's old ReplicaSets.
     fn pods_of_old_revisions(&self) -> Vec<&'a Object> {
         let replica_sets = self.cluster.owned_objects(self.root, Kind::ReplicaSet);
         let old_replica_sets = replica_sets.filter(|replica_set| {
@@ -246,10 +263,13 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Sorts the steps, and measures each from the last request before it.
+/// Sorts the steps. For each finished step, it also computes the time since the last API request
+/// before that step.
 fn sort_and_time_steps(steps: &mut [Step]) {
     steps.sort_by_key(|step| {
-        // With its pods failing, a controller's failure is a consequence.
+        // Among unfinished steps, the most likely cause must come last. This is the earliest stage.
+        // A controller's step is the exception, because a controller fails as a consequence of
+        // failing pods.
         let cause_rank = (step.state != State::Done)
             .then_some((step.stage != Stage::Controller, Reverse(step.stage)));
         (step.state, cause_rank, step.time.is_none(), step.time, step.stage)
@@ -265,7 +285,7 @@ fn sort_and_time_steps(steps: &mut [Step]) {
     }
 }
 
-/// A number with its noun.
+/// Formats a number with a noun in the singular or plural, such as `1 pod` or `3 pods`.
 fn count_with_noun(number: impl ToString, noun: &str) -> String {
     let number = number.to_string();
     format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
@@ -280,7 +300,7 @@ pub(crate) mod tests;
 #[cfg(test)]
 mod workload_tests;
 
-/// The state of a pod, with one word for it.
+/// Returns the state of a pod, and a short status text such as `Running` or `CrashLoopBackOff`.
 pub(crate) fn pod_status(pod: &Object) -> (State, &str) {
     let container_problem = pod.all_container_statuses().find_map(|status| {
         let crashed = status.state.terminated.as_ref().filter(|ended| ended.exit_code != 0);

@@ -1,4 +1,4 @@
-//! Steps of one pod, from its creation to its readiness.
+//! Builds the trace steps of one pod, from its creation until it is ready.
 
 use skiff_api::scheduling::{Explanation, Verdict};
 use skiff_api::{messages, reasons};
@@ -12,17 +12,19 @@ use crate::kind::Kind;
 use crate::marks::Milestone;
 use crate::object::Object;
 
-/// Greatest number of containers of a pod that get steps.
+/// Maximum number of containers in one pod for which a trace shows steps.
 const MAX_CONTAINERS: usize = 32;
-/// Warnings of nodes that no state of the pod shows.
+/// Reasons of a node's warning Events about problems that the pod's status does not show.
 const EVENT_ONLY_WARNING_REASONS: &[&str] =
     &[reasons::FAILED_KILL_POD, reasons::FAILED_UNMOUNT, kubelet::DNS_CONFIG_FORMING];
-/// Failures of a pod's sandbox, and of its volumes.
+/// Reasons of the Events which report that a pod's sandbox could not be created.
 const SANDBOX_FAILURE_REASONS: &[&str] =
     &[reasons::FAILED_CREATE_POD_SANDBOX, reasons::FAILED_CREATE_POD_CONTAINER];
+/// Reasons of the Events which report that a pod's volume could not be mounted.
 const VOLUME_FAILURE_REASONS: &[&str] =
     &[reasons::FAILED_MOUNT, kubelet::FILESYSTEM_MISMATCH, kubelet::FAILED_MAP_VOLUME];
 
+/// Returns all steps of one pod, followed by the warnings about it.
 pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<Step> {
     let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: pod };
     let mut steps = startup_steps(scope, lookup);
@@ -54,7 +56,10 @@ pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<S
     steps
 }
 
-/// The reason why a workload's deleted pod stays. Only a StatefulSet waits for it.
+/// Returns a step that explains why a terminating pod of the workload still exists.
+///
+/// Only a StatefulSet waits for such a pod. For other workloads that still have pods, only a
+/// failure is reported, and only as a warning.
 pub(super) fn terminating_pod_step(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let is_awaited = scope.root.kind == Kind::StatefulSet;
     let owners = scope.cluster.owned_objects(scope.root, Kind::ReplicaSet).chain([scope.root]);
@@ -70,7 +75,7 @@ pub(super) fn terminating_pod_step(scope: &Scope<'_>, answers: &Answers) -> Opti
     (step.state == State::Failed).then_some(Step { state: State::Warning, ..step })
 }
 
-/// The steps up to the first one that blocks.
+/// Returns the steps of a pod's start, up to the first step that is waiting or has failed.
 fn startup_steps(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
     let pod = lookup.referrer;
     let explanation = lookup.answers.explanations.get(&pod.metadata.uid);
@@ -88,7 +93,8 @@ fn startup_steps(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
     }
     let init_count = pod.spec.init_containers.len();
     for (index, spec) in pod.all_containers().enumerate().take(MAX_CONTAINERS) {
-        // Init containers start one by one, the others together.
+        // Each init container waits for the steps before it. The regular containers then start
+        // together, so they do not wait for each other.
         if index <= init_count && steps.iter().any(Step::blocks_later_steps) {
             break;
         }
@@ -98,7 +104,8 @@ fn startup_steps(scope: &Scope<'_>, lookup: ReferenceLookup<'_>) -> Vec<Step> {
     if !steps.iter().any(Step::blocks_later_steps) && pod.status.phase != "Succeeded" {
         steps.push(readiness_step(pod));
     }
-    // A time that is rounded to seconds must not put a step before its cause.
+    // Timestamps in objects are rounded to seconds, so a step could appear earlier than its cause.
+    // Move such a step to the latest time of the steps before it.
     let mut latest = pod.marks.created.time;
     for step in steps.iter_mut().filter(|step| step.state == State::Done) {
         latest = latest.max(step.time);
@@ -132,6 +139,7 @@ fn scheduled_step(pod: &Object, explanation: Option<&Explanation>) -> Step {
         .done(&message)
 }
 
+/// Returns the scheduler's step for a pod that has no node yet.
 fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanation>) -> Step {
     let pod = lookup.referrer;
     let step = Step::new(Stage::Scheduler, pod, "");
@@ -151,7 +159,8 @@ fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanatio
         }
         (Some((Verdict::Ignored, explanation)), _) if !explanation.changes.is_empty() => step
             .failed(&explanation.message, &advice::unschedulable_pod_remedy(lookup, explanation)),
-        // Another program schedules, and only the pod has its reasons.
+        // Another scheduler is responsible for the pod, so only the pod's condition contains the
+        // reason.
         (Some((Verdict::Ignored, _)), Some(refusal)) => step.failed(&refusal.message, ""),
         (Some((Verdict::Ignored, explanation)), None) => step.waiting(&explanation.message),
         (Some((Verdict::Preempting, _)), _) => step.waiting("Other pods are ending to make room"),
@@ -169,7 +178,8 @@ fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanatio
     }
 }
 
-/// The reason why the node runs no containers of the pod.
+/// Returns a failed step if the pod's node cannot run the pod's containers, for example because the
+/// node is not ready or cannot mount a volume.
 fn node_problem_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
     let ReferenceLookup { cluster, referrer: pod, .. } = lookup;
     let step = Step::new(Stage::Node, pod, "");
@@ -204,7 +214,8 @@ fn node_problem_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<
     if pod.is_terminating() {
         return None;
     }
-    // After a reboot a running pod needs its volumes and its network again.
+    // The phase `Running` does not prove that the pod has its volumes and network, because the node
+    // must set them up again after a reboot. Prefer the condition if the pod has it.
     let is_prepared = match pod.condition("PodReadyToStartContainers") {
         Some(condition) => condition.status == "True",
         None => status.phase == "Running",
@@ -215,10 +226,12 @@ fn node_problem_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<
     setup_failure_step(lookup, events)
 }
 
-/// The reason why the pod lacks a volume or its network. The newest event is first.
+/// Returns a failed step if the node could not set up the pod's volumes or its sandbox. The pod's
+/// `events` must be sorted newest first.
 fn setup_failure_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
     let pod = lookup.referrer;
-    // An event about a container shows that earlier failures are over.
+    // Ignore the Events before the newest Event about a container. That Event proves that the
+    // earlier setup failures are resolved.
     let recent = || events.iter().take_while(|event| event.involved_object.field_path.is_empty());
     let is_current_attach_failure = |event: &Object| {
         let volume = messages::volume_in(&event.message);
@@ -231,7 +244,7 @@ fn setup_failure_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option
         event.reason == reasons::FAILED_ATTACH_VOLUME
             && last_attempt.is_some_and(|attempt| attempt.reason == event.reason)
     };
-    // A missing attachment is the cause of a failed mount.
+    // Prefer a failure to attach a volume, because it also causes the mount to fail.
     let failure = recent().find(|event| is_current_attach_failure(event)).or_else(|| {
         recent().find(|event| {
             VOLUME_FAILURE_REASONS
@@ -283,6 +296,8 @@ fn readiness_step(pod: &Object) -> Step {
     }
 }
 
+/// Warns about a required PersistentVolumeClaim, ConfigMap or Secret volume that no container
+/// mounts.
 fn unmounted_volume_warning(pod: &Object) -> Option<Step> {
     let mounts = || {
         pod.all_containers()
@@ -299,7 +314,7 @@ fn unmounted_volume_warning(pod: &Object) -> Option<Step> {
     ))
 }
 
-/// A container that keeps a Job's pod running after another one has done the work.
+/// Warns if a container keeps a Job's pod running after another container has completed its work.
 fn lingering_sidecar_warning(pod: &Object, answers: &Answers) -> Option<Step> {
     pod.controller_reference().filter(|owner| owner.kind == "Job")?;
     let statuses = &pod.status.container_statuses;
@@ -320,6 +335,8 @@ fn lingering_sidecar_warning(pod: &Object, answers: &Answers) -> Option<Step> {
     ))
 }
 
+/// Warns about a pending resize, or about a recent Event of the node that the pod's status does not
+/// show.
 fn resize_or_event_warning(
     ReferenceLookup { cluster, answers, referrer: pod }: ReferenceLookup<'_>,
 ) -> Option<Step> {

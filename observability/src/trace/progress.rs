@@ -1,4 +1,5 @@
-//! Steps of a workload as a whole: its rollout, its schedule and its deletion.
+//! Builds the trace steps that describe a workload as a whole: its rollout, its cron schedule and
+//! its deletion.
 
 use skiff_api::reasons;
 
@@ -9,9 +10,11 @@ use super::{
 use crate::kind::Kind;
 use crate::object::{Object, array_items};
 
-/// Number of a CronJob's running Jobs from which they pile up.
+/// If a CronJob has at least this many unfinished Jobs, the trace warns that its Jobs are
+/// accumulating.
 const TOO_MANY_ACTIVE_JOBS: usize = 3;
 
+/// Returns the steps that describe the traced object as a whole, such as its rollout.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let kind_specific_steps = match scope.root.kind {
         Kind::Deployment => [deployment_rollout_step(scope), None],
@@ -34,9 +37,11 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
         .collect()
 }
 
-/// An object that stays after its deletion.
+/// Returns a step that explains why a terminating object still exists. Returns `None` if the object
+/// is not terminating.
 pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> {
-    // A pod's timestamp is the end of its grace period.
+    // The `deletionTimestamp` of a pod is the end of its grace period, so this value is negative
+    // until the grace period ends.
     let seconds_overdue = answers.seconds_since(Some(object.metadata.deletion_timestamp?));
     let step = Step::new(Stage::Controller, object, "deletion");
     let finalizers = &object.metadata.finalizers;
@@ -58,13 +63,15 @@ pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> 
     })
 }
 
-/// Whether a StatefulSet's pod has an earlier template than its owner.
+/// Returns whether a StatefulSet's pod was created from an older pod template than its `owner` has
+/// now.
 pub(super) fn has_outdated_template(pod: &Object, owner: &Object) -> bool {
     let observed = pod.metadata.labels.get("controller-revision-hash");
     let desired = &owner.status.update_revision;
     !desired.is_empty() && observed.is_some_and(|observed| observed != desired)
 }
 
+/// Returns a step for a Deployment's rollout that is in progress or stuck.
 fn deployment_rollout_step(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let revision = &scope.intermediate?.metadata.annotations.revision;
@@ -89,7 +96,8 @@ fn deployment_rollout_step(scope: &Scope<'_>) -> Option<Step> {
     })
 }
 
-/// An update that the strategy keeps from pods.
+/// Returns a step if some pods of a StatefulSet or DaemonSet still use an old template. The step is
+/// a warning if the update strategy keeps these pods from being updated.
 fn pending_update_step(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let strategy = &scope.root.spec.update_strategy;
@@ -117,13 +125,14 @@ fn pending_update_step(scope: &Scope<'_>) -> Option<Step> {
     })
 }
 
-/// A StatefulSet that has the traced Service as its `serviceName`.
+/// Finds a StatefulSet whose `serviceName` refers to the traced Service.
 fn stateful_set_of_service<'a>(scope: &Scope<'a>) -> Option<&'a Object> {
     let mut stateful_sets = scope.cluster.list(Kind::StatefulSet, &scope.root.metadata.namespace);
     stateful_sets.find(|stateful_set| stateful_set.spec.service_name == scope.root.name())
 }
 
-/// The headless Service that gives a StatefulSet's pods their names.
+/// Checks the headless Service that gives a StatefulSet's pods their DNS names. Returns a warning
+/// if the Service is missing, is not headless, or does not select the pods.
 fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option<Step> {
     let cluster = scope.cluster;
     let name = &stateful_set.spec.service_name;
@@ -154,7 +163,8 @@ fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option
     )
 }
 
-/// The nodes on which a DaemonSet wants no pod.
+/// Returns a step that lists the nodes on which a DaemonSet does not run a pod, because its
+/// template excludes them.
 fn excluded_nodes_step(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let has_all_pods =
@@ -180,6 +190,7 @@ fn excluded_nodes_step(scope: &Scope<'_>) -> Option<Step> {
     })
 }
 
+/// Warns if a CronJob is suspended, has too many unfinished Jobs, or has an Event about a problem.
 fn cron_job_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let root = scope.root;
     let events = scope.cluster.events_about(scope.root);
@@ -198,6 +209,7 @@ fn cron_job_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
             step.warning(&format!("{active} of its Jobs have not ended"), long_job_remedy),
         );
     }
+    // Ignore an Event that is older than the last change of the CronJob's spec.
     let is_current = |event: &&&Object| {
         root.marks
             .spec_changes
@@ -211,7 +223,8 @@ fn cron_job_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
         reasons::INVALID_SCHEDULE | reasons::UNPARSEABLE_SCHEDULE => {
             "Correct spec.schedule: minute, hour, day of the month, month, day of the week."
         }
-        // A Job that is created by hand from the CronJob is unexpected, and harmless.
+        // The controller reports `UnexpectedJob` if a user creates a Job from the CronJob by hand.
+        // That is harmless, so the trace does not warn about it.
         reason
             if reason != reasons::UNEXPECTED_JOB
                 && event.r#type == "Warning"
@@ -224,7 +237,8 @@ fn cron_job_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     Some(step.warning(&event.message, remedy))
 }
 
-/// A pod that its node has ended lately. Its successor probably meets the same end.
+/// Warns about a pod that its node has recently evicted, because the pod's replacement will
+/// probably be evicted too.
 fn evicted_pod_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let pods = scope.cluster.owned_objects(scope.intermediate.unwrap_or(scope.root), Kind::Pod);
     let evicted = pods

@@ -1,4 +1,7 @@
-//! The facts that a trace needs besides its objects. The API server gathers them.
+//! The facts that a trace needs in addition to API objects, such as logs and the reports of nodes.
+//!
+//! `Questions` lists the facts that a trace needs. The API server gathers them, and returns them as
+//! `Answers`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,60 +13,67 @@ use crate::facts::{Facts, Wanted};
 use crate::kind::Kind;
 use crate::traffic::{Reports, Revisions};
 
-/// The other namespaces that have an object of some kind and name.
+/// For the kind and name of each missing object, the other namespaces that contain an object with
+/// that kind and name.
 pub type Elsewhere = BTreeMap<(Kind, String), Vec<String>>;
 
-/// Facts to get from the scheduler and the nodes.
+/// The facts that the API server must request from the scheduler and the nodes for one trace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Questions {
-    /// Pods for the scheduler to explain.
+    /// The pods whose placement the scheduler should explain.
     pub pods: Vec<PodQuestion>,
-    /// Nodes to ask for reports.
+    /// The names of the nodes from which traffic reports are needed.
     pub nodes: Vec<String>,
-    /// The revisions that their rules should have.
+    /// The revisions of Services and EndpointSlices that the nodes' rules should reflect.
     pub revisions: Revisions,
-    /// Pods to ask their nodes about.
+    /// The pods whose sockets and images should be requested from their nodes.
     pub facts: Wanted,
-    /// Logs to read: pod, container, and whether that of its previous run.
+    /// The container logs to read. Each item contains the pod's name, the container's name, and
+    /// whether to read the log of the container's previous run.
     pub logs: Vec<(String, String, bool)>,
-    /// Objects to look for in other namespaces.
+    /// The kinds and names of missing objects, which should be searched for in other namespaces.
     pub missing: Vec<(Kind, String)>,
 }
 
-/// A pod for the scheduler to explain.
+/// Identifies a pod whose placement the scheduler should explain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodQuestion {
-    /// Its name.
+    /// The pod's name.
     pub name: String,
-    /// Its UID, the key of the answer.
+    /// The pod's UID, which is also the key in [`Answers::explanations`].
     pub uid: String,
-    /// Its revision while it has no node: each change may change the answer.
+    /// The pod's revision, if the pod has no node yet. Each change of such a pod can change the
+    /// scheduler's explanation, so the question must then be repeated.
     pub pending_at: Option<u64>,
 }
 
-/// Answers to [`Questions`]. Any may be missing or outdated.
+/// The facts that the API server has gathered for a trace's [`Questions`]. Any fact may be missing
+/// or outdated.
 #[derive(Debug, Default)]
 pub struct Answers {
-    /// The scheduler's reasons by pod UID.
+    /// The scheduler's explanation for each pod, keyed by the pod's UID.
     pub explanations: BTreeMap<String, Explanation>,
-    /// The nodes' reports.
+    /// The nodes' reports about their Service rules and traffic.
     pub reports: Reports,
-    /// The sockets and images of pods.
+    /// The listening sockets and the images of pods, as their nodes report them.
     pub facts: Facts,
-    /// The last lines of logs by pod and container, if the user may read them.
+    /// The last lines of container logs, keyed by pod name and container name. The map contains
+    /// only logs that the user may read.
     pub logs: BTreeMap<(String, String), String>,
-    /// The namespaces that have the missing objects, as far as the user may know.
+    /// The other namespaces that contain the missing objects. Only objects that the user may see
+    /// are included.
     pub elsewhere: Elsewhere,
-    /// The address of cluster DNS.
+    /// The IP address of the cluster's DNS Service.
     pub dns: Option<IpAddr>,
-    /// Whether the answers to newer questions are on their way.
+    /// Whether the questions have changed, and the API server is still gathering the new answers.
     pub is_pending: bool,
     /// The current time.
     pub now: Option<jiff::Timestamp>,
 }
 
 impl Answers {
-    /// Takes all of `new` but the explanations. Passes that were reported before keep their times.
+    /// Replaces these answers by `new`, but keeps the scheduler's explanations. If a node reports
+    /// the same load of its rules again, the time that was first computed for it is kept.
     pub fn update(&mut self, mut new: Self) {
         for (node, report) in &mut new.reports {
             if let (Ok(report), Some(Ok(earlier))) = (report, self.reports.get(node)) {
@@ -75,7 +85,8 @@ impl Answers {
 }
 
 impl Scope<'_> {
-    /// The facts that the trace needs besides objects.
+    /// Lists the facts that the trace needs in addition to the objects, such as logs and the
+    /// reports of nodes.
     pub fn questions(&self) -> Questions {
         let pods = self.followed_pods().map(|pod| PodQuestion {
             name: pod.name().to_owned(),
@@ -98,9 +109,11 @@ impl Scope<'_> {
         if questions.revisions != Revisions::default() || self.root.kind.is_route() {
             let hosts = self.followed_pods().map(|pod| pod.spec.node_name.as_str());
             let hosts: BTreeSet<&str> = hosts.filter(|node| !node.is_empty()).collect();
+            // The number of nodes is limited, so the nodes of the followed pods come first.
             let (mut nodes, others): (Vec<_>, Vec<_>) =
                 self.cluster.agents().partition(|node| hosts.contains(node));
-            // A user who may not list nodes still knows those of the pods.
+            // If the user may not list Nodes, the names of the pods' nodes are still known from the
+            // pods.
             if self.cluster.list(Kind::Node, "").next().is_none() {
                 nodes.extend(hosts);
             }

@@ -1,4 +1,5 @@
-//! Remedies for references to objects and keys that do not exist.
+//! Builds the advice for references to objects that do not exist, and to keys that a ConfigMap or
+//! Secret does not contain.
 
 use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE, NO_KEY_FOR_VOLUME};
 
@@ -9,16 +10,18 @@ use crate::kind::Kind;
 use crate::names::nearest;
 use crate::object::Object;
 
-/// Searches for what the references of `user` were meant to name.
+/// Searches for the object or key that a broken reference was probably meant to refer to.
 #[derive(Clone, Copy)]
 pub(super) struct ReferenceLookup<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) answers: &'a Answers,
+    /// The object that contains the references, usually a pod.
     pub(super) referrer: &'a Object,
 }
 
 impl ReferenceLookup<'_> {
-    /// For a message such as `configmap "settings" not found`.
+    /// Returns advice for an error about a missing object or key, such as
+    /// `configmap "settings" not found`. Returns `None` for any other error.
     pub(super) fn remedy_for_error(self, message: &str) -> Option<String> {
         if message.contains(NO_KEY_FOR_VARIABLE) || message.contains(NO_KEY_FOR_VOLUME) {
             let hint = self.missing_key_hint(message).unwrap_or_default();
@@ -33,7 +36,9 @@ impl ReferenceLookup<'_> {
         })
     }
 
-    /// Offers a similar name, the other kind or another namespace, as far as they exist.
+    /// Returns advice for a reference to an object that does not exist. If possible, the advice
+    /// points to an object with a similar name, an object of another kind, or an object in another
+    /// namespace.
     pub(super) fn missing_object_remedy(self, kind: Kind, name: &str) -> String {
         let kind_name = kind.name();
         let namespace = &self.referrer.metadata.namespace;
@@ -77,6 +82,8 @@ impl ReferenceLookup<'_> {
         }
     }
 
+    /// Returns a hint for the missing key of a ConfigMap or Secret that `message` mentions. The
+    /// hint suggests a similar key, or lists the existing keys.
     fn missing_key_hint(self, message: &str) -> Option<String> {
         self.referrer.config_map_and_secret_refs().find_map(|(kind, source)| {
             let object = self.find_in_namespace(kind, &source.name)?;
@@ -107,7 +114,7 @@ impl ReferenceLookup<'_> {
     }
 }
 
-/// The object that a message misses.
+/// Returns the kind and name of the object that an error message reports as not found.
 pub(super) fn missing_object_in(message: &str) -> Option<(Kind, &str)> {
     let (before, name) = messages::missing_in(message)?;
     let before = before.trim_end_matches('s').to_lowercase();
@@ -115,7 +122,8 @@ pub(super) fn missing_object_in(message: &str) -> Option<(Kind, &str)> {
     Some((*kind, name))
 }
 
-/// The objects that a pod needs.
+/// Returns the kind and name of each object that a pod needs: its ConfigMaps, Secrets and claims,
+/// and the Services that it connects to.
 pub(super) fn objects_needed_by<'a>(
     cluster: &'a Cluster,
     pod: &'a Object,

@@ -1,4 +1,5 @@
-//! Steps of the objects beside a workload: claims, autoscalers and disruption budgets.
+//! Builds the trace steps of objects that are related to a workload: PersistentVolumeClaims,
+//! HorizontalPodAutoscalers and PodDisruptionBudgets.
 
 use skiff_api::messages::BLOCKING_CLAIM;
 use skiff_api::reasons;
@@ -13,9 +14,10 @@ use crate::kind::Kind;
 use crate::names::nearest;
 use crate::object::{Object, array_items};
 
-/// Time in which a new pod has no metrics yet.
+/// During this time after its creation, it is normal that a pod has no metrics yet.
 const FIRST_METRICS_SECONDS: i64 = 90;
 
+/// Returns the steps of the claims, budgets and autoscalers that concern the traced object.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let cluster = scope.cluster;
     let root = scope.root;
@@ -50,7 +52,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     claims.chain(budgets).chain(autoscalers).collect()
 }
 
-/// The pods of a claim, a budget or an autoscaler's target.
+/// Returns the pods that use the claim `root`, or that the budget `root` selects. If `root` is an
+/// autoscaler, returns the pods of its target.
 pub(super) fn pods_related_to<'a>(cluster: &'a Cluster, root: &'a Object) -> Vec<&'a Object> {
     let namespace = &root.metadata.namespace;
     let target_ref = &root.spec.scale_target_ref;
@@ -62,7 +65,8 @@ pub(super) fn pods_related_to<'a>(cluster: &'a Cluster, root: &'a Object) -> Vec
         .collect()
 }
 
-/// Whether a pod uses a claim, or another object selects it.
+/// If `object` is a claim, returns whether `pod` uses it. Otherwise, returns whether the label
+/// selector of `object` matches `pod`.
 fn applies_to_pod(object: &Object, pod: &Object) -> bool {
     match object.kind {
         Kind::PersistentVolumeClaim => pod.claim_names().any(|name| name == object.name()),
@@ -90,6 +94,8 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
     let newest_event = events.first();
     let warning = newest_event.filter(|event| event.r#type == "Warning");
     let recreate_remedy = "Remove that cause, or create the claim again with another spec or class: skiffctl get storageclasses";
+    // If a pod waits for the claim, the scheduler's step already reports the problem. That step is
+    // more helpful, because the scheduler knows the StorageClasses and volumes.
     let is_explained_by_scheduler = || {
         scope.followed_pods().any(|pod| {
             let explanation = answers.explanations.get(&pod.metadata.uid);
@@ -227,7 +233,8 @@ fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) ->
     }
 }
 
-/// A container without the request that a target of utilization needs, and the resource.
+/// Finds a container that lacks a resource request which the autoscaler needs to compute
+/// utilization. Returns the names of the container and the resource.
 fn find_missing_resource_request<'a>(
     scaler: &'a Object,
     pod: &'a Object,

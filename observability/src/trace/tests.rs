@@ -5,7 +5,9 @@ use super::*;
 use crate::cluster::{Mark, Version};
 use crate::otlp;
 
-/// Writes an object. Revision `n` happens at `10 * n` ms; an object's UID is its name.
+/// Adds a version of an object to the namespace `n`, and uses the object's name as its UID.
+/// `revisions` contains the revisions of its creation and of this version. The time of each
+/// revision is 10 ms multiplied by its number.
 pub(super) fn put_object(
     cluster: &mut Cluster,
     kind: Kind,

@@ -1,13 +1,16 @@
-//! States and stages in the JSON of a trace.
+//! Encodes the states and stages of a trace in JSON, in a form that released clients can still
+//! read.
 //!
-//! Released clients refuse unknown values. So a newer value is sent as its nearest released one,
-//! with a flag beside it.
+//! Released clients reject enum values that they do not know. A newer value is therefore sent as
+//! the most similar released value, together with a boolean field from which newer clients restore
+//! the real value.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Stage, State};
 
-/// Defines a module for serde's `with`, which sends `$new` as `$released` and sets `$flag`.
+/// Defines a module for `#[serde(with = ...)]`. The module serializes the variant `$new` as the
+/// variant `$released`, and sets the additional boolean field `$flag`.
 macro_rules! flagged {
     ($module:ident, $field:ident: $type:ident, $new:ident => $released:ident + $flag:ident) => {
         pub(super) mod $module {
@@ -40,5 +43,6 @@ macro_rules! flagged {
 
 flagged!(stage, stage: Stage, Socket => Endpoint + socket);
 flagged!(step_state, state: State, Unchecked => Waiting + unchecked);
-// Scripts wait for `Done`, and some facts never arrive.
+// An unchecked trace is sent as `Done`, not as `Waiting`. Scripts wait for `Done`, and would wait
+// forever if a fact never becomes available.
 flagged!(trace_state, state: State, Unchecked => Done + unchecked);

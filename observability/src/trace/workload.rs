@@ -1,4 +1,5 @@
-//! Steps of requests and controllers.
+//! Builds the first steps of a trace: the API requests that created and changed the traced object,
+//! and the work of its controller.
 
 use skiff_api::messages::EXCEEDED_QUOTA;
 use skiff_api::reasons;
@@ -10,6 +11,7 @@ use crate::kind::Kind;
 use crate::marks::{Mark, SpecChange};
 use crate::object::Object;
 
+/// Returns the steps of the API requests and of the controllers for the traced object.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let mut steps = api_request_steps(scope.root);
     if let Some(child) = scope.intermediate {
@@ -31,7 +33,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     steps
 }
 
-/// The requests that created and changed an object.
+/// Returns one step for the API request that created an object, and one for each request that
+/// changed its spec.
 pub(super) fn api_request_steps(object: &Object) -> Vec<Step> {
     let request = |mark: &Mark, action: &str| {
         let revision = mark.revision;
@@ -54,7 +57,7 @@ pub(super) fn api_request_steps(object: &Object) -> Vec<Step> {
     std::iter::once(created).chain(changes).collect()
 }
 
-/// The creation of an object by its controller.
+/// Returns the step in which an object was created, usually by its controller.
 pub(super) fn creation_step(object: &Object) -> Step {
     let step = |stage| Step::new(stage, object, "created").with_creation_time_of(object);
     match object.controller_reference() {
@@ -71,10 +74,12 @@ fn describe_spec_change(change: &SpecChange) -> String {
     })
 }
 
-/// A spec that the object's controller has not read.
+/// Warns if the object's controller has still not processed the object's current spec after a
+/// normal delay.
 fn unobserved_spec_warning(object: &Object, answers: &Answers) -> Option<Step> {
     let is_unread = match object.kind {
-        // A Job has no observedGeneration, but its controller writes a status at once.
+        // A Job has no `observedGeneration`. However, its controller writes a status immediately,
+        // so a Job that was never updated has not been processed.
         Kind::Job => {
             object.marks.modified.revision == object.marks.created.revision
                 && object.status.conditions.is_empty()
@@ -110,7 +115,8 @@ fn failed_job_remedy(scope: &Scope<'_>, reason: &str) -> &'static str {
     }
 }
 
-/// The reason why a controller has not created all pods.
+/// Returns a step that explains why the controller has not created all of the workload's pods.
+/// Returns `None` if there is nothing to explain, or if another step explains it.
 fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let root = scope.root;
     let owner = scope.intermediate.unwrap_or(scope.root);
@@ -171,19 +177,19 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
             let lookup = ReferenceLookup { cluster: scope.cluster, answers, referrer: owner };
             step.failed(message, &advice::rejected_pod_remedy(message, lookup))
         }
-        // The schedule has its own step.
+        // `progress.rs` already adds a step for a suspended CronJob.
         None if owner.spec.suspend && owner.kind == Kind::CronJob => return None,
         None if owner.kind == Kind::CronJob => {
             let zone = if root.spec.time_zone.is_empty() { "UTC" } else { &root.spec.time_zone };
             step.waiting(&format!("Waiting for the schedule {}, in {zone}", root.spec.schedule))
         }
-        // The rollout has its own step.
+        // `progress.rs` already adds a step for a rollout that is in progress.
         None if !scope.pods_of_old_revisions().is_empty() => return None,
         None => step.waiting(&format!("{existing} of {} created", count_with_noun(desired, "pod"))),
     })
 }
 
-/// Whether a TrafficPolicy has scaled the workload to zero.
+/// Returns whether the workload is a Deployment that a TrafficPolicy has scaled to zero replicas.
 pub(super) fn is_scaled_to_zero_by_policy(cluster: &Cluster, workload: &Object) -> bool {
     let mut policies = cluster.list(Kind::TrafficPolicy, &workload.metadata.namespace);
     (workload.kind, workload.spec.replicas) == (Kind::Deployment, Some(0))

@@ -1,12 +1,12 @@
-//! Findings that depend on time, permissions or other programs' words. The rest are in
-//! `tests/e2e/mistakes`.
+//! Tests the findings about workloads that depend on time, on permissions or on the error messages
+//! of other software. The tests of all other findings are in `tests/e2e/mistakes`.
 
 use serde_json::{Value, json};
 
 use super::tests::{compute_trace, put_object};
 use super::*;
 
-/// Adds the pod `p`, whose container has started at second 0.
+/// Adds the pod `p`, whose container started at the Unix time 0.
 pub(super) fn put_pod(cluster: &mut Cluster, container: Value, has_crashed: bool) {
     let state = if has_crashed { "terminated" } else { "running" };
     let ready = container["readinessProbe"].is_null();
@@ -120,7 +120,8 @@ fn a_secret_from_before_the_history_is_judged_by_its_value_and_its_managers() {
     }
 }
 
-/// With several nodes, as in a lab, the node would fetch the image from another one.
+/// An end-to-end test cannot cover this case. In a cluster with several nodes, such as a lab, the
+/// node would fetch the image from another node.
 #[test]
 fn an_image_on_the_node_needs_another_policy_and_no_secret() {
     let local = "access denied; an image myapp is on this node; to use it, set imagePullPolicy: IfNotPresent";

@@ -1,4 +1,4 @@
-//! Explains why a container has ended, or could not start.
+//! Explains why a container has exited, or why it could not start.
 
 use std::path::Path;
 
@@ -13,6 +13,7 @@ use crate::trace::{Stage, Step};
 pub(super) const EXEC_FORMAT_ERROR_REMEDY: &str = "Build the image for the node's architecture (docker build --platform). A script needs a first line such as #!/bin/sh.";
 
 impl TracedContainer<'_> {
+    /// Returns the failed step of a container that has exited, with the most likely cause.
     pub(super) fn exit_step(&self, ended: &StateDetails) -> Step {
         let step = self.new_step(Stage::Container);
         let name = &self.spec.name;
@@ -48,9 +49,11 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// A container that the node could not create or start.
+    /// Returns the failed step of a container that the node could not create or start because of
+    /// the error `message`.
     pub(super) fn start_failure_step(&self, message: &str) -> Step {
-        // The runtime's layers each put their name in front.
+        // Each layer of the container runtime adds its own prefix to the error. Keep only the
+        // original cause.
         let message = message
             .rsplit(runtime::BEFORE_CAUSE)
             .next()
@@ -65,7 +68,8 @@ impl TracedContainer<'_> {
         } else if let Some((_, after_prefix)) = message.split_once(runtime::BEFORE_PROGRAM) {
             let (program, error) =
                 after_prefix.split_once(runtime::AFTER_PROGRAM).unwrap_or((after_prefix, ""));
-            // A whole command line in place of the program may contain a password.
+            // If the user wrote a whole command line as the executable, it may contain a password.
+            // Show only its first word.
             if let Some((first, _)) = program.split_once(' ') {
                 shown_message = format!("exec: \"{first} …\": executable file not found");
             }
@@ -84,6 +88,8 @@ impl TracedContainer<'_> {
         self.new_step(Stage::Container).failed(&shown_message, &remedy)
     }
 
+    /// Returns advice for a container whose executable `program` could not be run because of
+    /// `error`.
     fn exec_failure_remedy(&self, program: &str, error: &str) -> String {
         let field = if self.spec.command.is_empty() { "args" } else { "command" };
         let mount = self.mount_containing(program);
@@ -137,7 +143,9 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// Finds `[sh, -c, sleep, "3600"]`, where the shell ignores all items after the first.
+    /// Finds a script that is passed to a shell in the wrong way. For example, in
+    /// `[sh, -c, sleep, "3600"]` the shell runs only `sleep`, and in `[sh, "sleep 3600"]` the flag
+    /// `-c` is missing.
     fn find_misplaced_shell_script(&self) -> Option<Finding> {
         match Vec::from_iter(self.command_and_args())[..] {
             [shell, "-c", script, _, ..]
@@ -156,7 +164,8 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// Finds a shell's operator that no shell reads, or that ends the shell at once.
+    /// Finds a shell operator such as `&&` in a command that runs without a shell. Also finds a
+    /// final `&`, which makes the shell exit immediately.
     fn find_misused_shell_operator(&self, exit_code: i64) -> Option<Finding> {
         if self.command_and_args().any(is_shell) {
             let is_in_background =

@@ -1,4 +1,5 @@
-//! Steps of a container's image: its pull, and the image that its tag names now.
+//! Builds the trace step of a container's image. The step shows whether the image was pulled, and
+//! whether its tag still refers to the image that is running.
 
 use skiff_api::{messages, reasons};
 
@@ -9,7 +10,7 @@ use crate::trace::advice::{self, contains_any_phrase};
 use crate::trace::foreign::{registry, system};
 use crate::trace::{Stage, Step};
 
-/// The reasons of a container that waits for its image.
+/// The reasons in a container's `waiting` state which mean that its image is not available.
 const IMAGE_FAILURE_REASONS: &[&str] = &[
     reasons::INVALID_IMAGE_NAME,
     reasons::IMAGE_INSPECT_ERROR,
@@ -73,12 +74,15 @@ impl TracedContainer<'_> {
         self.answers.facts.current_facts_of(self.pod)?.images.get(&self.spec.name)
     }
 
-    /// The node's images come first, then the pod's secrets, then the registry's answer.
+    /// Returns advice for an image that is not available. It first considers the image's name and
+    /// pull policy, then the pod's pull Secrets and the node's images, and finally the registry's
+    /// error.
     fn image_failure_remedy(&self, reason: &str, message: &str) -> String {
         let image = &self.spec.image;
         let load_command = format!("docker save {image} | skiffctl image load -");
         let other_tags = self.image_facts().map_or(&[][..], |facts| &facts.other_tags);
-        // The image's name is no part of the answer.
+        // Remove the image's name from the error, because the name could contain one of the phrases
+        // by chance.
         let pull_error = message.replace(&format!("\"{image}\""), "");
         let error_has = |parts: &[&str]| contains_any_phrase(&pull_error, parts);
         if reason == reasons::INVALID_IMAGE_NAME && image.contains(['$', '{']) {
@@ -124,6 +128,7 @@ impl TracedContainer<'_> {
         }
     }
 
+    /// Returns advice if one of the pod's `imagePullSecrets` is missing or has the wrong type.
     fn pull_secret_remedy(&self) -> Option<String> {
         if !self.cluster.may_read(Kind::Secret) || self.spec.image_pull_policy == "Never" {
             return None;

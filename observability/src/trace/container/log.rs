@@ -1,5 +1,7 @@
-//! Recognizes the system's errors at the end of a container's log, and finds their cause
-//! in the pod's spec. Of the log itself, only a host's name reaches a step.
+//! Recognizes well-known errors at the end of a container's log, and finds their cause in the pod's
+//! spec.
+//!
+//! Logs may be confidential, so a host name is the only text that a step copies from a log.
 
 use std::path::Path;
 
@@ -9,9 +11,10 @@ use crate::object::Mount;
 use crate::trace::advice::{self, Finding, contains_any_phrase};
 use crate::trace::{Stage, Step};
 
-/// Number of last lines in which an error counts as the cause of a failure.
+/// Number of lines at the end of a log that are searched for the cause of a failure.
 const SEARCHED_LOG_LINES: usize = 8;
-/// Texts before a name that did not resolve, in common programs and languages.
+/// The phrases that common tools and languages print directly before a host name that they could
+/// not resolve.
 const UNRESOLVED_HOST_PREFIXES: &[&str] = &[
     "bad address ",
     "can't resolve ",
@@ -27,7 +30,8 @@ const UNRESOLVED_HOST_PREFIXES: &[&str] = &[
     "error -2 connecting to ",
     "error -3 connecting to ",
 ];
-/// Errors whose remedy does not depend on the spec.
+/// Errors whose advice does not depend on the pod's spec. Each entry contains the phrases that
+/// identify the error, and the advice.
 const ERRORS_WITH_FIXED_REMEDY: &[(&[&str], &str)] = &[
     (
         &["no module named", "could not find or load main class", "unable to access jarfile"],
@@ -59,6 +63,7 @@ const ERRORS_WITH_FIXED_REMEDY: &[(&[&str], &str)] = &[
 ];
 
 impl TracedContainer<'_> {
+    /// Returns the `skiffctl logs` command that prints the log which the trace has examined.
     pub(super) fn log_command(&self) -> String {
         let previous = if self.is_previous_log { " --previous" } else { "" };
         format!(
@@ -73,7 +78,8 @@ impl TracedContainer<'_> {
         Finding::new(finding.cause, remedy.trim_start())
     }
 
-    /// The last known error of a container that fails or waits.
+    /// Finds the most recent well-known error at the end of the log of a container that has failed
+    /// or is waiting.
     pub(super) fn find_error_in_log(&self) -> Option<Finding> {
         let mut lines = self.log_lines_newest_first().take(SEARCHED_LOG_LINES);
         lines.find_map(|line| {
@@ -82,7 +88,8 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// The error with which the log of a running container ends.
+    /// Finds an error in the last two lines of a running container's log, if the cause of that
+    /// error is in the cluster's objects.
     pub(super) fn find_current_configuration_error(&self) -> Option<Finding> {
         let finding = self
             .log_lines_newest_first()
@@ -95,7 +102,8 @@ impl TracedContainer<'_> {
         self.log.unwrap_or_default().lines().rev().filter(|line| !line.trim().is_empty())
     }
 
-    /// Errors whose cause is in the cluster's objects.
+    /// Recognizes, in one log line, an error that is caused by the cluster's objects, such as a
+    /// missing permission or a missing Service.
     fn recognize_configuration_error(&self, line: &str) -> Option<Finding> {
         let line_has = |parts: &[&str]| contains_any_phrase(line, parts);
         let spec = &self.pod.spec;
@@ -123,7 +131,8 @@ impl TracedContainer<'_> {
         } else if line_has(&["read-only file system"]) {
             self.explain_read_only_error(mount)
         } else if line_has(&["permission denied"]) {
-            // Databases and SSH servers deny their own users in the same words.
+            // Databases and SSH servers also log "permission denied" when they reject one of their
+            // own users. Such lines are not about the container's permissions.
             let is_login = line_has(&["denied for ", "denied to ", "publickey"]);
             let user = user.filter(|user| *user != 0 && !is_login)?;
             let remedy = match mount {
@@ -143,7 +152,8 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// Errors that a healthy program may print too.
+    /// Recognizes, in one log line, an error that a healthy application may also print, such as a
+    /// refused connection.
     fn recognize_possibly_harmless_error(&self, line: &str) -> Option<Finding> {
         let line_has = |parts: &[&str]| contains_any_phrase(line, parts);
         let log_says = |error: &str, remedy: &str| {
@@ -230,6 +240,8 @@ impl TracedContainer<'_> {
         }
     }
 
+    /// Explains a "read-only file system" error. `mount` is the volume mount that contains the path
+    /// in the error, if there is such a mount.
     fn explain_read_only_error(&self, mount: Option<&Mount>) -> Option<Finding> {
         let cause = "Its log says \"read-only file system\"";
         let Some(Mount { name, read_only, .. }) = mount else {
@@ -252,7 +264,8 @@ impl TracedContainer<'_> {
         Some(Finding::new(format!("{cause} about volume {name}"), remedy))
     }
 
-    /// Explains a missing file below a mount.
+    /// Explains a missing file whose path is inside a volume mount. The volume hides the files that
+    /// the image has in that directory.
     pub(super) fn explain_file_hidden_by_mount(&self, path: &str) -> Option<Finding> {
         let Mount { name, mount_path, .. } = self.mount_containing(path)?;
         Some(Finding::new(
@@ -263,7 +276,8 @@ impl TracedContainer<'_> {
         ))
     }
 
-    /// The innermost mount that contains a path.
+    /// Returns the container's volume mount that contains `path`. If mounts are nested, it returns
+    /// the innermost mount.
     pub(super) fn mount_containing(&self, path: &str) -> Option<&Mount> {
         let mounts = self.spec.volume_mounts.iter();
         mounts
@@ -282,9 +296,11 @@ fn mentions_environment_variable(line: &str) -> bool {
         || words.any(|word| word.contains('_') && word == word.to_uppercase())
 }
 
+/// Returns the host name that a log line reports as unresolvable.
 fn unresolved_host_in(line: &str) -> Option<String> {
     let line = line.to_lowercase();
-    // Many programs cannot find or resolve things other than hosts.
+    // Many applications use these three phrases for things other than hosts, so they count only
+    // together with a word that is typical of DNS errors.
     let is_about_dns = |text: &&&str| match **text {
         "can't find " => line.contains("server can't"),
         "can't resolve " => line.contains("nslookup"),
@@ -301,9 +317,11 @@ fn unresolved_host_in(line: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-// Released clients read the log by themselves, and find its name in the advice.
+// Released clients of Skiff fetch a container's log themselves. They find out which log to fetch by
+// parsing the `skiffctl logs` command in the step's advice.
 impl Step {
-    /// The container whose log the advice points to, and whether that is its previous run.
+    /// Finds the log that this step's advice tells the user to read. Returns the container's name,
+    /// and whether the log belongs to the container's previous run.
     pub fn log(&self) -> Option<(&str, bool)> {
         let is_about_container = matches!(self.stage, Stage::Container | Stage::Probe);
         let advice = self.advice.as_deref().filter(|_| is_about_container)?;

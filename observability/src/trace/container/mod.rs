@@ -1,7 +1,8 @@
-//! Steps of one container: image, start, probes and settings.
+//! Builds the trace steps of one container: its image, its start, its probes and its settings.
 //!
-//! The output of programs may be confidential, so steps never quote logs, termination messages
-//! or the output of probe commands. `trace/logs.rs` puts excerpts of logs beside them.
+//! The output of an application may be confidential. Steps therefore never quote logs, termination
+//! messages or the output of probe commands. Instead, `trace/logs.rs` attaches log excerpts
+//! separately.
 
 mod image;
 
@@ -27,10 +28,11 @@ use crate::object::{Container, ContainerStatus, Object, StateDetails, Volume};
 
 pub(super) use peers::referenced_service_names;
 
-/// Time after which an init container probably waits for something.
+/// If an init container runs longer than this, it is probably stuck, and the trace shows a warning.
 const LONG_INIT_SECONDS: i64 = 60;
 
-/// `is_regular_init` is true for init containers other than sidecars.
+/// Returns the steps of one container. `is_regular_init` is true for an init container that must
+/// exit before the pod continues, and false for a sidecar or an application container.
 pub(super) fn steps(
     lookup: ReferenceLookup<'_>,
     spec: &Container,
@@ -41,6 +43,7 @@ pub(super) fn steps(
     let unreported = ContainerStatus::default();
     let status =
         pod.all_container_statuses().find(|status| status.name == spec.name).unwrap_or(&unreported);
+    // An Event about a container has a field path such as `spec.containers{web}`.
     let field_path_suffix = format!("{{{}}}", spec.name);
     let events = events
         .iter()
@@ -63,7 +66,8 @@ pub(super) fn steps(
         return vec![image];
     }
     let start = container.start_step(is_regular_init);
-    // Events are written in the background and may arrive after the status.
+    // The agent writes Events in the background, so the Event of the image pull may arrive after
+    // the status. The image step must still not appear later than the container's start.
     if start.exact && image.time.is_none_or(|time| Some(time) > start.time) {
         image.time = start.time;
     }
@@ -79,20 +83,23 @@ pub(super) fn steps(
     steps
 }
 
+/// One container of a pod, with all the facts that a trace examines about it.
 struct TracedContainer<'a> {
     cluster: &'a Cluster,
     answers: &'a Answers,
     pod: &'a Object,
     spec: &'a Container,
     status: &'a ContainerStatus,
-    /// The end of its log, if the user may read it, and whether that is its previous instance's.
+    /// The last lines of the container's log, if the user may read them.
     log: Option<&'a str>,
+    /// Whether `log` comes from the container's previous run.
     is_previous_log: bool,
-    /// The newest first.
+    /// The Events about this container, newest first.
     events: Vec<&'a Object>,
 }
 
 impl TracedContainer<'_> {
+    /// Returns the step that says whether the container has started, has exited or cannot start.
     fn start_step(&self, is_regular_init: bool) -> Step {
         let step = self.new_step(Stage::Container);
         let name = &self.spec.name;
@@ -129,13 +136,15 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// Tells an init container that works from one that cannot end.
+    /// Completes the step of a running init container. The step fails if there is evidence that the
+    /// container will never exit. Otherwise the step is waiting, or a warning after a long time.
     fn running_init_container_step(&self, step: Step) -> Step {
         let message = format!(
             "Init container {} is running, and the other containers wait for its end",
             self.spec.name
         );
         let has_run_long = self.uptime_seconds() >= Some(NORMAL_DELAY_SECONDS);
+        // An init container that listens on a port is probably a server, which never exits.
         let listening_finding = || {
             let is_alone = self
                 .pod
@@ -169,10 +178,12 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// The cause of a recent restart.
+    /// Returns a warning that explains the container's last exit, if the container was restarted
+    /// recently.
     fn recent_restart_warning(&self) -> Option<Step> {
         self.events.first().filter(|_| self.uptime_seconds() < Some(RECENT_FAILURE_SECONDS))?;
-        // The log of the running instance says nothing about that exit.
+        // Use the log only if it comes from the previous run. The current log cannot explain the
+        // earlier exit.
         let log = self.log.filter(|_| self.is_previous_log);
         let events = self.events.clone();
         let previous_run = TracedContainer { log, is_previous_log: true, events, ..*self };
@@ -182,7 +193,8 @@ impl TracedContainer<'_> {
         Some(Step { id, message, state: State::Warning, ..step })
     }
 
-    /// The findings whose remedy none of `steps` has given.
+    /// Returns warnings about the container's settings and the hosts that it connects to. A warning
+    /// is left out if one of `steps` already gives the same advice.
     fn additional_warnings(&self, steps: &[Step]) -> Vec<Step> {
         let name = &self.spec.name;
         let has_failed = steps.iter().any(|step| step.state == State::Failed);
@@ -202,11 +214,13 @@ impl TracedContainer<'_> {
         self.check_settings().into_iter().chain([peer_finding]).filter_map(warning).collect()
     }
 
+    /// Returns the earliest write that shows the start of the container's current run.
     fn first_write_showing_start(&self) -> Option<&Mark> {
         let restarts = self.status.restart_count;
         let reported =
             self.pod.marks.when_reached(&Milestone::Started(self.spec.name.clone(), restarts));
-        // The status may lag behind the event, which was created at the first start.
+        // The `Started` Event may be written before the pod's status. Use the Event only for the
+        // first run, because its creation time belongs to the first start.
         let event = self.newest_event(reasons::STARTED, "").filter(|_| restarts == 0);
         event
             .map(|event| &event.marks.created)
@@ -215,12 +229,12 @@ impl TracedContainer<'_> {
             .min_by_key(|mark| mark.revision)
     }
 
-    /// Seconds since the start of a running container.
+    /// Returns the number of seconds since the container started, or `None` if it is not running.
     fn uptime_seconds(&self) -> Option<i64> {
         self.answers.seconds_since(self.status.state.running.as_ref()?.started_at)
     }
 
-    /// The waiting state, unless it is part of a normal start.
+    /// Returns the container's `waiting` state, unless that state is a normal part of starting.
     fn abnormal_waiting_state(&self) -> Option<&StateDetails> {
         let waiting = self.status.state.waiting.as_ref();
         waiting.filter(|state| {
@@ -235,6 +249,8 @@ impl TracedContainer<'_> {
         Step::new(stage, self.pod, &self.spec.name)
     }
 
+    /// Returns the container's newest Event that has this reason, and whose message begins with
+    /// `prefix`.
     fn newest_event(&self, reason: &str, prefix: &str) -> Option<&Object> {
         self.events
             .iter()

@@ -1,4 +1,5 @@
-//! Compares the hosts in a container's variables and command with the namespace's Services.
+//! Checks the hosts that a container connects to (its peers). The hosts in the container's
+//! environment variables and command are compared with the Services in the namespace.
 
 use super::{TracedContainer, variables};
 use crate::cluster::Cluster;
@@ -7,7 +8,7 @@ use crate::kind::Kind;
 use crate::object::{Container, Object};
 use crate::trace::advice::{self, Finding, join_first_items};
 
-/// Schemes whose URLs name a host, with their default ports.
+/// The URL schemes whose URLs contain a host name, each with its default port.
 const DEFAULT_PORT_BY_SCHEME: &[(&str, i64)] = &[
     ("http", 80),
     ("https", 443),
@@ -19,13 +20,15 @@ const DEFAULT_PORT_BY_SCHEME: &[(&str, i64)] = &[
     ("amqp", 5672),
     ("nats", 4222),
 ];
-/// Greatest number of a container's hosts that are checked.
+/// Maximum number of host names that a trace checks for one container.
 const MAX_PEERS: usize = 16;
 
 type HostAndPort<'a> = (&'a str, Option<i64>);
 
 impl TracedContainer<'_> {
-    /// The first host that cannot answer. A Service without endpoints counts only `has_problem`.
+    /// Finds the first host in the container's settings that the container cannot reach. A Service
+    /// without ready endpoints is reported only if `has_problem` says that the container is failing
+    /// or stuck.
     pub(super) fn find_unreachable_peer(&self, has_problem: bool) -> Option<Finding> {
         peer_addresses(self.cluster, self.pod, self.spec).find_map(|(place, (host, port))| {
             if matches!(host, "localhost" | "127.0.0.1") {
@@ -61,6 +64,8 @@ impl TracedContainer<'_> {
         })
     }
 
+    /// Returns a finding if `host` refers to a Service that does not exist. `place` says where the
+    /// host name was found, such as `Variable DB_HOST`.
     pub(super) fn find_missing_service(&self, place: &str, host: &str) -> Option<Finding> {
         let name = service_name_of_host(self.pod, host)
             .filter(|_| self.cluster.may_read(Kind::Service))?;
@@ -72,14 +77,16 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Finds the Service that a setting with `localhost` describes.
+    /// Checks a setting that refers to `localhost`. Returns a finding if the pod does not listen on
+    /// the port, and the user probably meant a Service instead.
     fn find_service_meant_by_localhost(&self, place: &str, port: Option<i64>) -> Option<Finding> {
         let sockets = self.answers.facts.current_sockets_of(self.pod).ok()?;
         let is_closed = |port| sockets.reach("TCP", port, &self.pod.status.pod_ip) == Reach::Closed;
         let place_words = place.to_lowercase();
         let is_meant = |service: &&Object| {
             let is_named = place_words.split([' ', '_']).any(|word| word == service.name());
-            // A web server's own public URL often has localhost.
+            // A matching port counts as evidence only for databases, because the setting for a web
+            // server's own public URL often contains `localhost`.
             let is_database = |port| {
                 DEFAULT_PORT_BY_SCHEME.iter().any(|(scheme, default_port)| {
                     *default_port == port && !scheme.starts_with("http")
@@ -101,7 +108,8 @@ impl TracedContainer<'_> {
     }
 }
 
-/// The Services of its own namespace that a pod's settings name.
+/// Returns the names of the Services in the pod's namespace that the pod's environment variables
+/// and commands refer to.
 pub(in crate::trace) fn referenced_service_names<'a>(
     cluster: &'a Cluster,
     pod: &'a Object,
@@ -111,7 +119,8 @@ pub(in crate::trace) fn referenced_service_names<'a>(
         .filter_map(|(_, (host, _))| service_name_of_host(pod, host))
 }
 
-/// The Service of the pod's namespace that a host stands for, if it can be nothing else.
+/// Returns the name of the Service in the pod's namespace to which `host` refers. Returns `None` if
+/// `host` could mean anything else, such as an external server.
 fn service_name_of_host<'a>(pod: &Object, host: &'a str) -> Option<&'a str> {
     let short =
         host.trim_end_matches('.').trim_end_matches(".cluster.local").trim_end_matches(".svc");
@@ -119,7 +128,8 @@ fn service_name_of_host<'a>(pod: &Object, host: &'a str) -> Option<&'a str> {
     let is_dns_label = name.len() < 64
         && name.starts_with(|c: char| c.is_ascii_lowercase())
         && name.bytes().all(|c| matches!(c, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
-    // Such a pod may resolve names that are not Services, so its hosts are not checked.
+    // A pod with `hostAliases`, `dnsConfig` or `hostNetwork` may resolve names that are not
+    // Services, so its host names are not checked.
     let has_custom_dns =
         !pod.spec.host_aliases.is_empty() || pod.spec.dns_config.is_some() || pod.spec.host_network;
     let has_other_meaning =
@@ -127,7 +137,8 @@ fn service_name_of_host<'a>(pod: &Object, host: &'a str) -> Option<&'a str> {
     (is_dns_label && !has_custom_dns && !has_other_meaning).then_some(name)
 }
 
-/// The addresses in a container's spec, each with its place.
+/// Returns the addresses in a container's environment variables and command. Each address comes
+/// with a description of where it was found, such as `Variable DB_HOST`.
 fn peer_addresses<'a>(
     cluster: &'a Cluster,
     pod: &'a Object,
@@ -155,7 +166,8 @@ fn peer_addresses<'a>(
     Vec::from_iter(of_variables.chain(of_commands).take(MAX_PEERS)).into_iter()
 }
 
-/// The address that one shell command calls, or that one argument has.
+/// Returns the address that a shell command such as `curl` or `nc` connects to, or the address in a
+/// single argument such as `--store=URL`.
 fn address_in_command(command: &str) -> Option<HostAndPort<'_>> {
     let words = command.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
     let mut words =
@@ -173,17 +185,19 @@ fn address_in_command(command: &str) -> Option<HostAndPort<'_>> {
 fn address_in_url(text: &str) -> Option<HostAndPort<'_>> {
     let (scheme, after_scheme) = text.trim_start_matches("jdbc:").split_once("://")?;
     let (_, default_port) = DEFAULT_PORT_BY_SCHEME.iter().find(|(known, _)| *known == scheme)?;
-    // In `https://example.com/lib@latest`, no host follows the @.
+    // An `@` in the path, as in `https://example.com/lib@latest`, is not followed by a host. Skip
+    // such URLs.
     let path = after_scheme.split_once(['/', '?']).map_or("", |(_, path)| path);
     if scheme.starts_with("http") && path.contains('@') {
         return None;
     }
-    // The login goes first, because a password may contain a slash.
+    // Remove the credentials before cutting off the path, because a password may contain a slash.
     let authority = after_scheme.rsplit('@').next()?.split(['/', '?', ',']).next()?;
     let Some((_, port)) = authority.split_once(':') else {
         return Some((authority, Some(*default_port)));
     };
-    // Anything else is a login that was cut at a shell's operator in its password.
+    // If the text after the colon is not a port, it is part of a password that was cut off at a
+    // shell operator. It must not appear in a trace.
     (port.starts_with('$') || port.parse::<u16>().is_ok()).then(|| split_host_and_port(authority))
 }
 

@@ -1,4 +1,5 @@
-//! Compares a container's probes with their results and with the pod's sockets.
+//! Explains why a container's probes fail. It compares each probe with its reported results and
+//! with the sockets on which the pod listens.
 
 use skiff_api::messages::{self, LIVENESS, READINESS, STARTUP};
 use skiff_api::reasons;
@@ -10,11 +11,12 @@ use crate::trace::advice::{Finding, contains_any_phrase, join_first_items};
 use crate::trace::foreign::{runtime, system};
 use crate::trace::{Stage, State, Step};
 
-/// A probe's delay from which it was probably meant in milliseconds.
+/// If a probe's `initialDelaySeconds` is at least this large, the user probably meant milliseconds.
 const LONG_DELAY_SECONDS: i64 = 600;
 
 impl TracedContainer<'_> {
-    /// The probe that keeps a running container from being ready, or is going to restart it.
+    /// Returns a step for the probe that keeps a running container from being ready, or that is
+    /// going to restart the container. Returns `None` if there is no such probe.
     pub(super) fn probe_step(&self) -> Option<Step> {
         let step = self.new_step(Stage::Probe);
         let name = &self.spec.name;
@@ -51,13 +53,15 @@ impl TracedContainer<'_> {
                 _ => step.warning(&message, "Lower initialDelaySeconds; it counts seconds."),
             });
         }
-        // Probes may fail while a program starts; a startup probe exists for that.
+        // It is normal for probes to fail while the application is starting, especially for a
+        // startup probe. Do not report such early failures.
         let result =
             self.newest_event(reasons::UNHEALTHY, probe_type).map_or("", |event| &event.message);
         let is_early = probe_type == STARTUP
             || self.uptime_seconds().is_some_and(|uptime| uptime < NORMAL_DELAY_SECONDS);
         let is_rejected = matches!(messages::http_status_in(result), Some(400..500));
         let is_starting = is_early && self.status.restart_count == 0 && !is_rejected;
+        // A refused connection is outdated if the port has been opened since then.
         let has_opened = contains_any_phrase(result, system::REFUSED)
             && network_target_of(probe).and_then(|target| self.probe_port_reachability(target))
                 == Some(Reach::Open);
@@ -66,7 +70,8 @@ impl TracedContainer<'_> {
         failure.or_else(|| Some(step.waiting(&waiting)))
     }
 
-    /// A liveness probe whose last run has failed, before the first restart.
+    /// Returns a warning if the most recent run of the liveness probe has failed, but the container
+    /// has not been restarted yet.
     fn failing_liveness_warning(&self, probe: &Probe) -> Option<Step> {
         let event = self
             .newest_event(reasons::UNHEALTHY, LIVENESS)
@@ -80,7 +85,8 @@ impl TracedContainer<'_> {
         Some(Step { state: State::Warning, ..step })
     }
 
-    /// The probe for which the node has stopped the container.
+    /// Returns the failed step of the liveness or startup probe that made the node stop the
+    /// container, if there is such a probe.
     pub(super) fn probe_that_stopped_container(&self) -> Option<Step> {
         let probes = [(LIVENESS, &self.spec.liveness_probe), (STARTUP, &self.spec.startup_probe)];
         probes.into_iter().find_map(|(probe_type, probe)| {
@@ -92,6 +98,8 @@ impl TracedContainer<'_> {
         })
     }
 
+    /// Returns a failed step with advice if an Event reports that the probe has failed.
+    /// `probe_type` is `Liveness`, `Readiness` or `Startup`.
     fn failed_probe_step(&self, probe_type: &str, probe: &Probe) -> Option<Step> {
         let event = self.newest_event(reasons::UNHEALTHY, probe_type)?;
         let step = self.new_step(Stage::Probe).with_creation_time_of(event);
@@ -153,7 +161,8 @@ impl TracedContainer<'_> {
         Some(step.failed(message, &remedy))
     }
 
-    /// Finds a probe that goes where the program does not listen.
+    /// Returns a finding if a probe connects to a host or port on which the application does not
+    /// listen.
     fn find_wrong_probe_target(&self, field: &str, target: &ProbeTarget) -> Option<Finding> {
         if matches!(&*target.host, "localhost" | "127.0.0.1") && !self.pod.spec.host_network {
             return Some(Finding::new(
@@ -174,6 +183,7 @@ impl TracedContainer<'_> {
                 reach.remedy()?,
             ));
         }
+        // Suggest only open ports that no other container of the pod declares.
         let mut open = self.answers.facts.current_sockets_of(self.pod).ok()?.ports("TCP");
         let others = self.pod.all_containers().filter(|container| container.name != self.spec.name);
         let ports_of_others = Vec::from_iter(
@@ -188,8 +198,9 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// A program may open another port, such as that of its metrics, before a declared one.
-    /// It has the time that its probes grant to its first start.
+    /// Returns whether the container declares `port` and may still open it, because its probes
+    /// still allow time for its first start. An application may open another port first, for
+    /// example for its metrics.
     fn may_still_open_port(&self, port: i64) -> bool {
         let probes = [&self.spec.readiness_probe, &self.spec.liveness_probe];
         let delay = probes.into_iter().flatten().map(|probe| probe.initial_delay_seconds).max();
@@ -200,7 +211,8 @@ impl TracedContainer<'_> {
             && self.spec.ports.iter().any(|declared| declared.container_port == port)
     }
 
-    /// For a refused connection while no socket shows a better port.
+    /// Returns advice for a probe whose connection was refused, if the pod's sockets do not suggest
+    /// a better port.
     fn refused_probe_remedy(&self, probe_type: &str, target: &ProbeTarget) -> String {
         let port = self.probe_port_number(target).unwrap_or_default();
         let field = probe_field_name(probe_type);
@@ -236,6 +248,8 @@ impl TracedContainer<'_> {
         target.port.as_i64().or(named.map(|port| port.container_port))
     }
 
+    /// Checks whether the pod listens on the probe's port. Returns `None` if this cannot be
+    /// checked.
     fn probe_port_reachability(&self, target: &ProbeTarget) -> Option<Reach> {
         self.status.state.running.as_ref().filter(|_| target.host.is_empty())?;
         let sockets = self.answers.facts.current_sockets_of(self.pod).ok()?;
@@ -243,11 +257,12 @@ impl TracedContainer<'_> {
     }
 }
 
-/// `None` for a probe that runs a command.
+/// Returns the HTTP, TCP or gRPC target of a probe, or `None` if the probe runs a command.
 fn network_target_of(probe: &Probe) -> Option<&ProbeTarget> {
     probe.http_get.as_ref().or(probe.tcp_socket.as_ref()).or(probe.grpc.as_ref())
 }
 
+/// Converts a probe's type, such as `Liveness`, to its field in the spec, such as `livenessProbe`.
 fn probe_field_name(probe_type: &str) -> String {
     format!("{}Probe", probe_type.to_lowercase())
 }

@@ -1,4 +1,4 @@
-//! Finds settings that are valid, but do not have the effect that their author expects.
+//! Finds container settings that are valid, but do not have the effect that their author expects.
 
 use skiff_api::quantity::Quantity;
 
@@ -9,11 +9,13 @@ use crate::names::nearest;
 use crate::object::Object;
 use crate::trace::advice::{self, Finding, join_first_items};
 
-/// An amount of memory or disk below this has lost its unit.
+/// If an amount of memory or disk space is smaller than this, the user has probably forgotten or
+/// mistyped the unit.
 const MIN_PLAUSIBLE_BYTES: i64 = 100_000;
 
 impl TracedContainer<'_> {
-    /// The findings, each with a name for its step.
+    /// Runs all checks of the container's settings. Each result comes with a name that becomes part
+    /// of the step's ID.
     pub(super) fn check_settings(&self) -> [(&str, Option<Finding>); 8] {
         [
             ("amount", self.find_wrong_resource_unit()),
@@ -27,6 +29,8 @@ impl TracedContainer<'_> {
         ]
     }
 
+    /// Finds a request or limit of memory or disk space that is implausibly small, such as `128m`
+    /// instead of `128Mi`.
     pub(super) fn find_wrong_resource_unit(&self) -> Option<Finding> {
         let resources = &self.spec.resources;
         let limits = resources.limits.iter().map(|amount| ("limits", amount));
@@ -48,6 +52,7 @@ impl TracedContainer<'_> {
         })
     }
 
+    /// Finds an environment variable whose value comes from a Secret and ends with a newline.
     pub(super) fn find_newline_in_secret(&self) -> Option<Finding> {
         let mut secrets =
             self.spec.config_map_and_secret_refs().filter(|(kind, _)| *kind == Kind::Secret);
@@ -61,7 +66,8 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// An optional reference may find nothing, but hardly beside an almost equal key.
+    /// Finds an optional reference to a missing key. A missing optional key is normal, so it is
+    /// reported only if an almost equal key exists, which suggests a typo.
     fn find_mistyped_optional_key(&self) -> Option<Finding> {
         self.spec.config_map_and_secret_refs().filter(|(_, source)| source.optional).find_map(
             |(kind, source)| {
@@ -96,7 +102,8 @@ impl TracedContainer<'_> {
         ))
     }
 
-    /// Finds a whole ConfigMap or Secret at the path that one of its files should have.
+    /// Finds a whole ConfigMap or Secret that is mounted at the path where only one of its files
+    /// should be. The path then becomes a directory.
     pub(super) fn find_file_mounted_as_directory(&self) -> Option<Finding> {
         let mut whole_volume_mounts =
             self.spec.volume_mounts.iter().filter(|mount| mount.sub_path.is_empty());
@@ -116,7 +123,9 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Variables and files with `subPath` are copied once, when the container starts.
+    /// Finds a ConfigMap or Secret that has changed since the container started. Environment
+    /// variables and files with `subPath` do not see such a change, because they are copied only at
+    /// the start.
     fn find_outdated_configuration(&self) -> Option<Finding> {
         let variables = self.spec.config_map_and_secret_refs();
         let variables = variables.filter_map(|(kind, source)| {
@@ -137,7 +146,8 @@ impl TracedContainer<'_> {
         ))
     }
 
-    /// Whether the container started before a key got its value.
+    /// Returns whether `key` of the ConfigMap or Secret `object` changed after the container
+    /// started. An empty `key` means any key.
     fn has_key_changed_since_start(&self, object: &Object, key: &str) -> bool {
         let Some(running) = &self.status.state.running else { return false };
         let is_later = |time: Option<jiff::Timestamp>| {
@@ -148,7 +158,8 @@ impl TracedContainer<'_> {
             Some((key, object.marks.when_reached(&Milestone::Value(key.clone(), value.hash))?))
         });
         if changes.clone().next().is_none() {
-            // The history has moved on, and only the time of the last write to any key is left.
+            // The writes that set the keys are older than the known history. Fall back to
+            // `managedFields`, which records only the time of the last write to any key.
             let mut managers = object.metadata.managed_fields.iter();
             return managers
                 .any(|manager| manager.fields_v1.data.is_some() && is_later(manager.time));
@@ -161,7 +172,8 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// The ConfigMaps and Secrets of which one key is mounted, with that key.
+    /// Returns each ConfigMap or Secret from which the container mounts a single key with
+    /// `subPath`, together with that key.
     fn sub_path_sources(&self) -> impl Iterator<Item = (&Object, &str)> {
         self.spec.volume_mounts.iter().filter(|mount| !mount.sub_path.is_empty()).filter_map(
             |mount| {
@@ -180,7 +192,8 @@ impl TracedContainer<'_> {
     }
 }
 
-/// A reference without a key takes all keys.
+/// Returns whether a reference to the key `wanted` includes `key`. A reference with an empty key
+/// includes all keys.
 fn reference_includes_key(wanted: &str, key: &str) -> bool {
     wanted.is_empty() || wanted == key
 }

@@ -1,4 +1,5 @@
-//! The values of a container's variables, and mistakes in defining and using them.
+//! Computes the values of a container's environment variables, and finds mistakes in their
+//! definition and use.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +10,12 @@ use crate::kind::Kind;
 use crate::object::{Container, Object, Source};
 use crate::trace::advice::Finding;
 
-/// Endings of files that hold several settings.
+/// Extensions of configuration files that usually contain several settings.
 const CONFIG_FILE_EXTENSIONS: &[&str] =
     &[".env", ".properties", ".yaml", ".yml", ".json", ".conf", ".txt"];
 
-/// The variables from the spec and from ConfigMaps. An unknown value is empty or left out.
+/// Returns the container's environment variables, with the values from its spec and from
+/// ConfigMaps. If a value is unknown or comes from a Secret, the variable is empty or left out.
 pub(super) fn environment_variables<'a>(
     cluster: &'a Cluster,
     pod: &Object,
@@ -24,7 +26,8 @@ pub(super) fn environment_variables<'a>(
     };
     let mut values = BTreeMap::new();
     for from in &spec.env_from {
-        // A Secret that the user cannot read may override any earlier value.
+        // If the user may not read a Secret, its keys are unknown. They could override any earlier
+        // variable, so forget the earlier values.
         if from.secret.is_some() && !cluster.may_read(Kind::Secret) {
             values.clear();
         }
@@ -44,7 +47,8 @@ pub(super) fn environment_variables<'a>(
 }
 
 impl TracedContainer<'_> {
-    /// Finds a reference to a variable that stays as it is written.
+    /// Finds a reference to an environment variable that is not expanded, such as `$NAME` instead
+    /// of `$(NAME)`.
     pub(super) fn find_unexpanded_variable(&self) -> Option<Finding> {
         let env = &self.spec.env;
         env.iter().enumerate().find_map(|(index, variable)| {
@@ -63,7 +67,8 @@ if let Some(user) = too_early {
                     )
                 });
             }
-            // A value with spaces may be a script or a template, which its reader expands.
+            // Ignore values with spaces. They may be scripts or templates, which the application
+            // expands itself.
             let has_reference = |value: &str| {
                 let mut parts = value.split([':', '/', '@', ',']);
                 !value.contains(char::is_whitespace) && parts.any(|part| part == plain || part == braced)
@@ -74,7 +79,8 @@ if let Some(user) = too_early {
                     "Write the whole value: env replaces the image's variable, and cannot extend it.",
                 ));
             }
-            // Some programs expand references by themselves.
+            // Some applications expand such references themselves, so report them only if the
+            // container has failed.
 let is_failing = !self.status.ready && self.has_exited_or_restarted();
 if let Some(user) = env.iter().find(|other| is_failing && has_reference(&other.value)) {
                 return Some(Finding::new(
@@ -93,7 +99,8 @@ is_unexpanded_in_command.then(|| {
         })
     }
 
-    /// Finds `$(NAME)` in a command without a shell, where `env` has no such variable.
+    /// Finds `$(NAME)` in a command that runs without a shell, if `env` does not define the
+    /// variable `NAME`.
     pub(super) fn find_undefined_variable(&self) -> Option<Finding> {
         if self.may_run_in_shell() || !self.spec.env_from.is_empty() {
             return None;
@@ -114,7 +121,8 @@ is_unexpanded_in_command.then(|| {
         ))
     }
 
-    /// Finds `envFrom` with an object that was made from a whole file.
+    /// Finds an `envFrom` whose ConfigMap or Secret was created from a whole file. The whole file
+    /// then becomes the value of a single variable.
     pub(super) fn find_file_used_as_variable(&self) -> Option<Finding> {
         let mut env_from_sources =
             self.spec.config_map_and_secret_refs().filter(|(_, source)| source.key.is_empty());
@@ -133,7 +141,8 @@ is_unexpanded_in_command.then(|| {
         })
     }
 
-    /// Finds the Service whose variable `NAME_PORT=tcp://…` a line of the log complains about.
+    /// Recognizes a log line that complains about a service link. A service link is the variable
+    /// `NAME_PORT=tcp://…` that a pod gets automatically for each Service.
     pub(super) fn recognize_service_link_error(&self, line: &str) -> Option<Finding> {
         let (host, _) = line.split_once("tcp://")?.1.split_once(':')?;
         let mut services = self.cluster.list(Kind::Service, &self.pod.metadata.namespace);
@@ -145,7 +154,8 @@ is_unexpanded_in_command.then(|| {
         ))
     }
 
-    /// An image's own entry point may be a shell too.
+    /// Returns whether a shell may interpret the container's arguments. This is also possible if
+    /// `command` is empty, because the image's entry point may be a shell.
     pub(super) fn may_run_in_shell(&self) -> bool {
         self.spec.command.is_empty()
             || self.command_and_args().any(|word| is_shell(word) || word == "-c")

@@ -1,4 +1,5 @@
-//! Steps of special Services: aliases, own endpoints, load balancers and node-local traffic.
+//! Builds the trace steps of special Services: ExternalName Services, Services without a selector,
+//! LoadBalancer Services, and Services with the traffic policy `Local`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +11,8 @@ use crate::facts::Reach;
 use crate::kind::Kind;
 use crate::object::{Object, array_items};
 
-/// The step of an ExternalName Service.
+/// Returns the step of an ExternalName Service. It checks the field `externalName` for common
+/// mistakes.
 pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
     let step = Step::new(Stage::Endpoint, service, "");
     let name = service.spec.external_name.trim_end_matches('.');
@@ -76,7 +78,7 @@ fn full_name_remedy(service: &str, namespace: &str) -> String {
     format!("Set externalName to the full name, such as {service}.{namespace}.svc.cluster.local.")
 }
 
-/// The step of a Service without a selector.
+/// Returns the step of a Service without a selector, whose endpoints the user manages by hand.
 pub(super) fn manual_endpoints_step(
     scope: &Scope<'_>,
     service: &Object,
@@ -110,7 +112,8 @@ pub(super) fn manual_endpoints_step(
     }
 }
 
-/// The pods of its namespace that a Service without a selector lists, each with its slice.
+/// For a Service without a selector, finds the pods in its namespace whose addresses are ready
+/// endpoints. Each item contains the EndpointSlice and the pod.
 pub(super) fn pods_in_manual_endpoints<'a>(
     scope: &Scope<'a>,
     service: &'a Object,
@@ -129,7 +132,8 @@ pub(super) fn pods_in_manual_endpoints<'a>(
     })
 }
 
-/// A listed pod that refuses connections, with advice.
+/// For a Service without a selector, finds an endpoint whose pod does not listen on the endpoint's
+/// port. Returns the message and the advice.
 fn find_endpoint_not_listening(
     scope: &Scope<'_>,
     service: &Object,
@@ -157,7 +161,8 @@ fn find_endpoint_not_listening(
     })
 }
 
-/// The address of a LoadBalancer Service, or the reason why it has none.
+/// Returns a step that shows the external address of a LoadBalancer Service, or explains why it has
+/// no address. Returns `None` for other types of Service.
 pub(super) fn load_balancer_step(service: &Object) -> Option<Step> {
     if service.spec.r#type != "LoadBalancer" {
         return None;
@@ -184,14 +189,16 @@ pub(super) fn load_balancer_step(service: &Object) -> Option<Step> {
     })
 }
 
-/// Warns of nodes that drop connections because they may use only their own pods.
+/// Warns if a Service has the traffic policy `Local`, and some nodes have no ready pod of the
+/// Service. These nodes drop the Service's connections.
 pub(super) fn local_traffic_policy_warning(
     scope: &Scope<'_>,
     service: &Object,
     pods: &[&Object],
 ) -> Option<Step> {
     let spec = &service.spec;
-    // A load balancer avoids such nodes by itself.
+    // A LoadBalancer Service needs no warning about `externalTrafficPolicy`, because its load
+    // balancer avoids the nodes without a pod.
     let (field, clients) = if spec.internal_traffic_policy == "Local" {
         ("internalTrafficPolicy", "from pods on")
     } else if spec.external_traffic_policy == "Local" && spec.r#type == "NodePort" {

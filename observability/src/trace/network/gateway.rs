@@ -1,4 +1,5 @@
-//! Checks that a route is served: its class, its Gateways and its certificates.
+//! Checks that a controller serves an Ingress or route. The checks cover its class, its Gateways
+//! and its TLS certificates.
 
 use serde_json::Value;
 use skiff_api::gateway::{CLASS, NAME, NAMESPACE, serves_ingress};
@@ -11,7 +12,8 @@ use crate::kind::Kind;
 use crate::names::nearest;
 use crate::object::{Condition, Object, array_items};
 
-/// The reason why a route is not served, or not all of it.
+/// Returns a step that explains why a route is not served, or is served only in part. Returns
+/// `None` if the whole route is served.
 pub(super) fn unserved_route_step(
     scope: &Scope<'_>,
     route: &Object,
@@ -47,19 +49,21 @@ pub(super) fn unserved_route_step(
     broken.or_else(|| route_status_problem(step, route, &gateways))
 }
 
-/// The class of an Ingress, unless it is one that Skiff serves by default.
+/// Returns the class of an Ingress if it is not a class that Skiff serves by default.
 pub(super) fn third_party_ingress_class(route: &Object) -> Option<&str> {
     let class = route.metadata.annotations.ingress_class.as_deref();
     let class = class.or(route.spec.ingress_class_name.as_deref());
     class.filter(|class| !serves_ingress(Some(class), &[]))
 }
 
+/// Returns whether all parents of the route are Services, which means that the mesh serves the
+/// route.
 pub(super) fn is_mesh_route(route: &Object) -> bool {
     let mut parents = array_items(&route.spec.parent_refs);
     parents.len() > 0 && parents.all(|parent| parent["kind"] == "Service")
 }
 
-/// The Gateways of a route in its own namespace.
+/// Returns the names of the route's parent Gateways that are in the same namespace as the route.
 pub(super) fn parent_gateway_names(route: &Object) -> impl Iterator<Item = &str> {
     let local = array_items(&route.spec.parent_refs).filter(|parent| {
         parent["kind"].as_str().is_none_or(|kind| kind == "Gateway")
@@ -70,7 +74,8 @@ pub(super) fn parent_gateway_names(route: &Object) -> impl Iterator<Item = &str>
     local.filter_map(|parent| parent["name"].as_str())
 }
 
-/// A fault of the Gateway itself, or of a listener that the route may use.
+/// Returns a step that reports a fault of the Gateway, or of one of its listeners that the route
+/// may use.
 fn gateway_fault_step(route: &Object, gateway: &Object) -> Option<Step> {
     let step = Step::new(Stage::Route, gateway, route.name());
     let class = &gateway.spec.gateway_class_name;
@@ -102,6 +107,7 @@ fn gateway_fault_step(route: &Object, gateway: &Object) -> Option<Step> {
             }
             _ => "",
         };
+        // The step is only a warning if the route can still use another listener.
         let report = if faults.iter().all(Option::is_some) { Step::failed } else { Step::warning };
         return Some(report(step, &message, advice));
     }
@@ -120,6 +126,8 @@ fn format_reason_and_message(condition: &Condition) -> String {
     format!("({}): {}", condition.reason, condition.message)
 }
 
+/// Completes `step` with the problem that the route's status reports. Returns `None` if the status
+/// shows no problem.
 fn route_status_problem(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
     if route.status.parents.is_empty() {
         let (who, advice) = if array_items(&route.spec.parent_refs).len() == 0 {
@@ -174,7 +182,8 @@ fn route_status_problem(step: Step, route: &Object, gateways: &[&Object]) -> Opt
     Some(step.warning(&message, "Correct or remove these rules."))
 }
 
-/// The advice for a route that no listener takes.
+/// Returns advice for a route that no listener of its Gateways accepts. `reason` comes from the
+/// route's `Accepted` condition.
 fn unattached_route_remedy(reason: &str, gateways: &[&Object]) -> String {
     let listener_values = |field: &str| {
         let listeners = gateways.iter().flat_map(|gateway| array_items(&gateway.spec.listeners));
@@ -207,7 +216,8 @@ pub(super) fn tls_secret_names(route: &Object) -> impl Iterator<Item = &str> {
         .filter(|name| !name.is_empty())
 }
 
-/// Warns of an Ingress's TLS Secrets that are missing or hold no certificate.
+/// Warns about each TLS Secret of an Ingress that is missing, or that lacks the certificate or the
+/// key.
 pub(super) fn tls_secret_warnings(
     scope: &Scope<'_>,
     route: &Object,
@@ -250,7 +260,9 @@ pub(super) fn tls_secret_warnings(
     tls_secret_names(route).filter_map(check).take(MAX_SERVICES).collect()
 }
 
-/// The advice for a reference to a missing object. `other_namespace_advice` has that for another namespace.
+/// Returns advice for a route's reference to an object that does not exist. If another namespace
+/// contains such an object, `other_namespace_advice` receives the name of that namespace and
+/// returns the advice for it.
 pub(super) fn missing_reference_remedy(
     scope: &Scope<'_>,
     answers: &Answers,

@@ -1,6 +1,7 @@
-//! Steps of the mesh: the membership of pods, and the namespace's guards and VirtualServices.
+//! Builds the trace steps of the service mesh. They show whether the pods are mesh members, and
+//! which policies and VirtualServices in the namespace apply to them.
 //!
-//! The objects of a real Istio are listed too. Left out: DestinationRules.
+//! The steps also list these objects if Istio itself is installed. DestinationRules are not shown.
 
 use serde_json::Value;
 use skiff_api::mesh::{CONDITION, LEAVING, NAME, NAMESPACE};
@@ -11,7 +12,7 @@ use crate::object::{Object, array_items};
 
 pub(in crate::trace) fn steps(scope: &Scope<'_>) -> Vec<Step> {
     let mut steps = Vec::from_iter(scope.followed_pods().filter_map(mesh_membership_step));
-    // The other members are alike.
+    // Show the policies for only one mesh member, because the other pods of the trace are similar.
     let Some(pod) = scope.followed_pods().find(|pod| pod.has_true_condition(CONDITION)) else {
         return steps;
     };
@@ -44,6 +45,8 @@ fn mesh_membership_step(pod: &Object) -> Option<Step> {
     })
 }
 
+/// Returns a step if the VirtualService `object` routes the mesh's traffic to a Service of the
+/// trace.
 fn virtual_service_step(scope: &Scope<'_>, object: &Object) -> Option<Step> {
     let mut gateways = array_items(&object.spec.gateways);
     if gateways.len() > 0 && !gateways.any(|name| name == "mesh") {
@@ -61,6 +64,7 @@ fn virtual_service_step(scope: &Scope<'_>, object: &Object) -> Option<Step> {
     Some(Step::new(Stage::Route, object, "").done(&message))
 }
 
+/// Returns a step that describes the effect of a mesh policy on `pod`, if the policy has any.
 fn mesh_policy_step(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
     let spec = &policy.spec;
     let mode = spec.mutual_tls.as_str().or(spec.mtls["mode"].as_str());

@@ -1,4 +1,4 @@
-//! The network's part of a trace: Services, policies, the mesh and routes.
+//! Builds the network steps of a trace: Services, NetworkPolicies, the service mesh and routes.
 
 mod selector;
 mod service;
@@ -25,9 +25,9 @@ use crate::object::Object;
 pub use policy::DNS_REMEDY;
 pub(super) use service::required_rule_revisions;
 
-/// Greatest number of pods whose facts one trace asks for.
+/// Maximum number of pods whose sockets and images one trace requests from the nodes.
 const MAX_PODS: usize = 200;
-/// Number of items after which a list in a message ends.
+/// Maximum number of items that one message lists.
 const MAX_LISTED_ITEMS: usize = 6;
 
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
@@ -43,7 +43,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     steps
 }
 
-/// Names the Services and ports for which a trace has no room.
+/// Returns a step that lists the Services and ports that the trace has not checked, because there
+/// are too many.
 fn omitted_services_step(scope: &Scope<'_>) -> Option<Step> {
     let is_left_out = |name: &&str| {
         scope.services.iter().all(|service| service.name() != *name)
@@ -60,7 +61,8 @@ fn omitted_services_step(scope: &Scope<'_>) -> Option<Step> {
         .then(|| step.unchecked(&format!("Too many to check; left out: {omitted}")))
 }
 
-/// The pods whose facts the trace needs: the followed ones, then all behind its Services.
+/// Returns the pods whose sockets and images the trace needs: first the pods that the trace shows,
+/// and then all pods behind its Services.
 pub(super) fn pods_needing_facts(scope: &Scope<'_>) -> Wanted {
     let behind_services = scope.services.iter().flat_map(|service| {
         let listed_pods = exposure::pods_in_manual_endpoints(scope, service).map(|(_, pod)| pod);
@@ -80,7 +82,8 @@ pub(super) fn pods_needing_facts(scope: &Scope<'_>) -> Wanted {
     wanted
 }
 
-/// The objects that routes and Services need and their namespace lacks.
+/// Returns the kinds and names of the objects that the traced route or Services need, but that do
+/// not exist in their namespace.
 pub(super) fn missing_network_objects(scope: &Scope<'_>) -> Vec<(Kind, String)> {
     let root = scope.root;
     let backends = root.backend_services().map(|(name, _)| (Kind::Service, name));
@@ -99,12 +102,12 @@ pub(super) fn missing_network_objects(scope: &Scope<'_>) -> Vec<(Kind, String)> 
         .collect()
 }
 
-/// Another namespace that has a missing object.
+/// Returns the name of another namespace that contains an object with this kind and name.
 fn other_namespace_with<'a>(answers: &'a Answers, kind: Kind, name: &str) -> Option<&'a String> {
     answers.elsewhere.get(&(kind, name.to_owned()))?.first()
 }
 
-/// The objects of a kind in the trace's namespace.
+/// Returns all objects of a kind in the namespace of the traced object.
 fn list_in_namespace<'a>(
     scope: &Scope<'a>,
     kind: Kind,
@@ -112,7 +115,7 @@ fn list_in_namespace<'a>(
     scope.cluster.list(kind, &scope.root.metadata.namespace)
 }
 
-/// All live pods of a Service, also those of other workloads than the traced one.
+/// Returns all live pods that a Service selects, even if they do not belong to the traced workload.
 fn live_pods_selected_by<'a>(
     scope: &Scope<'a>,
     service: &'a Object,
@@ -124,7 +127,7 @@ fn is_live(pod: &Object) -> bool {
     !pod.is_terminating() && !matches!(&*pod.status.phase, "Succeeded" | "Failed")
 }
 
-/// Joins the first few distinct items, in ascending order.
+/// Sorts the items, removes duplicates, and joins the first few items with commas.
 fn join_sorted<T: Ord + ToString>(items: impl IntoIterator<Item = T>) -> String {
     let items = BTreeSet::from_iter(items);
     let more = if items.len() > MAX_LISTED_ITEMS { ", …" } else { "" };

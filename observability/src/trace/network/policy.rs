@@ -1,5 +1,5 @@
-//! Steps of NetworkPolicies: the way of clients and of the gateway to the traced pods, and
-//! the pods' own way to DNS.
+//! Builds the trace steps of NetworkPolicies. The steps check whether clients and the gateway may
+//! connect to the traced pods, and whether these pods may reach DNS.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::kind::Kind;
 use crate::names::nearest;
 use crate::object::{Object, Port};
 
-/// The rule that an egress policy needs for names.
+/// The advice for a pod whose egress NetworkPolicies block DNS queries.
 pub const DNS_REMEDY: &str = "Add an egress rule for port 53, UDP and TCP, to the namespace with \
                               the label kubernetes.io/metadata.name=kube-system.";
 
@@ -35,7 +35,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     if list_in_namespace(scope, Kind::NetworkPolicy).next().is_none() {
         return steps;
     }
-    // Policies treat pods with the same labels alike.
+    // Check only one pod for each set of labels, because NetworkPolicies treat pods with the same
+    // labels in the same way.
     let mut seen = BTreeSet::new();
     let pods = scope.pods.iter().copied().filter(is_subject_to_policies);
     for pod in
@@ -58,7 +59,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     steps
 }
 
-/// Warns of a policy that was probably meant to restrict the pod, and does not.
+/// Warns about a NetworkPolicy that was probably meant to restrict the pod, but has no effect on
+/// it.
 fn ineffective_policy_warning(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
     let step = Step::new(Stage::Rule, policy, pod.name());
     let selector = &policy.spec.pod_selector;
@@ -92,7 +94,7 @@ fn ineffective_policy_warning(scope: &Scope<'_>, policy: &Object, pod: &Object) 
     })
 }
 
-/// One direction of one pod.
+/// Checks the NetworkPolicies that isolate one pod in one direction (ingress or egress).
 struct PolicyCheck<'a> {
     scope: &'a Scope<'a>,
     pod: &'a Object,
@@ -100,14 +102,16 @@ struct PolicyCheck<'a> {
 }
 
 impl PolicyCheck<'_> {
-    /// Begins a step about a policy with rules. One that denies everything is rarely the mistake.
+    /// Creates a step about one of the policies. It prefers a policy that has rules, because a
+    /// policy that denies all traffic is rarely the mistake.
     fn new_step(&self, part: &str) -> Step {
         let IsolatingPolicies { policies, rules } = &self.isolation;
         let policy = rules.first().map_or(policies[0], |rule| rule.policy);
         Step::new(Stage::Rule, policy, &format!("{}/{part}", self.pod.name()))
     }
 
-    /// Begins a step about the policy with a rule for a Service's port or for its target.
+    /// Creates a step about the policy that has a rule for the Service's `port` or for its target
+    /// port in the pod `server`, if there is such a policy.
     fn new_step_for_port(&self, part: &str, server: &Object, port: &Port) -> Step {
         let numbers = target_port_number(port, server).into_iter().chain([port.port]);
         match numbers.flat_map(|number| self.rules_allowing_port(server, port, number)).next() {
@@ -120,12 +124,15 @@ impl PolicyCheck<'_> {
         join_sorted(self.isolation.policies.iter().map(|policy| policy.name()))
     }
 
+    /// Returns the rules that allow the port `number` of the pod `server`, with the protocol of
+    /// `port`.
     fn rules_allowing_port(&self, server: &Object, port: &Port, number: i64) -> Vec<&Rule<'_>> {
         self.isolation.rules_allowing_port(port.protocol(), number, &|name| {
             named_port_number(server, name, port.protocol())
         })
     }
 
+    /// Checks whether the ingress rules let clients reach the ports of the pod's Services.
     fn ingress_step(&self) -> Option<Step> {
         let step = self.new_step("ingress");
         let pod = self.pod.name();
@@ -168,7 +175,8 @@ impl PolicyCheck<'_> {
         })
     }
 
-    /// The reason why no client may use a port, with advice.
+    /// Returns a message and advice if the ingress rules allow no client at all to use the pod's
+    /// target of this Service port.
     fn explain_blocked_port(&self, port: &Port) -> Option<(String, String)> {
         let number = target_port_number(port, self.pod)?;
         let protocol = port.protocol();
@@ -187,6 +195,7 @@ impl PolicyCheck<'_> {
         if rules.iter().any(|rule| rule.peers.is_empty()) {
             return None;
         }
+        // The port is blocked only if every peer of every rule matches nothing.
         let entries = rules.iter().flat_map(|rule| rule.peers);
         let reasons: Option<Vec<_>> =
             entries.map(|entry| explain_unmatched_peer(self.scope, entry)).collect();
@@ -194,7 +203,8 @@ impl PolicyCheck<'_> {
         Some((format!("Port {number} of pod {pod} is open to nobody: {reason}"), advice))
     }
 
-    /// The reason why a port that is published outside the cluster admits only pods, with advice.
+    /// Returns a message and advice if a NodePort or LoadBalancer Service publishes the port
+    /// outside the cluster, but the ingress rules admit only pods.
     fn explain_blocked_external_clients(
         &self,
         service: &Object,
@@ -218,7 +228,8 @@ impl PolicyCheck<'_> {
         })
     }
 
-    /// Warns if a route leads to the port and the gateway is not admitted.
+    /// Warns if a route leads to this port of the Service, but the ingress rules do not admit the
+    /// gateway.
     fn blocked_gateway_warning(&self, service: &Object, port: &Port) -> Option<Step> {
         let Self { scope, pod, .. } = self;
         let route = route::routes_leading_to(scope, service, port)
@@ -230,7 +241,8 @@ impl PolicyCheck<'_> {
             rules_admit_peer(scope, &self.rules_allowing_port(pod, port, number), &peer)
                 != PeerMatch::No
         };
-        // A pod's own node always reaches it.
+        // NetworkPolicies never block a pod's own node. In a cluster with one node, the gateway can
+        // therefore always reach the pod.
         if admits(number) || scope.cluster.agents().count() == 1 {
             return None;
         }
@@ -254,6 +266,7 @@ impl PolicyCheck<'_> {
         Some(self.new_step_for_port("ingress", pod, port).warning(&message, &advice))
     }
 
+    /// Checks whether the egress rules let the pod query the cluster's DNS.
     fn dns_egress_step(&self, answers: &Answers) -> Option<Step> {
         if matches!(&*self.pod.spec.dns_policy, "Default" | "None") {
             return None;
@@ -286,9 +299,11 @@ impl PolicyCheck<'_> {
         })
     }
 
-    /// Warns of an egress rule that selects a Service's pods but names the Service's port.
+    /// Warns about an egress rule that selects a Service's pods, but allows the Service's port
+    /// instead of the pods' target port.
     fn wrong_egress_port_warning(&self) -> Option<Step> {
-        // Finding a pod of each Service is slow in a large namespace.
+        // First find the likely Services from the rules alone, because searching the pods of every
+        // Service is slow in a large namespace.
         let may_be_meant = |service: &&Object| {
             service.spec.ports.iter().any(|port| {
                 let rules_for =
@@ -344,7 +359,8 @@ fn use_target_port_remedy(port: &Port, target: i64) -> String {
     format!("Policies see the pod's port, not the Service's: replace {} with {target}.", port.port)
 }
 
-/// The reason why a rule's peer certainly matches nothing, with advice.
+/// Returns a reason and advice if one `from` entry of a rule certainly matches no namespace or no
+/// pod.
 fn explain_unmatched_peer(scope: &Scope<'_>, entry: &Value) -> Option<(String, String)> {
     if let Some(selector) = entry.get("namespaceSelector") {
         let mut namespaces = scope.cluster.list(Kind::Namespace, "");

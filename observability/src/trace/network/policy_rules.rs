@@ -1,7 +1,8 @@
-//! Asks `skiff_policy`, which enforces NetworkPolicies, whether their rules match ports and peers.
+//! Decides for a trace whether the rules of NetworkPolicies match a port and a peer. It uses the
+//! crate `skiff_policy`, which also enforces the policies on the nodes.
 //!
-//! Nodes decide with all pods and namespaces at hand. An observer may see only its own
-//! namespace, so a match has a third result: unknown.
+//! A node knows all pods and namespaces when it decides. The user of a trace may see only one
+//! namespace, so a match has a third possible result here: unknown.
 
 use std::net::IpAddr;
 
@@ -12,10 +13,11 @@ use super::{Scope, list_in_namespace};
 use crate::kind::Kind;
 use crate::object::{Object, StringMap, array_items};
 
-/// The label with its own name that every namespace has.
+/// The label that every namespace has. Its value is the namespace's name.
 pub(super) const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// In this order, `max` is "or".
+/// Says whether a rule matches a peer. The variants are ordered so that the `max` of several
+/// results is their logical "or".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PeerMatch {
     No,
@@ -29,28 +31,32 @@ impl From<bool> for PeerMatch {
     }
 }
 
-/// The other end of a connection.
+/// The other end of a pod's connection: the client for ingress, or the server for egress.
 pub(super) struct Peer<'a> {
     pub(super) namespace: &'a str,
     pub(super) labels: &'a StringMap,
-    /// `None` if unknown.
+    /// The peer's IP address, or `None` if it is unknown.
     pub(super) address: Option<IpAddr>,
 }
 
-/// The policies that isolate a pod in one direction.
+/// The NetworkPolicies that isolate a pod in one direction (ingress or egress), and all their
+/// rules.
 pub(super) struct IsolatingPolicies<'a> {
     pub(super) policies: Vec<&'a Object>,
     pub(super) rules: Vec<Rule<'a>>,
 }
 
+/// One ingress or egress rule of a NetworkPolicy.
 pub(super) struct Rule<'a> {
     pub(super) policy: &'a Object,
-    /// The entries as written, which the advice quotes. Empty for all peers.
+    /// The rule's `from` or `to` entries as the user wrote them, so that the advice can quote them.
+    /// An empty list allows all peers.
     pub(super) peers: &'a [Value],
     enforced: skiff_policy::Rule,
 }
 
 impl<'a> IsolatingPolicies<'a> {
+    /// Collects the policies that isolate `pod` in `direction`. Returns `None` if there are none.
     pub(super) fn for_pod(scope: &Scope<'a>, pod: &Object, direction: Direction) -> Option<Self> {
         let policies =
             Vec::from_iter(list_in_namespace(scope, Kind::NetworkPolicy).filter(|policy| {
@@ -62,7 +68,8 @@ impl<'a> IsolatingPolicies<'a> {
         (!policies.is_empty()).then_some(Self { policies, rules })
     }
 
-    /// The rules for a port. `resolve_port_name` resolves the server's port names.
+    /// Returns the rules that allow the port `number`. The function `resolve_port_name` converts
+    /// the name of one of the server's ports to its number.
     pub(super) fn rules_allowing_port(
         &self,
         protocol: &str,
@@ -94,7 +101,7 @@ pub(super) fn read_policy_rules(policy: &Object, direction: Direction) -> Vec<Ru
     list.iter().map(read).collect()
 }
 
-/// Whether one of the rules has `peer` among its peers.
+/// Decides whether at least one of the `rules` allows connections with `peer`.
 pub(super) fn rules_admit_peer(
     scope: &Scope<'_>,
     rules: &[&Rule<'_>],
@@ -122,7 +129,8 @@ fn entry_matches_peer(scope: &Scope<'_>, entry: &Value, peer: &Peer<'_>) -> Peer
     if let Some(namespace) = scope.cluster.find(Kind::Namespace, "", peer.namespace) {
         return has_pod(&namespace.metadata.labels);
     }
-    // Only the name label of a hidden namespace is known.
+    // The user cannot see the peer's namespace, so only the label with the namespace's name is
+    // known. If the selector uses other labels, the result is unknown.
     let selector = &entry["namespaceSelector"];
     let match_labels = selector["matchLabels"].as_object().into_iter().flatten();
     let label_keys = match_labels.map(|(key, _)| key.as_str());
@@ -139,7 +147,7 @@ fn entry_matches_peer(scope: &Scope<'_>, entry: &Value, peer: &Peer<'_>) -> Peer
     }
 }
 
-/// An absent selector matches everything.
+/// Returns whether a label selector matches `labels`. An absent selector matches all labels.
 pub(super) fn selector_matches(selector: &Value, labels: &StringMap) -> bool {
     Selector::read(selector).matches(labels)
 }

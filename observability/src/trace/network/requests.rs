@@ -1,7 +1,8 @@
-//! Judges a route by the last answers that its clients got from the gateways.
+//! Decides whether a route is healthy, from the most recent responses that the gateways sent to its
+//! clients.
 //!
-//! Answers from before the last change of the route, its Services or their endpoints do not
-//! count, so a repair ends the warning at once.
+//! Responses from before the last change of the route, its Services or their endpoints are ignored.
+//! The warning therefore disappears as soon as the user fixes the problem.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,11 @@ use crate::kind::Kind;
 use crate::object::{Object, array_items};
 use crate::traffic::{self, Answer, Reports};
 
-/// Number of good answers in a row after which earlier errors are history.
+/// After this many consecutive good responses, a route's earlier errors are no longer reported.
 const RESPONSES_UNTIL_RECOVERED: usize = 5;
 
-/// With `is_explained`, another step has the cause of server errors and the remedy.
+/// Returns the step that summarizes a route's recent responses. If `is_explained` is true, another
+/// step already reports the cause of server errors, so this step gives no advice for them.
 pub(super) fn recent_responses_step(
     scope: &Scope<'_>,
     route: &Object,
@@ -53,13 +55,15 @@ pub(super) fn recent_responses_step(
     Some(match newest_significant_error(&recent) {
         Some(response) if is_explained && response.status >= 500 => step.warning(&message, ""),
         Some(response) => step.warning(&message, &error_response_remedy(scope, route, response)),
-        // A refusal may be right or wrong.
+        // All recent requests were rejected. That may be intended, so the step is neither a success
+        // nor a warning.
         None if recent.iter().all(|response| response.status >= 400) => step.unchecked(&message),
         None => step.done(&message),
     })
 }
 
-/// The time of the last change that could alter the answers.
+/// Returns the time of the last change that could affect the route's responses. This includes
+/// changes of the route, its Services, their endpoints and the NetworkPolicies.
 fn last_relevant_change(scope: &Scope<'_>, route: &Object) -> Option<Timestamp> {
     let route_change =
         route.marks.spec_changes.last().map_or(&route.marks.created, |change| &change.mark);
@@ -77,6 +81,7 @@ fn unused_route_message(route: &Object, reports: &Reports, since: Option<Timesta
         .map(|rule| &rule["host"])
         .chain(array_items(&route.spec.hostnames));
     let mut text = "No request has matched it yet".to_owned();
+    // The gateway counts the requests that match no route under an empty kind, namespace and name.
     if traffic::recent_responses(reports, ("", "", ""), since)
         .iter()
         .any(|response| response.status == 404)
@@ -89,7 +94,8 @@ fn unused_route_message(route: &Object, reports: &Reports, since: Option<Timesta
     }
 }
 
-/// The newest of the answers that show a fault. `recent` starts with the newest.
+/// Returns the newest error response, if errors are frequent enough to indicate a fault and the
+/// route has not recovered since. The slice `recent` must be sorted newest first.
 fn newest_significant_error(recent: &[Answer]) -> Option<Answer> {
     let newest = |is_bad: fn(u16) -> bool, more_than: usize| {
         let bad = recent.iter().filter(|response| is_bad(response.status)).count();
@@ -98,7 +104,9 @@ fn newest_significant_error(recent: &[Answer]) -> Option<Answer> {
             .take(RESPONSES_UNTIL_RECOVERED)
             .find(|response| bad > more_than && is_bad(response.status))
     };
-    // Some 404 are normal: a browser asks for an icon with each page. 499 is a client that left.
+    // Client errors count only if they are more than half of the responses. Some 404s are normal,
+    // because a browser requests an icon with each page. Status 499 means that the client
+    // disconnected.
     let client_error =
         || newest(|status| matches!(status, 400 | 404 | 413 | 499), recent.len() / 2);
     newest(|status| status >= 500, recent.len() / 5).or_else(client_error).copied()
@@ -132,7 +140,7 @@ fn error_response_remedy(scope: &Scope<'_>, route: &Object, response: Answer) ->
     }
 }
 
-/// The advice for a 404 from the pods.
+/// Returns advice for a 404 response that comes from the pods, not from the gateway.
 fn backend_404_remedy(route: &Object) -> String {
     let mut filters = array_items(&route.spec.rules).flat_map(|rule| array_items(&rule["filters"]));
     let prefix = route::rule_paths(route).find(|path| *path != "/");

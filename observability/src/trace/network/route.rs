@@ -1,4 +1,5 @@
-//! Steps of Ingresses and routes: their backends, paths and warnings.
+//! Builds the trace steps of Ingresses and Gateway API routes. The steps check a route's backends
+//! and paths, and show its warning Events.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,11 @@ use super::{
 use crate::kind::Kind;
 use crate::object::{Object, Port, array_items};
 
-/// Greatest number of a route's warning events in a trace.
+/// Maximum number of warning Events that a trace shows for one route.
 const MAX_WARNINGS: usize = 3;
 
-/// `earlier_steps` are the steps of the Services and policies behind the routes.
+/// Returns the steps of the traced route, or of the routes in front of the traced workload.
+/// `earlier_steps` are the steps of the Services and policies behind these routes.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers, earlier_steps: &[Step]) -> Vec<Step> {
     let has_fault = |steps: &[Step]| steps.iter().any(|step| step.state >= State::Warning);
     let is_explained =
@@ -36,7 +38,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers, earlier_steps: &[Step]
     steps
 }
 
-/// The routes that lead to the Services of a workload. Their faults do not stop the workload.
+/// Returns the steps of the routes that lead to the traced workload's Services. A fault of such a
+/// route does not stop the workload itself.
 fn steps_of_routes_in_front(scope: &Scope<'_>, answers: &Answers, is_explained: bool) -> Vec<Step> {
     let is_traced = |name: &str| scope.services.iter().any(|service| service.name() == name);
     let relevant_routes = routes_in_namespace(scope)
@@ -52,7 +55,8 @@ fn steps_of_routes_in_front(scope: &Scope<'_>, answers: &Answers, is_explained: 
         {
             steps.push(fault.clone());
         } else if problem.is_none() {
-            // The counts do not tell a route's backends apart.
+            // The gateway counts requests for each route, not for each backend. If the route also
+            // has other backends, errors may come from them, so show only a successful step.
             let has_only_traced_backends =
                 route.backend_services().all(|(name, _)| is_traced(name));
             let responses_step =
@@ -70,7 +74,7 @@ fn routes_in_namespace<'a>(scope: &Scope<'a>) -> impl Iterator<Item = &'a Object
     Kind::ROUTES.iter().flat_map(|kind| list_in_namespace(scope, *kind))
 }
 
-/// The routes that have a port of a Service as a backend.
+/// Returns the routes that use this `port` of `service` as a backend.
 pub(super) fn routes_leading_to<'a>(
     scope: &Scope<'a>,
     service: &Object,
@@ -85,7 +89,9 @@ pub(super) fn uses_service_port(route: &Object, service: &Object, port: &Port) -
     })
 }
 
-/// An Ingress may also name the port's target, unless another port has that number or name.
+/// Returns whether `wanted`, the port in a route's backend, refers to this `port` of the Service.
+/// An Ingress may also specify the `targetPort`, unless another port of the Service has that number
+/// or name.
 fn refers_to_port(route: &Object, service: &Object, wanted: &Value, port: &Port) -> bool {
     let is_named = |port: &Port| *wanted == port.port || *wanted == port.name;
     is_named(port)
@@ -94,7 +100,8 @@ fn refers_to_port(route: &Object, service: &Object, wanted: &Value, port: &Port)
             && !service.spec.ports.iter().any(is_named))
 }
 
-/// Whether Skiff's gateway serves a route, not the mesh or another controller.
+/// Returns whether Skiff's gateway serves a route. Other routes belong to the mesh or to another
+/// controller.
 pub(super) fn is_served_by_skiff_gateway(route: &Object) -> bool {
     let mut parents = route.status.parents.iter();
     match route.kind {
@@ -103,7 +110,8 @@ pub(super) fn is_served_by_skiff_gateway(route: &Object) -> bool {
     }
 }
 
-/// A step for each backend, with the name of its Service.
+/// Returns one step for each distinct backend of a route, together with the name of the backend's
+/// Service.
 fn backend_steps<'a>(
     scope: &'a Scope<'_>,
     route: &'a Object,
@@ -127,7 +135,7 @@ fn backend_steps<'a>(
             });
         (name, step.failed(&format!("Service {name} does not exist"), &advice))
     });
-    // The limit must not hide a broken backend.
+    // Show only the first few backends, but also show later backends that are broken.
     steps
         .enumerate()
         .filter(|(index, (_, step))| *index < MAX_SERVICES || step.blocks_later_steps())
@@ -135,6 +143,8 @@ fn backend_steps<'a>(
         .take(2 * MAX_SERVICES)
 }
 
+/// Checks that `service` has the port `wanted` with the protocol that the route needs, and
+/// completes `step` with the result.
 fn check_backend_port(step: Step, route: &Object, service: &Object, wanted: &Value) -> Step {
     let name = service.name();
     let ports = &service.spec.ports;
@@ -159,7 +169,8 @@ fn check_backend_port(step: Step, route: &Object, service: &Object, wanted: &Val
     step.failed(&format!("Service {name} has no port {wanted}"), &advice)
 }
 
-/// Points to the first backend in another namespace, which the trace does not read.
+/// Returns an unchecked step for the route's first backend in another namespace. A trace reads only
+/// one namespace, so it cannot check that backend.
 fn cross_namespace_backend_step(route: &Object) -> Option<Step> {
     let backends =
         array_items(&route.spec.rules).flat_map(|rule| array_items(&rule["backendRefs"]));
@@ -172,7 +183,8 @@ fn cross_namespace_backend_step(route: &Object) -> Option<Step> {
     )))
 }
 
-/// The paths of an Ingress or HTTPRoute.
+/// Returns the URL paths that the rules of an Ingress or HTTPRoute match, without an HTTPRoute's
+/// regular expressions.
 pub(super) fn rule_paths(route: &Object) -> impl Iterator<Item = &str> {
     array_items(&route.spec.rules).flat_map(|rule| {
         let ingress_paths = array_items(&rule["http"]["paths"]).map(|path| &path["path"]);
@@ -182,7 +194,8 @@ pub(super) fn rule_paths(route: &Object) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Warns of a path that looks like a pattern but is compared letter by letter.
+/// Warns about a path that looks like a wildcard pattern, although the gateway compares it
+/// literally.
 fn literal_wildcard_warning(route: &Object) -> Option<Step> {
     let is_regex = route.nginx_annotation("use-regex") == Some("true")
         || route.nginx_annotation("rewrite-target").is_some();
@@ -195,7 +208,8 @@ fn literal_wildcard_warning(route: &Object) -> Option<Step> {
     ))
 }
 
-/// The controller's warnings since the route was last changed.
+/// Returns a step for each warning Event that a controller has reported about the route since its
+/// last change.
 pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
     let last_change_revision =
         route.marks.spec_changes.last().map_or(0, |change| change.mark.revision);
@@ -205,7 +219,8 @@ pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step
             && !is_event_superseded(scope, route, event)
     });
     let step = |event: &Object| {
-        // A port can become free without a change that a trace sees.
+        // Show the time of a `PortUnavailable` Event, because the port may have become free since
+        // then without any change that a trace can see.
         let time = event.last_timestamp.filter(|_| event.reason == reasons::PORT_UNAVAILABLE);
         let time = time.map(|time| format!(" at {time}")).unwrap_or_default();
         let message = format!("Reported{time} ({}): {}", event.reason, event.message);
@@ -223,8 +238,8 @@ pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step
     events.take(MAX_WARNINGS).map(step).collect()
 }
 
-/// Whether an Ingress has the address of a node whose port an event reports as unavailable.
-/// The nodes that still lack the port get another event.
+/// Returns whether a `PortUnavailable` Event is outdated, because the Ingress now has the address
+/// of a node that the Event mentions. If other nodes still lack the port, a new Event reports them.
 fn has_port_become_available(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
     let is_ingress_address = |node_address: &Value| {
         array_items(&route.status.load_balancer["ingress"])
@@ -233,12 +248,14 @@ fn has_port_become_available(scope: &Scope<'_>, route: &Object, event: &Object) 
     let mut nodes = messages::nodes_without_port(&event.message);
     nodes.any(|name| match scope.cluster.find(Kind::Node, "", name) {
         Some(node) => array_items(&node.status.addresses).any(is_ingress_address),
-        // The user may not read Nodes.
+        // The Node is unknown, for example because the user may not read Nodes.
         None => false,
     })
 }
 
-/// Whether the objects that an event names tell more. An event outlives its cause by an hour.
+/// Returns whether a warning Event should be hidden, because the objects that it mentions have
+/// changed or another step reports the same problem. An Event still exists for an hour after its
+/// cause is fixed.
 fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
     if event.reason == reasons::PORT_UNAVAILABLE {
         return has_port_become_available(scope, route, event);
@@ -254,6 +271,7 @@ fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> boo
         let is_tls = kind == Kind::Secret
             && gateway::tls_secret_names(route).any(|secret_name| secret_name == name);
         match (kind, scope.cluster.find(kind, namespace, name)) {
+            // The step of the backend already reports the state of this Service.
             (Kind::Service, _)
                 if route.backend_services().any(|(backend_name, _)| backend_name == name) =>
             {
@@ -262,6 +280,7 @@ fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> boo
             (Kind::Ingress, None) => true,
             (_, None) => is_tls,
             _ if is_tls && event.message.contains(HAS_NO_KEY) => true,
+            // The Event says that the object is missing, but it exists now.
             _ if event.message.contains(&missing_phrase) => true,
             (_, Some(other)) => {
                 let last_spec_change = other.marks.spec_changes.last().map(|change| &change.mark);

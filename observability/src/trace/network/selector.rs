@@ -1,4 +1,4 @@
-//! Finds out why a Service's selector matches no pod, or the wrong ones.
+//! Finds out why a Service's selector matches no pod, or matches the wrong pods.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::trace::workload::is_scaled_to_zero_by_policy;
 
 const WORKLOAD_KINDS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
 
-/// The step of a selector that matches no live pod.
+/// Returns the step of a Service whose selector matches no live pod.
 pub(super) fn unmatched_selector_step(
     scope: &Scope<'_>,
     service: &Object,
@@ -32,7 +32,8 @@ pub(super) fn unmatched_selector_step(
     step.failed(&message, &advice)
 }
 
-/// The kinds and names that the workload of a Service may have.
+/// Guesses the kinds and names of the workload for which a Service was meant. The names come from
+/// the values in the Service's selector and from the Service's name.
 pub(super) fn likely_workload_names(service: &Object) -> impl Iterator<Item = (Kind, &str)> {
     let names = || service.selector_labels().map(|(_, value)| value).chain([service.name()]);
     WORKLOAD_KINDS
@@ -48,6 +49,8 @@ fn template_matches_selector(workload: &Object, service: &Object) -> bool {
         .all(|(key, value)| labels.get(key).is_some_and(|actual| actual == value))
 }
 
+/// Finds out why a Service selects no live pod. Returns the text that continues the message "The
+/// selector ... matches no pod", and the advice.
 fn explain_unmatched_selector(
     scope: &Scope<'_>,
     service: &Object,
@@ -73,6 +76,7 @@ fn explain_unmatched_selector(
         let advice = format!("Set spec.selector to the labels of its pod template: {labels}.");
         return (format!(", only {} itself", workload.kind_and_name()), advice);
     }
+    // No workload matches. Suggest the most similar pod, or a workload in another namespace.
     let namespace = &service.metadata.namespace;
     let advice = format!("Set spec.selector to the labels of pods in namespace {namespace}.");
     let wanted: StringMap =
@@ -103,7 +107,8 @@ fn explain_unmatched_selector(
     (String::new(), advice)
 }
 
-/// Rates how close a pod's labels are to the wanted ones; 0 if they have nothing in common.
+/// Rates how similar a pod's labels are to the `wanted` labels. The result is 0 if they have
+/// nothing in common.
 fn label_similarity(wanted: &StringMap, pod: &Object) -> usize {
     let rate = |(key, value): (&String, &String)| match pod.metadata.labels.get(key) {
         Some(actual) if actual == value => 3,
@@ -113,8 +118,9 @@ fn label_similarity(wanted: &StringMap, pod: &Object) -> usize {
     wanted.iter().map(rate).sum()
 }
 
-/// Warns of a selector that matches workloads without a common image. The versions of one
-/// program, as in a canary release, differ only in their tags.
+/// Warns if a Service selects the pods of several workloads that have no image in common. Tags are
+/// ignored, because versions of the same application, as in a canary release, differ only in their
+/// tags.
 pub(super) fn mixed_workloads_warning(
     scope: &Scope<'_>,
     service: &Object,
@@ -139,14 +145,15 @@ pub(super) fn mixed_workloads_warning(
     Some(Step::new(Stage::Endpoint, service, "mixed").warning(&message, &advice))
 }
 
-/// The names of a pod's images, without registry and tag.
+/// Returns the names of a pod's images, without their registry and tag.
 fn short_image_names(pod: &Object) -> BTreeSet<&str> {
     let names =
         pod.spec.containers.iter().filter_map(|container| container.image.rsplit('/').next());
     names.filter_map(|name| name.split([':', '@']).next()).collect()
 }
 
-/// Advises a label that all pods in `keep` have and none in `exclude`.
+/// Returns advice on how to narrow a Service's selector. If possible, it suggests a label that all
+/// pods in `keep` have, and that no pod in `exclude` has.
 pub(super) fn narrow_selector_remedy(
     scope: &Scope<'_>,
     keep: &[&Object],
@@ -164,12 +171,13 @@ pub(super) fn narrow_selector_remedy(
     format!("To leave out {}, {change}.", join_sorted(owning_workloads(scope, exclude)))
 }
 
-/// The titles of the workloads of pods.
+/// Returns the top-level workloads that own these pods, each in the form `deployment/web`.
 pub(super) fn owning_workloads(scope: &Scope<'_>, pods: &[&Object]) -> BTreeSet<String> {
     pods.iter().map(|pod| scope.cluster.top_level_owner(pod).kind_and_name()).collect()
 }
 
-/// A pod's labels without those that controllers add, which change with each pod or revision.
+/// Returns the labels that the user gave to a pod. It omits the labels that controllers add,
+/// because these change with each pod or revision.
 pub(super) fn user_defined_labels(pod: &Object) -> impl Iterator<Item = (&String, &String)> {
     let generated_suffixes = ["-hash", "-generation", "/pod-name", "/pod-index", "controller-uid"];
     pod.metadata

@@ -1,4 +1,5 @@
-//! Steps of Services: endpoints, rules on each node, and packets.
+//! Builds the trace steps of a Service: its endpoints, its rules on each node, and its packet
+//! counts.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,13 +14,14 @@ use crate::object::Object;
 use crate::trace::workload;
 use crate::traffic::{self, FlowIndex, Report, Reports, Revisions, RuleLoadState};
 
-/// Number of endpoints whose packets are listed.
+/// Maximum number of endpoints whose packet counts one message lists.
 const MAX_LISTED_ENDPOINTS: usize = 4;
 
 pub(super) fn steps(scope: &Scope<'_>, service: &Object, answers: &Answers) -> Vec<Step> {
     let mut steps = Vec::new();
     let reports = &answers.reports;
-    // A Service that came after its pods explains why their endpoints are late.
+    // If the Service was created after its pods became ready, show its creation. This explains why
+    // the endpoints appeared late.
     let was_ready_before_service = |pod: &Object| {
         pod.marks
             .when_reached(&Milestone::Ready)
@@ -36,7 +38,7 @@ pub(super) fn steps(scope: &Scope<'_>, service: &Object, answers: &Answers) -> V
         return steps;
     }
     let slices: Vec<&Object> = scope.cluster.endpoint_slices_of(service).collect();
-    // A pod with two address families is one endpoint.
+    // A dual-stack pod appears in one EndpointSlice for each IP family, but counts as one endpoint.
     let endpoints = slices.iter().flat_map(|slice| slice.ready_endpoints());
     let endpoint_ids = endpoints.map(|endpoint| {
         Some(&endpoint.target_ref.uid).filter(|uid| !uid.is_empty()).or(endpoint.addresses.first())
@@ -80,7 +82,8 @@ pub(super) fn steps(scope: &Scope<'_>, service: &Object, answers: &Answers) -> V
     steps
 }
 
-/// The revisions that current rules for a Service have.
+/// Returns the revisions that a node's rules must reflect in order to be up to date for this
+/// Service.
 pub(in crate::trace) fn required_rule_revisions(cluster: &Cluster, service: &Object) -> Revisions {
     let slices = cluster
         .endpoint_slices_of(service)
@@ -103,6 +106,7 @@ fn pod_endpoint_step(service: &Object, slices: &[&Object], pod: &Object) -> Step
     }
 }
 
+/// Returns the step that shows whether `node` has loaded the current rules for the Service.
 fn node_rules_step(
     cluster: &Cluster,
     service: &Object,
@@ -126,7 +130,8 @@ fn node_rules_step(
             step.waiting(&format!("{node} has not loaded the change yet"))
         }
         (false, RuleLoadState::Applied(time)) => {
-            // A busy master may note a change only after the node has loaded it.
+            // A busy master may record the time of a change only after the node has loaded it. The
+            // step must still not appear earlier than that change.
             let change_time = cluster
                 .endpoint_slices_of(service)
                 .filter_map(|slice| slice.marks.endpoints_changed.time)

@@ -1,4 +1,5 @@
-//! Compares each port of a Service with the sockets of all ready pods behind it.
+//! Checks that the pods behind a Service listen on its target ports. Each port of the Service is
+//! compared with the sockets of all ready pods.
 
 use serde_json::Value;
 
@@ -6,12 +7,14 @@ use super::{Answers, Scope, Stage, Step, count_with_noun, join_sorted, route, se
 use crate::facts::{Reach, Sockets};
 use crate::object::{Object, Port};
 
-/// Greatest number of a Service's ports that get a step.
+/// Maximum number of ports of one Service for which a trace shows a step.
 pub(super) const MAX_PORTS: usize = 20;
-/// Time in which a new container without any socket counts as starting.
+/// If a container is younger than this and the pod has no listening socket, the trace assumes that
+/// the container is still starting.
 const STARTUP_ALLOWANCE_SECONDS: i64 = 3;
 
-/// A pod whose sockets are known, with the port that the Service sends to.
+/// A pod behind the Service whose sockets are known, with the number of the port to which the
+/// Service forwards.
 struct TargetPod<'a> {
     pod: &'a Object,
     number: i64,
@@ -19,7 +22,7 @@ struct TargetPod<'a> {
     reach: Reach,
 }
 
-/// One port of a Service.
+/// Checks one port of a Service against the sockets of the Service's pods.
 struct ServicePortCheck<'a> {
     scope: &'a Scope<'a>,
     answers: &'a Answers,
@@ -39,7 +42,8 @@ pub(super) fn steps(
         .collect()
 }
 
-/// The number of a Service port's target in one pod; `None` if the pod lacks its name.
+/// Returns the number of the pod's port to which a Service port forwards. Returns `None` if
+/// `targetPort` is a name that the pod does not declare.
 pub(super) fn target_port_number(port: &Port, pod: &Object) -> Option<i64> {
     match &port.target_port {
         Value::String(name) => named_port_number(pod, name, port.protocol()),
@@ -61,6 +65,8 @@ impl ServicePortCheck<'_> {
         Step::new(stage, self.service, &format!("{}/{}", self.port.port, self.port.protocol()))
     }
 
+    /// Returns the step that says whether the ready `pods` listen on the target of this Service
+    /// port.
     fn check_pods(&self, pods: &[&Object]) -> Option<Step> {
         let protocol = self.port.protocol();
         let pods_with_port =
@@ -82,7 +88,8 @@ impl ServicePortCheck<'_> {
         }
         let (open, closed): (Vec<_>, Vec<_>) =
             known.iter().partition(|target| target.reach == Reach::Open);
-        // Neither a starting pod nor that of another workload may hide a broken one.
+        // Choose the pod to report. Prefer a pod that has finished starting, and then a pod of the
+        // traced workload, so that the other pods cannot hide a broken pod.
         let is_of_other_workload =
             |pod: &Object| !self.scope.follows_pods_of(self.scope.cluster.top_level_owner(pod));
         let worst = closed
@@ -99,7 +106,7 @@ impl ServicePortCheck<'_> {
         }
     }
 
-    /// The pod's address in the Service's first family.
+    /// Returns the pod's IP address in the Service's primary IP family.
     fn pod_ip_in_service_family<'a>(&self, pod: &'a Object) -> &'a str {
         let is_v6 = self.service.cluster_ip().map(|ip| ip.contains(':'));
         let mut pod_ips = pod.status.pod_ips.iter().map(|entry| &entry.ip);
@@ -112,6 +119,8 @@ impl ServicePortCheck<'_> {
         target.sockets.is_empty() && age.is_some_and(|age| age < STARTUP_ALLOWANCE_SECONDS)
     }
 
+    /// Returns the failed step for a `targetPort` name that no selected pod declares with the right
+    /// protocol.
     fn unknown_port_name_step(&self, pods: &[&Object]) -> Option<Step> {
         let name = self.port.target_port.as_str()?;
         let protocol = self.port.protocol();
@@ -132,6 +141,8 @@ impl ServicePortCheck<'_> {
         Some(step.failed(&format!("No selected pod has a port named {name}"), &advice))
     }
 
+    /// Returns the step for a pod whose sockets are unknown. `listening_pods` is the number of
+    /// other pods that are known to listen.
     fn unknown_sockets_step(
         &self,
         pod: &Object,
@@ -145,7 +156,8 @@ impl ServicePortCheck<'_> {
             return step.waiting(&format!("Asking whether pod {name} listens on {number}"));
         }
         let message = format!("Not checked whether pod {name} listens on {number}: {reason}");
-        // Without facts, the declarations are the best hint. Programs need not keep to them.
+        // The sockets are unknown, so the ports that the pod declares are the best hint. This is
+        // not proof, because an application may listen on undeclared ports.
         let declared = Vec::from_iter(declared_ports(pod).map(|port| port.container_port));
         match declared.first() {
             _ if listening_pods > 0 => step.unchecked(&format!(
@@ -160,12 +172,15 @@ impl ServicePortCheck<'_> {
         }
     }
 
+    /// Returns the step for a port on which all ready pods listen. Returns `None` if no pod is
+    /// ready.
     fn all_pods_listen_step(&self, open: &[&TargetPod<'_>]) -> Option<Step> {
         let step = self.new_step(Stage::Socket);
         let port = self.port.port;
         let protocol = self.port.protocol();
         let &&TargetPod { pod, number, sockets, .. } = open.first()?;
-        // Only the gateway translates the ports of a headless Service.
+        // Clients of a headless Service connect directly to the pods, so `port` is not translated
+        // to `targetPort`. Only the gateway translates it, for routes.
         if self.is_headless_without_route()
             && sockets.reach(protocol, port, &pod.status.pod_ip) != Reach::Open
         {
@@ -192,11 +207,15 @@ impl ServicePortCheck<'_> {
         Some(step.done(&message))
     }
 
+    /// Returns whether the Service only provides DNS names: it is headless, and no route uses this
+    /// port.
     fn is_headless_without_route(&self) -> bool {
         self.service.spec.cluster_ips == ["None"]
             && route::routes_leading_to(self.scope, self.service, self.port).next().is_none()
     }
 
+    /// Returns the step for a port on which some pods do not listen. The message describes the pod
+    /// `worst`.
     fn connection_refused_step(
         &self,
         worst: &TargetPod<'_>,
@@ -230,7 +249,8 @@ impl ServicePortCheck<'_> {
             (None, []) => self.remedy_if_no_pod_listens(worst),
             (None, _) => self.remedy_if_some_pods_listen(worst, &pods_of(closed), &pods_of(open)),
         };
-        // Such a Service often has a placeholder for a port, and a route uses only its own.
+        // Only warn if the port may be unused. A headless Service often has a placeholder port, and
+        // a traced route needs only the ports that it refers to.
         let root = self.scope.root;
         let is_unused =
             root.kind.is_route() && !route::uses_service_port(root, self.service, self.port);
@@ -241,7 +261,8 @@ impl ServicePortCheck<'_> {
         }
     }
 
-    /// Whether no other port or selector in the Service would help.
+    /// Returns whether the workload must be changed, because no other port or selector in the
+    /// Service would fix the refused connections.
     fn is_fault_of_workload(
         &self,
         worst: &TargetPod<'_>,
@@ -255,13 +276,14 @@ impl ServicePortCheck<'_> {
             _ if !open.is_empty() => {
                 !self.belong_to_different_workloads(&pods_of(closed), &pods_of(open))
             }
-            // The number of a named port stands in the pod.
+            // If `targetPort` is a name, its number is defined in the pod, so the workload must be
+            // changed.
             Reach::Closed => serves_nothing || self.port.target_port.is_string(),
             Reach::Open | Reach::OtherProtocol => false,
         }
     }
 
-    /// Whether two sets of pods have no workload in common.
+    /// Returns whether two groups of pods have no workload in common.
     fn belong_to_different_workloads(&self, some: &[&Object], others: &[&Object]) -> bool {
         selector::owning_workloads(self.scope, some)
             .is_disjoint(&selector::owning_workloads(self.scope, others))
@@ -324,7 +346,7 @@ impl ServicePortCheck<'_> {
     }
 }
 
-/// The advice for a pod without any socket.
+/// Returns advice for a pod that does not listen on any port.
 fn no_listening_socket_remedy(TargetPod { pod, number, .. }: &TargetPod<'_>) -> String {
     format!(
         "Check that its command starts a server: `skiffctl logs {}`. If it only starts slowly, \

@@ -1,4 +1,5 @@
-//! The cases that a cluster does not produce on demand. The others are in `tests/e2e/mistakes`.
+//! Tests the network findings that are hard to produce in a real cluster. The tests of all other
+//! findings are in `tests/e2e/mistakes`.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -10,7 +11,8 @@ use crate::trace::tests::{compute_trace, put_object, running_pod};
 use crate::traffic::Report;
 use crate::verdicts::verdict;
 
-/// Pod `p` on node `a`, behind port 80 of Service `s` and Ingress `i`.
+/// Adds the pod `p` on node `a`, the Service `s` with port 80 in front of the pod, and the Ingress
+/// `i` in front of the Service.
 fn with_pod_service_and_ingress(mut cluster: Cluster) -> Cluster {
     let mut pod = running_pod(true);
     pod["metadata"]["labels"] = json!({"app": "web"});
