@@ -150,7 +150,7 @@ impl Facts {
     pub fn sockets_of(&self, node: &str, uid: &str) -> Result<&Sockets, &str> {
         let response = self.0.get(node).ok_or("the pod's node was not queried")?;
         let pods = response.as_ref().map_err(String::as_str)?;
-        let facts = pods.get(uid).ok_or("its node has not reported on it")?;
+        let facts = pods.get(uid).ok_or("the pod's node has not reported on this pod")?;
         facts.sockets.as_ref().ok_or(&facts.unseen)
     }
 }
@@ -162,10 +162,14 @@ impl Reach {
         let Self::Only(socket) = self else { return None };
         Some(match socket.ip() {
             ip if ip.is_loopback() => {
-                "Make the program listen on 0.0.0.0: only the pod itself reaches its loopback address."
+                "Make the program listen on 0.0.0.0, because only the pod itself can reach its \
+                 loopback address."
             }
             IpAddr::V4(_) => "Make the program listen on [::], which includes IPv6.",
-            IpAddr::V6(_) => "Make the program listen on 0.0.0.0 too: its socket takes only IPv6.",
+            IpAddr::V6(_) => {
+                "Make the program listen on 0.0.0.0 too, because its socket takes only IPv6 \
+                 connections."
+            }
         })
     }
 }

@@ -121,7 +121,9 @@ impl<'a> Scope<'a> {
 /// Converts a trace from the current form into the released form, or back. Both forms read and
 /// write the same JSON.
 pub(crate) fn convert_via_json<T: DeserializeOwned>(trace: &impl Serialize) -> T {
-    serde_json::to_value(trace).and_then(serde_json::from_value).expect("both forms have one JSON")
+    serde_json::to_value(trace)
+        .and_then(serde_json::from_value)
+        .expect("the released and the current form of a trace have the same JSON")
 }
 
 #[cfg(test)]

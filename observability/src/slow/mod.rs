@@ -36,7 +36,8 @@ impl Mode {
     /// Returns a message that tells users that the lab is paused, and how to continue. Returns
     /// `None` if nothing is paused.
     pub fn notice(&self) -> Option<String> {
-        let how_to_continue = "`skiff lab step` lets one action through, `skiff lab resume` all";
+        let how_to_continue = "`skiff lab step` lets one action through, and `skiff lab resume` \
+                               lets all actions through";
         (!self.paused.is_empty())
             .then(|| format!("The lab is paused ({}): {how_to_continue}.", self.paused.join(", ")))
     }

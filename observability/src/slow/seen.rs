@@ -96,7 +96,7 @@ pub fn with_dependents(object: &Value, list: impl Fn(&str, &str) -> Vec<Value>) 
     lines.extend(dependents.iter().take(MAX_LISTED_OBJECTS).map(summary));
     match dependents.len() {
         0 => lines.push(format!("it has no {resource}")),
-        total if total > MAX_LISTED_OBJECTS => lines.push(format!("… {total} {resource} in all")),
+        total if total > MAX_LISTED_OBJECTS => lines.push(format!("… {total} {resource} in total")),
         _ => {}
     }
     lines
@@ -115,8 +115,8 @@ pub fn containers(status: &Value) -> Vec<String> {
     let describe = |container: &Value| {
         let state = &container["state"];
         let state = match (state["terminated"]["exitCode"].as_i64(), state.get("waiting")) {
-            (Some(code), _) => format!("has ended with code {code}"),
-            (_, Some(waiting)) => format!("does not run ({})", text(&waiting["reason"])),
+            (Some(code), _) => format!("has exited with code {code}"),
+            (_, Some(waiting)) => format!("is not running ({})", text(&waiting["reason"])),
             _ if container["ready"] == true => "runs and is ready".into(),
             _ => "runs, but is not ready".into(),
         };

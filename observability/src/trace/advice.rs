@@ -91,32 +91,39 @@ pub(super) fn rejected_pod_remedy(message: &str, lookup: ReferenceLookup<'_>) ->
     let namespace = &lookup.referrer.metadata.namespace;
     let message_has = |part| message.contains(part);
     if message_has(messages::MUST_SPECIFY) {
-        "Set these requests and limits in each container; the namespace's ResourceQuota needs them."
+        "Set these requests and limits in each container, because the namespace's ResourceQuota \
+         requires them."
             .into()
     } else if message_has(messages::EXCEEDED_QUOTA) {
         format!(
-            "Run fewer pods or request less, or raise the ResourceQuota: skiffctl describe quota -n {namespace}"
+            "Run fewer pods, lower their resource requests, or raise the ResourceQuota: \
+             skiffctl describe quota -n {namespace}"
         )
     } else if message_has(messages::POD_SECURITY) {
         format!(
-            "Change these fields of the pod, or the label pod-security.kubernetes.io/enforce of namespace {namespace}."
+            "Change these fields of the pod, or change the label \
+             pod-security.kubernetes.io/enforce of namespace {namespace}."
         )
     } else if message_has(messages::PRIORITY_CLASS) {
         "Create the PriorityClass, or correct priorityClassName.".into()
     } else if message_has(messages::RUNTIME_CLASS) {
         "Create the RuntimeClass, or correct runtimeClassName.".into()
     } else if message_has(messages::WEBHOOK_FAILED) {
-        "Start the webhook's server, or delete its configuration: skiffctl get validatingwebhookconfigurations,mutatingwebhookconfigurations".into()
+        "Start the webhook's server, or delete the webhook's configuration: skiffctl get \
+         validatingwebhookconfigurations,mutatingwebhookconfigurations"
+            .into()
     } else if message_has(messages::DENIED) {
-        "Correct the pod template, or the policy that refuses it.".into()
+        "Correct the pod template, or change the policy that rejects the pod.".into()
     } else if messages::is_above_limit(message) {
-        "Set a limit beside the request: the default limit of the namespace's LimitRange is lower."
+        "Set a limit in addition to the request, because the default limit from the namespace's \
+         LimitRange is lower than the request."
             .into()
     } else if message_has(messages::IS_INVALID) {
-        "Correct this field in the template.".into()
+        "Correct the invalid field in the pod template.".into()
     } else if message_has(messages::USAGE_PER) || message_has(messages::RATIO_PER) {
         format!(
-            "Keep the resources within the LimitRange: skiffctl describe limitrange -n {namespace}"
+            "Keep the pod's requests and limits within the LimitRange: skiffctl describe \
+             limitrange -n {namespace}"
         )
     } else {
         lookup.remedy_for_error(message).unwrap_or_default()
@@ -152,18 +159,24 @@ fn missing_cpu_unit_hint(pod: &Object, message: &str) -> Option<String> {
         .filter_map(|container| container.resources.requests.get("cpu")?.parse::<u32>().ok());
     let lacks_cpu = message.contains(&format!("{INSUFFICIENT} cpu"));
     let cores = cores.find(|cores| *cores >= 100 && lacks_cpu)?;
-    Some(format!("cpu: {cores} means whole cores; thousandths are written {cores}m. "))
+    Some(format!(
+        "The request cpu: {cores} means whole cores. For thousandths of a core, write {cores}m. "
+    ))
 }
 
 /// Returns advice for a pod whose node is not ready.
 pub(super) fn unready_node_remedy(pod: &Object) -> String {
     let node = &pod.spec.node_name;
-    let check = format!("Check that its agent and Docker run: skiffctl describe node {node}");
+    let check = format!(
+        "Check that Skiff's agent and Docker are running on the node: skiffctl describe node \
+         {node}"
+    );
     if !pod.is_terminating() {
         return check;
     }
     format!(
-        "{check}. If it is switched off, release its pods and volumes: kubectl taint node {node} node.kubernetes.io/out-of-service:NoExecute"
+        "{check}. If the node is switched off, release its pods and volumes: kubectl taint node \
+         {node} node.kubernetes.io/out-of-service:NoExecute"
     )
 }
 
@@ -176,10 +189,13 @@ pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>)
     let node = &lookup.referrer.spec.node_name;
     let error_has = |parts: &[&str]| contains_any_phrase(error, parts);
     if error_has(&[messages::MULTI_ATTACH]) {
-        "Release the volume on its other node: skiffctl get volumeattachments. Pods on several nodes need a ReadWriteMany claim.".into()
+        "Release the volume on the other node to which it is attached: skiffctl get \
+         volumeattachments. Pods on several nodes can share only a ReadWriteMany claim."
+            .into()
     } else if event.reason == reasons::FAILED_ATTACH_VOLUME {
         format!(
-            "Check that the driver's attacher and its pod on node {node} run, and read their logs: skiffctl get pods -A -o wide"
+            "Check that the CSI driver's attacher and the driver's pod on node {node} are \
+             running, and read their logs: skiffctl get pods -A -o wide"
         )
     } else if let Some(advice) = lookup.remedy_for_error(&event.message) {
         advice
@@ -187,18 +203,21 @@ pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>)
         "Use another kind of volume, such as a PersistentVolumeClaim with a file system.".into()
     } else if error_has(&[messages::HOST_PATH]) {
         format!(
-            "Create the path on node {node}, or correct the hostPath's path or type; DirectoryOrCreate creates a directory."
+            "Create the path on node {node}, or correct the path or type of the hostPath \
+             volume. The type DirectoryOrCreate creates a missing directory."
         )
     } else if error_has(&[messages::DRIVER, messages::RPC_ERROR]) {
         format!(
-            "Check that the CSI driver runs on node {node}, and read its log: skiffctl describe csinode {node}"
+            "Check that the CSI driver runs on node {node}, and read its log: skiffctl describe \
+             csinode {node}"
         )
     } else if error_has(system::NFS) {
         format!(
-            "Check that the NFS server runs and exports the path to node {node}, and run `skiff check` on that node."
+            "Check that the NFS server runs and exports the path to node {node}, and run \
+             `skiff check` on that node."
         )
     } else if error_has(&[messages::DOES_NOT_EXIST]) || error_has(system::NO_FILE) {
-        format!("Create the path on node {node}, or correct it in the volume.")
+        format!("Create the path on node {node}, or correct the path in the pod's volume.")
     } else {
         String::new()
     }
@@ -208,11 +227,30 @@ pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>)
 pub(super) fn terminated_by_node_remedy(pod: &Object) -> String {
     match pod.status.reason.as_str() {
         reasons::DEADLINE_EXCEEDED => "Raise or remove activeDeadlineSeconds.".into(),
-        reasons::EVICTED if contains_any_phrase(&pod.status.message, &[messages::EMPTY_DIR]) => "Raise the volume's sizeLimit, or write less to it.".into(),
-        reasons::EVICTED if messages::is_over_disk_limit(&pod.status.message) => "Raise resources.limits.ephemeral-storage, or write to a claim.".into(),
-        reasons::SYSCTL_FORBIDDEN => "Remove the sysctl from securityContext, or start the node with --allowed-unsafe-sysctls.".into(),
-        reasons::TERMINATED | reasons::NODE_SHUTDOWN | reasons::PREEMPTING => "Create the pod again; a Deployment does so by itself.".into(),
-        reasons::EVICTED => "Raise the pod's requests and limits to its real use, or free that resource on the node.".into(),
-        _ => format!("Create the pod again with a spec that node {} accepts, or without spec.nodeName.", pod.spec.node_name),
+        reasons::EVICTED if contains_any_phrase(&pod.status.message, &[messages::EMPTY_DIR]) => {
+            "Raise the emptyDir volume's sizeLimit, or write less data to the volume.".into()
+        }
+        reasons::EVICTED if messages::is_over_disk_limit(&pod.status.message) => {
+            "Raise resources.limits.ephemeral-storage, or write the data to a \
+             PersistentVolumeClaim."
+                .into()
+        }
+        reasons::SYSCTL_FORBIDDEN => {
+            "Remove the sysctl from securityContext, or start the node with \
+             --allowed-unsafe-sysctls."
+                .into()
+        }
+        reasons::TERMINATED | reasons::NODE_SHUTDOWN | reasons::PREEMPTING => {
+            "Create the pod again. A Deployment would replace the pod automatically.".into()
+        }
+        reasons::EVICTED => {
+            "Raise the pod's requests and limits to match its real usage, or free the scarce \
+             resource on the node."
+                .into()
+        }
+        _ => format!(
+            "Create the pod again with a spec that node {} accepts, or without spec.nodeName.",
+            pod.spec.node_name
+        ),
     }
 }

@@ -63,9 +63,9 @@ const LOG_LINE_CASES: &[(&str, &str)] = &[
     ("WRONGPASS invalid username-password pair", "login failed"),
     ("NOAUTH Authentication required.", "login failed"),
     ("İİ\0 bad address ‘İ\u{202e}’", "does not resolve"),
-    ("can't find config", "Read its log"),
-    ("failed to resolve dependency", "Read its log"),
-    ("tcp:// / ‘", "Read its log"),
+    ("can't find config", "Read the container's log"),
+    ("failed to resolve dependency", "Read the container's log"),
+    ("tcp:// / ‘", "Read the container's log"),
 ];
 
 fn cluster_with_pod(has_crashed: bool) -> Cluster {

@@ -254,10 +254,13 @@ impl<'a> Scope<'a> {
         };
         if !old_pods.is_empty() {
             let ready = self.pods.iter().filter(|pod| pod.has_true_condition("Ready")).count();
-            text += &format!(" The new revision has {} of them, {ready} ready.", self.pods.len());
+            text += &format!(
+                " The new revision has {} of these pods, with {ready} ready.",
+                self.pods.len()
+            );
         }
         if self.pods.len() > self.max_pods {
-            text += &format!(" The trace follows {} of them.", self.max_pods);
+            text += &format!(" The trace follows {} of these pods.", self.max_pods);
         }
         text
     }

@@ -34,7 +34,8 @@ pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<S
         .is_some_and(|owner| progress::has_outdated_template(pod, owner))
     {
         let remedy = format!(
-            "The template has changed since, but a StatefulSet waits for a broken pod instead of replacing it: skiffctl delete {}",
+            "The pod template has changed since this pod was created, but a StatefulSet waits \
+             for a broken pod instead of replacing it. Delete the pod: skiffctl delete {}",
             advice::command_arguments_for(pod)
         );
         let failed = steps
@@ -121,7 +122,7 @@ fn scheduled_step(pod: &Object, explanation: Option<&Explanation>) -> Step {
     match explanation.map(|explanation| (explanation, &explanation.ranking[..])) {
         Some((explanation, [first, second, ..])) => {
             message += &format!(
-                ": {} of {} nodes were compared; it scored {}, {} scored {}",
+                ": {} of {} nodes were compared; this node scored {}, and {} scored {}",
                 explanation.fitting, explanation.nodes, first.score, second.name, second.score
             );
         }
@@ -155,7 +156,10 @@ fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanatio
         (Some((Verdict::Ignored, explanation)), _)
             if explanation.message.contains(messages::SCHEDULER_NAME_FIELD) =>
         {
-            step.failed(&explanation.message, "Run that scheduler, or remove spec.schedulerName.")
+            step.failed(
+                &explanation.message,
+                "Run the scheduler that the pod specifies, or remove spec.schedulerName.",
+            )
         }
         (Some((Verdict::Ignored, explanation)), _) if !explanation.changes.is_empty() => step
             .failed(&explanation.message, &advice::unschedulable_pod_remedy(lookup, explanation)),
@@ -163,14 +167,16 @@ fn unscheduled_step(lookup: ReferenceLookup<'_>, explanation: Option<&Explanatio
         // reason.
         (Some((Verdict::Ignored, _)), Some(refusal)) => step.failed(&refusal.message, ""),
         (Some((Verdict::Ignored, explanation)), None) => step.waiting(&explanation.message),
-        (Some((Verdict::Preempting, _)), _) => step.waiting("Other pods are ending to make room"),
+        (Some((Verdict::Preempting, _)), _) => {
+            step.waiting("Other pods are being terminated to make room for this pod")
+        }
         (Some((Verdict::Schedulable, explanation)), _) if explanation.node.is_some() => {
             step.waiting(&explanation.message)
         }
         (None, Some(condition)) => step.failed(
             &condition.message,
             &format!(
-                "See the reasons of each node: skiffctl why {}",
+                "See why each node rejects the pod: skiffctl why {}",
                 advice::command_arguments_for(pod)
             ),
         ),
@@ -260,12 +266,16 @@ fn setup_failure_step(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option
             || message_has(runtime::NO_HANDLER)
         {
             format!(
-                "Install the RuntimeClass's handler in the Docker of node {node}, or remove runtimeClassName."
+                "Configure the RuntimeClass's handler as a runtime of Docker on node {node}, or \
+                 remove runtimeClassName."
             )
         } else if message_has(runtime::SYSCTL) {
             "Correct securityContext.sysctls.".into()
         } else {
-            format!("Run `skiff check` on node {node}; the agent tries again.")
+            format!(
+                "Run `skiff check` on node {node} to find the cause. The agent retries \
+                 automatically."
+            )
         };
         (Stage::Node, lookup.remedy_for_error(&failure.message).unwrap_or(fallback_advice))
     } else {
@@ -283,7 +293,7 @@ fn readiness_step(pod: &Object) -> Step {
             let message = if is_probed {
                 "Ready: the readiness probe passed"
             } else {
-                "Ready: it has no readiness probe"
+                "Ready: the pod has no readiness probe"
             };
             step.with_time(pod.marks.when_reached(&Milestone::Ready), ready.last_transition_time)
                 .done(message)
@@ -292,7 +302,7 @@ fn readiness_step(pod: &Object) -> Step {
             &ready.message,
             "Run the controller that sets this condition, or remove spec.readinessGates.",
         ),
-        _ => step.waiting("Not ready yet"),
+        _ => step.waiting("The pod is not ready yet"),
     }
 }
 
@@ -310,7 +320,7 @@ fn unmounted_volume_warning(pod: &Object) -> Option<Step> {
     })?;
     Some(Step::new(Stage::Volume, pod, "unmounted").warning(
         &format!("No container mounts volume {}", volume.name),
-        "Add it to a container's volumeMounts, or remove it.",
+        "Add the volume to a container's volumeMounts, or remove the volume.",
     ))
 }
 
@@ -342,7 +352,9 @@ fn resize_or_event_warning(
 ) -> Option<Step> {
     let step = Step::new(Stage::Node, pod, "warning");
     if let Some(resize) = pod.condition("PodResizePending") {
-        return Some(step.warning(&format!("The resize waits: {}", resize.message), ""));
+        return Some(
+            step.warning(&format!("The resize of the pod is pending: {}", resize.message), ""),
+        );
     }
     let mut events =
         cluster.events_about(pod).into_iter().filter(|event| answers.was_written_recently(event));

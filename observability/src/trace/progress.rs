@@ -52,14 +52,22 @@ pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> 
     let custom_finalizers = join_first_items(finalizers.iter().filter(is_third_party), ", ");
     Some(match seconds_overdue {
         Some(seconds) if seconds < -NORMAL_DELAY_SECONDS => step.waiting(
-            "It is being deleted: containers that ignore SIGTERM, and preStop hooks, get all of terminationGracePeriodSeconds",
+            "The pod is being deleted. If a container ignores SIGTERM or has a slow preStop \
+             hook, this can take all of terminationGracePeriodSeconds",
         ),
         Some(1..) if !custom_finalizers.is_empty() => step.failed(
-            &format!("Its deletion waits for the finalizer {custom_finalizers}"),
-            &format!("Run the controller that removes it. If there is none, remove it from metadata.finalizers: skiffctl edit {}", advice::command_arguments_for(object)),
+            &format!("The deletion of the object waits for the finalizer {custom_finalizers}"),
+            &format!(
+                "Run the controller that removes this finalizer. If there is no such \
+                 controller, remove the finalizer from metadata.finalizers: skiffctl edit {}",
+                advice::command_arguments_for(object)
+            ),
         ),
-        _ if finalizers.is_empty() => step.waiting("It is being deleted"),
-        _ => step.waiting(&format!("It is being deleted, after the finalizer {}", join_first_items(finalizers, ", "))),
+        _ if finalizers.is_empty() => step.waiting("The object is being deleted"),
+        _ => step.waiting(&format!(
+            "The object is being deleted, and waits for the finalizer {}",
+            join_first_items(finalizers, ", ")
+        )),
     })
 }
 
@@ -84,8 +92,15 @@ fn deployment_rollout_step(scope: &Scope<'_>) -> Option<Step> {
     let is_failing = scope.pods.iter().any(|pod| pod_status(pod).0 == State::Failed);
     if ready_old_pods > 0 && (is_late || is_failing) {
         return Some(step.warning(
-            &format!("The rollout of revision {revision} is stuck, with {} of an earlier one still serving", count_with_noun(ready_old_pods, "pod")),
-            &format!("Mend the new pods, or go back: skiffctl rollout undo {}", advice::command_arguments_for(root)),
+            &format!(
+                "The rollout of revision {revision} is stuck, with {} of an earlier revision \
+                 still serving",
+                count_with_noun(ready_old_pods, "pod")
+            ),
+            &format!(
+                "Fix the new pods, or roll back: skiffctl rollout undo {}",
+                advice::command_arguments_for(root)
+            ),
         ));
     }
     (!old_pods.is_empty()).then(|| {
@@ -109,16 +124,18 @@ fn pending_update_step(scope: &Scope<'_>) -> Option<Step> {
         _ => scope.pods.iter().filter(|pod| has_outdated_template(pod, root)).count(),
     };
     let step = Step::new(Stage::Controller, root, "rollout");
-    let message =
-        format!("An earlier template still runs in {}", count_with_noun(outdated_pods, "pod"));
+    let message = format!(
+        "An earlier pod template is still used by {}",
+        count_with_noun(outdated_pods, "pod")
+    );
     Some(match strategy["rollingUpdate"]["partition"].as_i64() {
         _ if outdated_pods == 0 => return None,
         _ if strategy["type"] == "OnDelete" => step.warning(
-            &format!("{message}: the strategy is OnDelete"),
-            "Delete these pods, or set updateStrategy.type to RollingUpdate.",
+            &format!("{message}, because the update strategy is OnDelete"),
+            "Delete the outdated pods, or set updateStrategy.type to RollingUpdate.",
         ),
         Some(partition @ 1..) => step.warning(
-            &format!("{message}: the update stops at partition {partition}"),
+            &format!("{message}, because the rolling update stops at partition {partition}"),
             "To update all pods, set updateStrategy.rollingUpdate.partition to 0.",
         ),
         _ => step.waiting(&message),
@@ -145,12 +162,15 @@ fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option
         ),
         Some(service) if service.cluster_ip().is_some() => (
             "is not headless",
-            "For a name in DNS for each pod, create it again with clusterIP: None.",
+            "To give each pod a name in DNS, create the Service again with clusterIP: None.",
         ),
         Some(service)
             if !service.selects_pod(cluster.owned_objects(stateful_set, Kind::Pod).next()?) =>
         {
-            ("does not select its pods", "Set the Service's selector to the pods' labels.")
+            (
+                "does not select the StatefulSet's pods",
+                "Set the Service's selector to the pods' labels.",
+            )
         }
         Some(_) => return None,
     };
@@ -185,7 +205,8 @@ fn excluded_nodes_step(scope: &Scope<'_>) -> Option<Step> {
         && !nodes_with_pod.contains("")
         && !nodes.is_empty())
     .then(|| {
-        let message = format!("Its nodeSelector, affinity and tolerations leave out {nodes}");
+        let message =
+            format!("The DaemonSet's nodeSelector, affinity and tolerations leave out {nodes}");
         Step::new(Stage::Controller, root, "nodes").done(&message)
     })
 }
@@ -196,18 +217,23 @@ fn cron_job_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let events = scope.cluster.events_about(scope.root);
     let step = Step::new(Stage::Controller, root, "schedule");
     if root.spec.suspend {
-        return Some(step.warning("Suspended", "To start Jobs again, set spec.suspend to false."));
+        return Some(step.warning(
+            "Suspended: the CronJob starts no new Jobs",
+            "To start Jobs again, set spec.suspend to false.",
+        ));
     }
     let active = scope
         .cluster
         .owned_objects(root, Kind::Job)
         .filter(|job| !job.has_true_condition("Complete") && !job.has_true_condition("Failed"))
         .count();
-    let long_job_remedy = "Make the program end, or limit its time with activeDeadlineSeconds.";
+    let long_job_remedy = "Make the Job's program exit when it is done, or limit its run time with \
+         activeDeadlineSeconds.";
     if active >= TOO_MANY_ACTIVE_JOBS && root.spec.concurrency_policy == "Allow" {
-        return Some(
-            step.warning(&format!("{active} of its Jobs have not ended"), long_job_remedy),
-        );
+        return Some(step.warning(
+            &format!("{active} Jobs of this CronJob have not finished"),
+            long_job_remedy,
+        ));
     }
     // Ignore an Event that is older than the last change of the CronJob's spec.
     let is_current = |event: &&&Object| {
@@ -221,7 +247,8 @@ fn cron_job_warning(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
         reasons::JOB_ALREADY_ACTIVE if active > 0 => long_job_remedy,
         reasons::MISS_SCHEDULE => "Raise or remove startingDeadlineSeconds.",
         reasons::INVALID_SCHEDULE | reasons::UNPARSEABLE_SCHEDULE => {
-            "Correct spec.schedule: minute, hour, day of the month, month, day of the week."
+            "Correct spec.schedule. Its five fields are minute, hour, day of the month, month \
+             and day of the week."
         }
         // The controller reports `UnexpectedJob` if a user creates a Job from the CronJob by hand.
         // That is harmless, so the trace does not warn about it.

@@ -31,7 +31,9 @@ impl ReferenceLookup<'_> {
         }
         let (kind, name) = missing_object_in(message)?;
         Some(match self.find_in_namespace(kind, name) {
-            Some(_) => format!("Wait for the next attempt: {} {name} exists now.", kind.name()),
+            Some(_) => {
+                format!("Wait for the next attempt, because {} {name} exists now.", kind.name())
+            }
             None => self.missing_object_remedy(kind, name),
         })
     }
@@ -63,20 +65,25 @@ impl ReferenceLookup<'_> {
             }
             (_, Some(workload), _) if kind == Kind::Service => {
                 format!(
-                    "{create}: {} has no name in DNS without one (skiffctl expose).",
+                    "{create}, because {} has no name in DNS without a Service. \
+                     `skiffctl expose` creates a Service.",
                     workload.kind_and_name()
                 )
             }
             (_, Some(other), _) => {
-                format!("{name} is a {}: refer to it as one.", other.kind.name())
+                format!("{name} is a {}, so change the reference to that kind.", other.kind.name())
             }
             (.., Some(other)) if kind == Kind::Service && self.referrer.kind == Kind::Pod => {
                 format!(
-                    "Namespace {other} has such a Service; its name from here is {name}.{other}."
+                    "Namespace {other} has a Service with this name. To reach it from this \
+                     namespace, use the name {name}.{other}."
                 )
             }
             (.., Some(other)) => {
-                format!("{create}: the one in namespace {other} cannot be used from here.")
+                format!(
+                    "{create}, because the one in namespace {other} cannot be used from another \
+                     namespace."
+                )
             }
             _ => format!("{create}, or correct the name."),
         }

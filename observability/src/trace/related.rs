@@ -86,14 +86,16 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
         join_first_items(pods.filter(|pod| applies_to_pod(claim, pod)).map(Object::name), ", ");
     if claim.is_terminating() && !users.is_empty() {
         return Some(step.warning(
-            &format!("The claim is deleted, and stays only while pods use it: {users}"),
-            "Save its data if you need it; it goes when these pods are deleted.",
+            &format!("The claim was deleted, and is kept only while pods use it: {users}"),
+            "Save its data if you still need the data, because the claim is removed as soon as \
+             these pods are deleted.",
         ));
     }
     let events = scope.cluster.events_about(claim);
     let newest_event = events.first();
     let warning = newest_event.filter(|event| event.r#type == "Warning");
-    let recreate_remedy = "Remove that cause, or create the claim again with another spec or class: skiffctl get storageclasses";
+    let recreate_remedy = "Fix the cause of this error, or create the claim again with another \
+                           spec or StorageClass: skiffctl get storageclasses";
     // If a pod waits for the claim, the scheduler's step already reports the problem. That step is
     // more helpful, because the scheduler knows the StorageClasses and volumes.
     let is_explained_by_scheduler = || {
@@ -103,20 +105,29 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
         })
     };
     Some(match (claim.status.phase.as_str(), warning) {
-    ("Bound", Some(event)) if answers.was_written_recently(event) && event.marks.modified.revision > claim.marks.modified.revision => {
+        ("Bound", Some(event))
+            if answers.was_written_recently(event)
+                && event.marks.modified.revision > claim.marks.modified.revision =>
+        {
             step.warning(&event.message, "")
         }
-        ("Bound", _) => step.with_creation_time_of(claim).done(&format!("Bound to volume {}", claim.spec.volume_name)),
-        ("Lost", _) => step.failed("Its volume is gone", "Create its PersistentVolume again, or replace the claim."),
-_ if is_explained_by_scheduler() => return None,
+        ("Bound", _) => step
+            .with_creation_time_of(claim)
+            .done(&format!("Bound to volume {}", claim.spec.volume_name)),
+        ("Lost", _) => step.failed(
+            "The claim's PersistentVolume no longer exists",
+            "Create the PersistentVolume again, or replace the claim.",
+        ),
+        _ if is_explained_by_scheduler() => return None,
         (_, Some(event)) => step.failed(&event.message, recreate_remedy),
         _ => match newest_event {
             Some(event) if event.reason == reasons::FAILED_BINDING => step.failed(
                 &event.message,
-                "Create a PersistentVolume with its class, its access modes and enough capacity, or the claim again with another class.",
+                "Create a PersistentVolume with the claim's StorageClass, its access modes and \
+                 enough capacity, or create the claim again with another StorageClass.",
             ),
             Some(event) if event.reason == reasons::WAIT_FOR_FIRST_CONSUMER && users.is_empty() => {
-                step.waiting("It gets its volume when a pod uses it, and none does yet")
+                step.waiting("The claim gets its volume when a pod uses it, and no pod uses it yet")
             }
             _ => step.waiting(newest_event.map_or("Waiting for a volume", |event| &event.message)),
         },
@@ -127,7 +138,7 @@ fn disruption_budget_step(scope: &Scope<'_>, budget: &Object) -> Step {
     let step = Step::new(Stage::Controller, budget, "");
     let status = &budget.status;
     let requirement = format!(
-        "{} of {} must stay",
+        "{} of {} must stay available",
         status.desired_healthy,
         count_with_noun(status.expected_pods, "pod")
     );
@@ -140,24 +151,31 @@ fn disruption_budget_step(scope: &Scope<'_>, budget: &Object) -> Step {
     if let Some(other) = scope.cluster.list(budget.kind, &budget.metadata.namespace).find(overlaps)
     {
         return step.warning(
-            &format!("Budget {} selects its pods too, so they cannot be evicted", other.name()),
-            "Keep one budget for each pod.",
+            &format!(
+                "Budget {} selects the same pods, and a pod with two budgets cannot be evicted",
+                other.name()
+            ),
+            "Make sure that only one PodDisruptionBudget selects each pod.",
         );
     }
     match budget.condition("DisruptionAllowed") {
         _ if scope.pods.is_empty() => step.warning(
-            "Its selector matches no pod",
-            "Set spec.selector to the pods' labels, unless they are scaled to zero.",
+            "The budget's selector matches no pod",
+            "Set spec.selector to the pods' labels, unless their workload is scaled to zero.",
         ),
         Some(condition) if condition.reason == reasons::SYNC_FAILED => {
             step.warning(&condition.message, "")
         }
         _ if status.expected_pods == 0 => step.waiting("The budget has counted no pods yet"),
         _ if status.desired_healthy >= status.expected_pods => step.warning(
-            &format!("The budget allows no eviction, so a drain never ends: {requirement}"),
+            &format!(
+                "The budget allows no eviction, so a node drain can never finish: {requirement}"
+            ),
             "Run more replicas than minAvailable, or set maxUnavailable: 1 instead.",
         ),
-        _ => step.with_creation_time_of(budget).done(&format!("In a drain {requirement}")),
+        _ => {
+            step.with_creation_time_of(budget).done(&format!("During a node drain, {requirement}"))
+        }
     }
 }
 
@@ -171,7 +189,9 @@ fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) ->
     if target_ref.kind == "Deployment"
         && target.is_some_and(|target| is_scaled_to_zero_by_policy(scope.cluster, target))
     {
-        return step.unchecked("The autoscaler rests while its target sleeps");
+        return step.unchecked(
+            "The autoscaler is inactive while a TrafficPolicy keeps its target scaled to zero",
+        );
     }
     if let Some(condition) = false_condition("AbleToScale") {
         let is_absent = |kind: &Kind| {
@@ -193,8 +213,15 @@ fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) ->
     if let Some((pod, (container, resource))) = missing_request {
         let workload = scope.cluster.top_level_owner(pod);
         return step.attributed_to(workload).warning(
-            &format!("Autoscaler {} cannot scale: container {container} has no {resource} request", autoscaler.name()),
-            &format!("Set resources.requests.{resource} in each container of {}; utilization is a percentage of it.", workload.kind_and_name()),
+            &format!(
+                "Autoscaler {} cannot scale: container {container} has no {resource} request",
+                autoscaler.name()
+            ),
+            &format!(
+                "Set resources.requests.{resource} in each container of {}, because utilization \
+                 is measured as a percentage of the request.",
+                workload.kind_and_name()
+            ),
         );
     }
     let is_young = |pod: &Object| {
@@ -208,28 +235,33 @@ fn autoscaler_step(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object) ->
                 return step.waiting("Waiting for the first metrics of new pods");
             }
             reasons::AMBIGUOUS_SELECTOR => {
-                "Keep one autoscaler for these pods; it can have several metrics.".into()
+                "Use only one autoscaler for these pods. One autoscaler can have several metrics."
+                    .into()
             }
-            reasons::SCALING_DISABLED => "Scale its target to at least one replica.".into(),
+            reasons::SCALING_DISABLED => {
+                "Scale the autoscaler's target to at least one replica.".into()
+            }
             reasons::FAILED_GET_PODS_METRIC
             | reasons::FAILED_GET_OBJECT_METRIC
             | reasons::FAILED_GET_EXTERNAL_METRIC => {
-                "Check the metric's name, and that an adapter serves it: skiffctl get apiservices"
+                "Check the metric's name, and check that a metrics adapter serves it: skiffctl \
+                 get apiservices"
                     .into()
             }
-            _ => format!("See its metrics: {}", advice::describe_command(autoscaler)),
+            _ => format!("See the autoscaler's metrics: {}", advice::describe_command(autoscaler)),
         };
         return step.warning(&condition.message, &remedy);
     }
     match autoscaler.condition("ScalingLimited") {
         Some(limit) if limit.reason == reasons::TOO_MANY_REPLICAS => step.warning(
-            "The load calls for more replicas than the autoscaler may run",
+            "The load needs more replicas than the autoscaler's maximum allows",
             "Raise maxReplicas.",
         ),
-        Some(_) => step
-            .with_creation_time_of(autoscaler)
-            .done("The autoscaler sets the replicas, and overrides other changes of them"),
-        None => step.waiting("The autoscaler has not measured yet"),
+        Some(_) => step.with_creation_time_of(autoscaler).done(
+            "The autoscaler sets the number of replicas, and overrides any other change of \
+             that number",
+        ),
+        None => step.waiting("The autoscaler has not measured the load yet"),
     }
 }
 

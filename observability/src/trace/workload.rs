@@ -92,13 +92,16 @@ fn unobserved_spec_warning(object: &Object, answers: &Answers) -> Option<Step> {
         return None;
     }
     let step = Step::new(Stage::Controller, object, "");
-    let message =
-        format!("The {} controller has not reported on this spec yet", object.kind.name());
+    let message = format!(
+        "The {} controller has not reported a status for the current spec yet",
+        object.kind.name()
+    );
     let written = object.marks.modified.time.or(object.metadata.creation_timestamp);
     (answers.seconds_since(written) >= Some(NORMAL_DELAY_SECONDS)).then(|| {
         step.warning(
             &message,
-            "Check that it runs: --without leaves a controller out, and skiff lab pause holds it.",
+            "Check that the controller is running. The flag --without disables a controller, \
+             and `skiff lab pause` pauses it.",
         )
     })
 }
@@ -109,9 +112,10 @@ fn failed_job_remedy(scope: &Scope<'_>, reason: &str) -> &'static str {
             "Raise activeDeadlineSeconds, or make the work faster; then create the Job again."
         }
         _ if scope.pods.is_empty() => {
-            "Its pods and their logs are gone. Create the Job again with restartPolicy: Never, which keeps them."
+            "The Job's pods and their logs were deleted. Create the Job again with \
+             restartPolicy: Never, which keeps failed pods."
         }
-        _ => "Correct the failure of its pods; then delete the Job and create it again.",
+        _ => "Fix the failure of the Job's pods. Then delete the Job and create it again.",
     }
 }
 
@@ -131,30 +135,36 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     if root.spec.paused {
         return Some(step.failed(
             "The rollout is paused",
-            &format!("Resume it: skiffctl rollout resume {target}"),
+            &format!("Resume the rollout: skiffctl rollout resume {target}"),
         ));
     }
     if root.spec.suspend && root.kind != Kind::CronJob {
-        return Some(step.failed("Suspended", "Set spec.suspend to false."));
+        return Some(step.failed("Suspended: the Job runs no pods", "Set spec.suspend to false."));
     }
     if let Some(failed) = owner.condition("Failed").filter(|_| owner.has_true_condition("Failed")) {
         return Some(step.failed(&failed.message, failed_job_remedy(scope, &failed.reason)));
     }
     if owner.spec.parallelism == Some(0) {
-        return Some(step.failed("Its parallelism is 0", "Set spec.parallelism to at least 1."));
+        return Some(step.failed(
+            "The Job's parallelism is 0, so it cannot start any pod",
+            "Set spec.parallelism to at least 1.",
+        ));
     }
     if is_scaled_to_zero_by_policy(scope.cluster, root) {
-        return Some(step.unchecked("Sleeps until the gateway gets a request"));
+        return Some(
+            step.unchecked("The Deployment is scaled to zero until the gateway receives a request"),
+        );
     }
     if root.spec.replicas == Some(0) {
         return Some(step.warning(
-            "No replicas are desired",
-            &format!("Scale it up: skiffctl scale {target} --replicas=1"),
+            "The desired number of replicas is 0",
+            &format!("Scale the workload up: skiffctl scale {target} --replicas=1"),
         ));
     }
     if root.kind == Kind::DaemonSet && desired == 0 && root.status.observed_generation > 0 {
-        let advice = "Label a node to match the template's nodeSelector and affinity, or tolerate its taints.";
-        return Some(step.failed("No node is eligible", advice));
+        let advice = "Label a node so that it matches the pod template's nodeSelector and \
+                      affinity, or add tolerations for the node's taints.";
+        return Some(step.failed("No node is eligible for the DaemonSet's pods", advice));
     }
     let existing = scope.pods.len();
     if existing >= usize::try_from(desired).unwrap_or_default() {
@@ -166,7 +176,9 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let last_attempt = events.iter().find(|event| attempt_reasons.contains(&event.reason.as_str()));
     let failure_event = last_attempt.filter(|event| event.reason != reasons::SUCCESSFUL_CREATE);
     let condition_message = owner.condition("ReplicaFailure").map(|condition| &condition.message);
-    let surge_remedy = "A rollout starts new pods beside the old ones. Raise the ResourceQuota, request less, or set maxSurge: 0 with maxUnavailable: 1.";
+    let surge_remedy = "A rollout starts new pods while the old pods still run. Raise the \
+                        ResourceQuota, lower the pods' requests, or set maxSurge: 0 with \
+                        maxUnavailable: 1.";
     Some(match condition_message.or(failure_event.map(|event| &event.message)) {
         Some(message)
             if message.contains(EXCEEDED_QUOTA) && !scope.pods_of_old_revisions().is_empty() =>
@@ -181,7 +193,10 @@ fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
         None if owner.spec.suspend && owner.kind == Kind::CronJob => return None,
         None if owner.kind == Kind::CronJob => {
             let zone = if root.spec.time_zone.is_empty() { "UTC" } else { &root.spec.time_zone };
-            step.waiting(&format!("Waiting for the schedule {}, in {zone}", root.spec.schedule))
+            step.waiting(&format!(
+                "Waiting for the schedule {}, in the time zone {zone}",
+                root.spec.schedule
+            ))
         }
         // `progress.rs` already adds a step for a rollout that is in progress.
         None if !scope.pods_of_old_revisions().is_empty() => return None,

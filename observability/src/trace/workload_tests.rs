@@ -158,13 +158,13 @@ fn variables_come_from_config_maps_and_never_from_secrets() {
     let secret = json!({"secretRef": {"name": "c"}});
     let key = json!({"configMapKeyRef": {"name": "c", "key": "DB_HOST"}});
     let cases = [
-        (json!({"envFrom": [map]}), "DB_HOST names the host db,"),
-        (json!({"env": [{"name": "PGHOST", "valueFrom": key}]}), "PGHOST names the host db,"),
+        (json!({"envFrom": [map]}), "DB_HOST refers to the host db,"),
+        (json!({"env": [{"name": "PGHOST", "valueFrom": key}]}), "PGHOST refers to the host db,"),
         (json!({"envFrom": [map], "env": [{"name": "DB_HOST", "value": "a.example"}]}), "Ready"),
         (json!({"envFrom": [map, secret]}), "Ready"),
         (json!({"env": [{"name": "RABBITMQ_VIRTUAL_HOST", "value": "shop"}]}), "Ready"),
         (json!({"envFrom": [{"configMapRef": {"name": "file"}}]}), "whole file .env"),
-        (json!({"env": [{"name": "PATH", "value": "/app:$PATH"}]}), "stays as it is written"),
+        (json!({"env": [{"name": "PATH", "value": "/app:$PATH"}]}), "is not expanded"),
         (json!({"env": [{"name": "A"}, {"name": "B", "value": "${A}"}]}), "Ready"),
     ];
     for (container, expected) in cases {

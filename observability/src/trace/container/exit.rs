@@ -10,7 +10,9 @@ use crate::trace::advice::{Finding, contains_any_phrase};
 use crate::trace::foreign::{runtime, system};
 use crate::trace::{Stage, Step};
 
-pub(super) const EXEC_FORMAT_ERROR_REMEDY: &str = "Build the image for the node's architecture (docker build --platform). A script needs a first line such as #!/bin/sh.";
+pub(super) const EXEC_FORMAT_ERROR_REMEDY: &str = "Build the image for the node's architecture \
+    (docker build --platform). If the command is a script, it needs a first line such as \
+    #!/bin/sh.";
 
 impl TracedContainer<'_> {
     /// Returns the failed step of a container that has exited, with the most likely cause.
@@ -75,11 +77,15 @@ impl TracedContainer<'_> {
             }
             self.exec_failure_remedy(program, error)
         } else if message_has(&[messages::NO_COMMAND]) {
-            "Set the container's command; the image has none.".into()
+            "Set the container's command, because the image has no default command.".into()
         } else if message_has(system::NO_DIRECTORY) && message_has(runtime::MOUNT) {
-            "A volume is a directory. For one file, give the mount a subPath with an existing key, and the file's whole path as mountPath.".into()
+            "A volume is mounted as a directory. To mount a single file, set the mount's \
+             subPath to an existing key, and its mountPath to the full path of the file."
+                .into()
         } else if message_has(system::READ_ONLY) && message_has(runtime::MOUNT) {
-            "Choose another mountPath: a read-only volume covers a directory in which the node mounts something else.".into()
+            "Choose another mountPath, because a read-only volume covers a directory in which \
+             the node must mount something else."
+                .into()
         } else if message_has(runtime::NO_MEMORY) || self.find_wrong_resource_unit().is_some() {
             self.out_of_memory_remedy()
         } else {
@@ -96,15 +102,18 @@ impl TracedContainer<'_> {
         let is_denied = contains_any_phrase(error, system::NO_PERMISSION);
         if program.contains(' ') {
             format!(
-                r#"Split the string: each word of {field} is an item of its own, as in ["sleep", "3600"]. For a shell's syntax write ["sh", "-c", "…"]."#
+                "Split the string: each word of {field} must be a separate item, as in \
+                 [\"sleep\", \"3600\"]. To use a shell's syntax, write [\"sh\", \"-c\", \"…\"]."
             )
         } else if program.starts_with('-') {
             format!(
-                "Name the program before its flags: {field} replaces the image's own, and is not added to it."
+                "Put the name of the program before its flags, because {field} replaces the \
+                 image's default instead of being added to it."
             )
         } else if let Some(mount) = mount.filter(|_| is_denied) {
             format!(
-                "Make the file in volume {} executable (defaultMode: 0755 for a ConfigMap or Secret), or run it with sh.",
+                "Make the file in volume {} executable (defaultMode: 0755 for a ConfigMap or \
+                 Secret), or run it with sh.",
                 mount.name
             )
         } else if let Some(finding) = self.explain_file_hidden_by_mount(program) {
@@ -115,18 +124,23 @@ impl TracedContainer<'_> {
         } else if !program.contains('/')
             && self.spec.env.iter().any(|variable| variable.name == "PATH")
         {
-            "Check PATH in env: it replaces the image's, so it must list all directories.".into()
+            "Check PATH in env. It replaces the image's PATH, so it must list all needed \
+             directories."
+                .into()
         } else if ["cd", "source", "export", "exec"].contains(&program) || program.contains('=') {
-            r#"Only a shell understands this: write ["sh", "-c", "…"], or use workingDir and env."#
+            "Only a shell understands this command: write [\"sh\", \"-c\", \"…\"], or use \
+             workingDir and env."
                 .into()
         } else if self.spec.command.is_empty()
             && !self.spec.args.is_empty()
             && !program.contains('/')
             && !is_shell(program)
         {
-            "Begin args with a program that the image contains, or set command: args replaces the image's CMD.".into()
+            "Begin args with a program that the image contains, or set command. This is needed \
+             because args replaces the image's CMD."
+                .into()
         } else if Path::new(program).ends_with("bash") {
-            "Use sh: the image has no bash.".into()
+            "Use sh, because the image does not contain bash.".into()
         } else {
             "Set the container's command to an executable file that the image contains.".into()
         }
@@ -136,7 +150,8 @@ impl TracedContainer<'_> {
         match (self.find_wrong_resource_unit(), self.spec.resources.limits.get("memory")) {
             (Some(finding), _) => format!("{}. {}", finding.cause, finding.remedy),
             (_, Some(limit)) => format!(
-                "Raise resources.limits.memory above {limit}, or make the program use less."
+                "Raise resources.limits.memory above {limit}, or make the program use less \
+                 memory."
             ),
             _ => "Set resources.requests.memory, so that the pod gets a node with enough memory."
                 .into(),
@@ -152,13 +167,13 @@ impl TracedContainer<'_> {
                 if is_shell(shell) && !script.contains('$') && script != "--" =>
             {
                 Some(Finding::new(
-                    "Its shell runs only the first item after -c",
+                    "The container's shell runs only the first item after -c",
                     "Join the items after -c into one string.",
                 ))
             }
             [shell, script, ..] if is_shell(shell) && script.contains(' ') => Some(Finding::new(
-                "Its shell takes the script for the name of a file",
-                "Put -c before the script, as an item of its own.",
+                "The container's shell treats the script as the name of a file",
+                "Put -c before the script, as a separate item.",
             )),
             _ => None,
         }
@@ -172,7 +187,8 @@ impl TracedContainer<'_> {
                 exit_code == 0 && self.command_and_args().last()?.trim_end().ends_with('&');
             return is_in_background.then(|| {
                 Finding::new(
-                    "Its script ends with &, and the container ends with the script",
+                    "The container's script ends with &, so the script exits at once, and the \
+                     container exits with it",
                     "Remove the last &, so that the program runs in the foreground.",
                 )
             });
@@ -181,7 +197,7 @@ impl TracedContainer<'_> {
             .command_and_args()
             .find(|word| ["&&", "||", "|", ">", ">>", "&"].contains(word))?;
         Some(Finding::new(
-            format!("Its command has {operator}, which only a shell understands"),
+            format!("The container's command contains {operator}, which only a shell understands"),
             r#"Write ["sh", "-c", "…"], with the whole line as one item."#,
         ))
     }
@@ -190,17 +206,33 @@ impl TracedContainer<'_> {
         let logs = self.log_command();
         match code {
             0 if self.command_and_args().all(is_shell) => {
-                "Set a command that keeps running in the foreground; a shell without input ends at once. Work that ends belongs in a Job.".into()
+                "Set a command that keeps running in the foreground, because a shell without \
+                 input exits at once. If the work is meant to finish, run it as a Job."
+                    .into()
             }
             0 => "Keep the program running in the foreground, or run it as a Job.".into(),
-            126 => format!("A command is not executable (chmod +x); the log names it: {logs}"),
-            127 => format!("Use only commands that the image contains; the log names the missing one: {logs}"),
-            132 | 134 | 139 => format!("The program crashed with signal {}; read its log: {logs}", code - 128),
-            137 | 143 => format!("Signal {} ended it; read the pod's events and its log: {logs}", code - 128),
-            _ if self.log.is_some_and(|log| log.trim().is_empty()) => {
-                format!("Check its command and arguments; it printed nothing ({logs}).")
+            126 => format!(
+                "A command is not executable (chmod +x). The log shows which command: {logs}"
+            ),
+            127 => format!(
+                "Use only commands that the image contains. The log shows the missing command: \
+                 {logs}"
+            ),
+            132 | 134 | 139 => {
+                format!("The program crashed with signal {}; read its log: {logs}", code - 128)
             }
-            _ => format!("Read its log: {logs}"),
+            137 | 143 => format!(
+                "Signal {} stopped the container. Read the pod's Events and the container's \
+                 log: {logs}",
+                code - 128
+            ),
+            _ if self.log.is_some_and(|log| log.trim().is_empty()) => {
+                format!(
+                    "Check the container's command and arguments. The container printed nothing \
+                     ({logs})."
+                )
+            }
+            _ => format!("Read the container's log: {logs}"),
         }
     }
 }

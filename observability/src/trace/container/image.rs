@@ -35,11 +35,12 @@ impl TracedContainer<'_> {
         if state.running.is_some() && self.image_facts().is_some_and(ImageFacts::is_rebuilt) {
             return step.warning(
                 &format!(
-                    "Container {} runs an earlier build: the tag {image} names another image now",
+                    "Container {} runs an earlier build: the tag {image} now refers to a \
+                     different image",
                     self.spec.name
                 ),
                 &format!(
-                    "Give each build a tag of its own, or {}",
+                    "Give each build a different tag, or {}",
                     advice::how_to_replace_pod(self.cluster, self.pod)
                 ),
             );
@@ -49,8 +50,8 @@ impl TracedContainer<'_> {
             if let Some(failure) =
                 self.newest_event(reasons::REGISTRY_FAILED, "").filter(|_| is_fallback)
             {
-                let remedy =
-                    "If the registry has a newer image, mend its error and create the pod again.";
+                let remedy = "If the registry has a newer image, fix the registry's error and \
+                              create the pod again.";
                 return step.with_creation_time_of(pulled).warning(&failure.message, remedy);
             }
             let is_local = pulled.message.contains(messages::ALREADY_PRESENT);
@@ -66,7 +67,7 @@ impl TracedContainer<'_> {
         }
         match self.newest_event(reasons::PULLING, "") {
             Some(pulling) => step.with_creation_time_of(pulling).waiting(&pulling.message),
-            None => self.new_step(Stage::Node).waiting("Preparing volumes and network"),
+            None => self.new_step(Stage::Node).waiting("Preparing the pod's volumes and network"),
         }
     }
 
@@ -86,20 +87,26 @@ impl TracedContainer<'_> {
         let pull_error = message.replace(&format!("\"{image}\""), "");
         let error_has = |parts: &[&str]| contains_any_phrase(&pull_error, parts);
         if reason == reasons::INVALID_IMAGE_NAME && image.contains(['$', '{']) {
-            "Replace the placeholder with an image's name; nothing expands variables in this field."
+            "Replace the placeholder with the name of an image, because variables are not \
+             expanded in the field image."
                 .into()
         } else if reason == reasons::INVALID_IMAGE_NAME {
-            "Write the image as [REGISTRY/]NAME[:TAG], with the name in lower case and without https://.".into()
+            "Write the image as [REGISTRY/]NAME[:TAG], with the name in lower case and without \
+             https://."
+                .into()
         } else if self.spec.image_pull_policy == "Always" && error_has(&[messages::IF_NOT_PRESENT])
         {
-            "Set imagePullPolicy: IfNotPresent. The node has the image, but the policy Always, the default for :latest, asks a registry.".into()
+            "Set imagePullPolicy: IfNotPresent. The node has the image, but the policy Always \
+             (the default for :latest) pulls it from a registry."
+                .into()
         } else if let Some(remedy) = self.pull_secret_remedy() {
             remedy
         } else if !other_tags.is_empty() {
             format!("Check the tag: the node has this image as {}.", other_tags.join(", "))
         } else if reason == reasons::ERR_IMAGE_NEVER_PULL {
             format!(
-                "Check the image's name. Change imagePullPolicy to pull it, or load it: {load_command}"
+                "Check the image's name. Change imagePullPolicy so that the node pulls the \
+                 image, or load the image: {load_command}"
             )
         } else if error_has(registry::RATE_LIMIT) {
             "Wait for the registry's rate limit to end, or log in with imagePullSecrets.".into()
@@ -108,11 +115,13 @@ impl TracedContainer<'_> {
         } else if error_has(system::NO_SPACE) {
             format!("Free disk space on node {}.", self.pod.spec.node_name)
         } else if error_has(registry::UNTRUSTED) {
-            "Give the node's Docker the registry's CA in /etc/docker/certs.d, or list a plain registry in insecure-registries.".into()
+            "Add the registry's CA certificate to /etc/docker/certs.d on the node. If the \
+             registry uses plain HTTP, list it in Docker's insecure-registries."
+                .into()
         } else if error_has(registry::NO_ACCESS) {
             match self.pod.spec.image_pull_secrets.first() {
                 Some(secret) => format!(
-                    "Check the image's name, and the server and login in Secret {}.",
+                    "Check the image's name, and check the server and credentials in Secret {}.",
                     secret.name
                 ),
                 None => {
@@ -121,7 +130,8 @@ impl TracedContainer<'_> {
             }
         } else if error_has(registry::UNREACHABLE) {
             format!(
-                "Check the image's name and tag, and that the node reaches its registry. For a local image: {load_command}"
+                "Check the image's name and tag, and check that the node can reach the \
+                 registry. For a local image: {load_command}"
             )
         } else {
             format!("Check the image's name and tag. For a local image: {load_command}")
@@ -135,12 +145,16 @@ impl TracedContainer<'_> {
         }
         self.pod.spec.image_pull_secrets.iter().find_map(|reference| {
             let Some(secret) = self.find_in_namespace(Kind::Secret, &reference.name) else {
-                let remedy = self.reference_lookup().missing_object_remedy(Kind::Secret, &reference.name);
-                return Some(format!("imagePullSecrets names a missing Secret. {remedy}"));
+                let remedy =
+                    self.reference_lookup().missing_object_remedy(Kind::Secret, &reference.name);
+                return Some(format!(
+                    "imagePullSecrets refers to a Secret that does not exist. {remedy}"
+                ));
             };
             (!secret.r#type.starts_with("kubernetes.io/docker")).then(|| {
                 format!(
-                    "Secret {} has the type {}, which pulls ignore. Create it with skiffctl create secret docker-registry.",
+                    "Secret {} has the type {}, which is ignored when images are pulled. Create \
+                     the Secret with skiffctl create secret docker-registry.",
                     reference.name, secret.r#type
                 )
             })

@@ -35,7 +35,8 @@ const UNRESOLVED_HOST_PREFIXES: &[&str] = &[
 const ERRORS_WITH_FIXED_REMEDY: &[(&[&str], &str)] = &[
     (
         &["no module named", "could not find or load main class", "unable to access jarfile"],
-        "Check the name and workingDir, and that the image contains it.",
+        "Check the name of the module, class or file, check workingDir, and check that the \
+         image contains the file.",
     ),
     (
         &[
@@ -47,18 +48,25 @@ const ERRORS_WITH_FIXED_REMEDY: &[(&[&str], &str)] = &[
             "unrecognized arguments",
             "flag provided but not defined",
         ],
-        "Check command and args: a flag and its value are two items, or joined by =.",
+        "Check command and args. A flag and its value must be two items, or one item that is \
+         joined by =.",
     ),
     (
         &["outofmemoryerror", "heap out of memory"],
-        "Raise the program's heap size, and resources.limits.memory with it.",
+        "Raise the program's heap size, and raise resources.limits.memory to match.",
     ),
     (
         &["lost+found", "exists but is not empty"],
         "Keep the data in a subdirectory of the volume, for example with subPath.",
     ),
-    (&["no space left on device"], "Enlarge the volume that it writes to, or free space there."),
-    (&["eof when reading a line", "not a tty"], "Set stdin and tty to true if it needs input."),
+    (
+        &["no space left on device"],
+        "Enlarge the volume to which the container writes, or free space in that volume.",
+    ),
+    (
+        &["eof when reading a line", "not a tty"],
+        "Set stdin and tty to true if the program needs input.",
+    ),
     (&["syntax error", "syntaxerror", "certificate verify failed", "unknown authority"], ""),
 ];
 
@@ -74,7 +82,7 @@ impl TracedContainer<'_> {
     }
 
     pub(super) fn append_log_command(&self, finding: Finding) -> Finding {
-        let remedy = format!("{} Its log: {}", finding.remedy, self.log_command());
+        let remedy = format!("{} Read the container's log: {}", finding.remedy, self.log_command());
         Finding::new(finding.cause, remedy.trim_start())
     }
 
@@ -114,18 +122,20 @@ impl TracedContainer<'_> {
         if line_has(&["forbidden"]) && line_has(&[&account]) {
             Some(Finding::new(
                 format!(
-                    "Its log says that the API server forbids a request of ServiceAccount {}",
+                    "The container's log says that the API server forbids a request of \
+                     ServiceAccount {}",
                     spec.service_account_name
                 ),
                 format!(
-                    "Grant it with a Role and a RoleBinding (skiffctl auth can-i --list -n {namespace} --as {account})."
+                    "Grant the permission with a Role and a RoleBinding. To see the current \
+                     permissions, run skiffctl auth can-i --list -n {namespace} --as {account}"
                 ),
             ))
         } else if line_has(&["kubernetes.io/serviceaccount"])
             && spec.automount_service_account_token == Some(false)
         {
             Some(Finding::new(
-                "Its log misses the account's token",
+                "The container's log says that the ServiceAccount's token is missing",
                 "Set automountServiceAccountToken to true.",
             ))
         } else if line_has(&["read-only file system"]) {
@@ -136,19 +146,27 @@ impl TracedContainer<'_> {
             let is_login = line_has(&["denied for ", "denied to ", "publickey"]);
             let user = user.filter(|user| *user != 0 && !is_login)?;
             let remedy = match mount {
-                _ if line_has(&["bind", "listen"]) && !line_has(&["unix", ".sock"]) => "Listen on a port above 1023.".into(),
+                _ if line_has(&["bind", "listen"]) && !line_has(&["unix", ".sock"]) => {
+                    "Listen on a port above 1023.".into()
+                }
                 Some(mount) => format!(
-                    "Give the user access to volume {}: with the pod's securityContext.fsGroup, or for a hostPath with chown.",
+                    "Give the container's user access to volume {}: set the pod's \
+                     securityContext.fsGroup, or use chown for a hostPath volume.",
                     mount.name
                 ),
-                None => "Give this user the files in the image, mount an emptyDir where it writes, or change runAsUser.".into(),
+                None => "Give this user access to the files in the image, mount an emptyDir where \
+                     the program writes, or change runAsUser."
+                    .into(),
             };
             Some(Finding::new(
-                format!("Its log says \"permission denied\", and it runs as user {user}"),
+                format!(
+                    "The container's log says \"permission denied\", and the container runs as \
+                     user {user}"
+                ),
                 remedy,
             ))
         } else {
-            self.find_missing_service("Its log", &unresolved_host_in(line)?)
+            self.find_missing_service("The container's log", &unresolved_host_in(line)?)
         }
     }
 
@@ -157,10 +175,10 @@ impl TracedContainer<'_> {
     fn recognize_possibly_harmless_error(&self, line: &str) -> Option<Finding> {
         let line_has = |parts: &[&str]| contains_any_phrase(line, parts);
         let log_says = |error: &str, remedy: &str| {
-            Some(Finding::new(format!("Its log says \"{error}\""), remedy))
+            Some(Finding::new(format!("The container's log says \"{error}\""), remedy))
         };
         let connection_remedy = format!(
-            "Check the way there: skiffctl why connect {} HOST:PORT -n {}.",
+            "Check the connection to the server: skiffctl why connect {} HOST:PORT -n {}.",
             self.pod.name(),
             self.pod.metadata.namespace
         );
@@ -174,14 +192,17 @@ impl TracedContainer<'_> {
                 }
                 1 => "",
                 _ => {
-                    "Give each container a port of its own: the containers of a pod share one address."
+                    "Give each container a different port, because the containers of a pod \
+                     share one address."
                 }
             };
             log_says("address already in use", remedy)
         } else if line_has(&["exec format error"]) {
             log_says("exec format error", EXEC_FORMAT_ERROR_REMEDY)
         } else if line.starts_with("exec ") && line_has(&["no such file"]) {
-            let remedy = "Check a script's first line and that it has no CRLF line ends; a binary needs its C library in the image.";
+            let remedy = "If the command is a script, check its first line, and check that it \
+                          has no CRLF line endings. If it is a binary, the image must contain \
+                          its C library.";
             Some(Finding::new("The program's interpreter is missing", remedy))
         } else if line_has(&["no such file", ": not found", "cannot find module"]) {
             let generic_finding = || {
@@ -199,8 +220,8 @@ impl TracedContainer<'_> {
             )
         } else if line_has(&["connection refused", "econnrefused"]) {
             let is_local = line_has(&["127.0.0.1", "localhost"]) && !self.pod.spec.host_network;
-            let remedy =
-                "localhost is the pod itself. Reach another pod by the name of its Service.";
+            let remedy = "localhost is the pod itself. To reach another pod, use the name of \
+                          that pod's Service.";
             if is_local {
                 log_says("connection refused", remedy)
             } else {
@@ -210,7 +231,7 @@ impl TracedContainer<'_> {
             || line_has(&["service not known", "failure in name resolution"])
         {
             self.find_unreachable_peer(true).or(Some(Finding::new(
-                "Its log says that a name does not resolve",
+                "The container's log says that a name does not resolve in DNS",
                 &connection_remedy,
             )))
         } else if line_has(&["connection timed out", "download timed out", "i/o timeout"]) {
@@ -219,7 +240,11 @@ impl TracedContainer<'_> {
             || line_has(&["not set", "missing", "required", "must specify", "keyerror"])
                 && mentions_environment_variable(line)
         {
-            Some(Finding::new("Its log asks for a variable", "Set it in the container's env."))
+            Some(Finding::new(
+                "The container's log shows that the program asks for a variable in its \
+                 environment",
+                "Set the missing variable in the container's env.",
+            ))
         } else if line_has(&["is a directory", "eisdir"]) {
             self.find_file_mounted_as_directory().or_else(|| log_says("is a directory", ""))
         } else if line_has(&[
@@ -228,9 +253,11 @@ impl TracedContainer<'_> {
             "wrongpass",
             "noauth ",
         ]) {
-            let remedy = "Compare its user and password with the server's. A database keeps those of its first start in its volume.";
+            let remedy = "Compare the container's user name and password with those of the \
+                          server. A database keeps the credentials of its first start in its \
+                          volume.";
             self.find_newline_in_secret()
-                .or(Some(Finding::new("Its log says that a login failed", remedy)))
+                .or(Some(Finding::new("The container's log says that a login failed", remedy)))
         } else {
             self.recognize_service_link_error(line).or_else(|| {
                 ERRORS_WITH_FIXED_REMEDY.iter().find_map(|(texts, remedy)| {
@@ -243,12 +270,12 @@ impl TracedContainer<'_> {
     /// Explains a "read-only file system" error. `mount` is the volume mount that contains the path
     /// in the error, if there is such a mount.
     fn explain_read_only_error(&self, mount: Option<&Mount>) -> Option<Finding> {
-        let cause = "Its log says \"read-only file system\"";
+        let cause = "The container's log says \"read-only file system\"";
         let Some(Mount { name, read_only, .. }) = mount else {
             return self.spec.security_context.read_only_root_filesystem.then(|| {
                 Finding::new(
-                    format!("{cause}, and it has readOnlyRootFilesystem"),
-                    "Mount an emptyDir where it writes.",
+                    format!("{cause}, and the container has readOnlyRootFilesystem"),
+                    "Mount an emptyDir volume at the path where the program writes.",
                 )
             });
         };
@@ -256,7 +283,8 @@ impl TracedContainer<'_> {
             self.find_volume(name)?.config_map_and_secret_refs().next().is_some();
         let remedy = match (is_config_map_or_secret, read_only) {
             (true, _) => {
-                "ConfigMaps and Secrets are always read-only: write to an emptyDir, or copy the files into one."
+                "ConfigMaps and Secrets are always read-only. Write to an emptyDir, or copy the \
+                 files into an emptyDir first."
             }
             (_, true) => "Remove readOnly from the mount.",
             _ => "",
@@ -270,9 +298,11 @@ impl TracedContainer<'_> {
         let Mount { name, mount_path, .. } = self.mount_containing(path)?;
         Some(Finding::new(
             format!(
-                "A file is missing in volume {name}, which hides what the image has in {mount_path}"
+                "A file is missing in volume {name}, which hides what the image has in \
+                 {mount_path}"
             ),
-            "Put the file into the volume, choose another mountPath, or mount single files with subPath.",
+            "Put the file into the volume, choose another mountPath, or mount single files with \
+             subPath.",
         ))
     }
 

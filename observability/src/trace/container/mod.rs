@@ -140,7 +140,7 @@ impl TracedContainer<'_> {
     /// container will never exit. Otherwise the step is waiting, or a warning after a long time.
     fn running_init_container_step(&self, step: Step) -> Step {
         let message = format!(
-            "Init container {} is running, and the other containers wait for its end",
+            "Init container {} is running, and the other containers wait for it to exit",
             self.spec.name
         );
         let has_run_long = self.uptime_seconds() >= Some(NORMAL_DELAY_SECONDS);
@@ -154,9 +154,9 @@ impl TracedContainer<'_> {
                 == 1;
             let port =
                 *self.answers.facts.current_sockets_of(self.pod).ok()?.ports("TCP").first()?;
-            let remedy = "If it is a sidecar, give it restartPolicy: Always.";
+            let remedy = "If this container is a sidecar, give it restartPolicy: Always.";
             (is_alone && !self.pod.spec.host_network)
-                .then(|| Finding::new(format!("It listens on {port}"), remedy))
+                .then(|| Finding::new(format!("The container listens on port {port}"), remedy))
         };
         let suspicion =
             || self.find_error_in_log().or_else(listening_finding).filter(|_| has_run_long);
@@ -172,7 +172,7 @@ impl TracedContainer<'_> {
                 } else {
                     State::Warning
                 },
-                advice: Some(format!("See what it does: {}", self.log_command())),
+                advice: Some(format!("See what the container is doing: {}", self.log_command())),
                 ..step.waiting(&message)
             },
         }

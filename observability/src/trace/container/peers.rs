@@ -43,7 +43,9 @@ impl TracedContainer<'_> {
                 port.filter(|port| service.cluster_ip().is_some() && !ports.contains(port))
             {
                 return Some(Finding::new(
-                    format!("{place} names port {port} of Service {name}, which has no such port"),
+                    format!(
+                        "{place} refers to port {port} of Service {name}, which has no such port"
+                    ),
                     format!("Use the Service's port {}.", join_first_items(&ports, " or ")),
                 ));
             }
@@ -54,9 +56,9 @@ impl TracedContainer<'_> {
                     .any(|slice| slice.ready_endpoints().next().is_some());
             (has_problem && !has_ready_endpoint).then(|| {
                 Finding::new(
-                    format!("{place} names Service {name}, which has no ready endpoint"),
+                    format!("{place} refers to Service {name}, which has no ready endpoint"),
                     format!(
-                        "Mend that first (skiffctl trace {}).",
+                        "Fix that Service first (skiffctl trace {}).",
                         advice::command_arguments_for(service)
                     ),
                 )
@@ -71,7 +73,7 @@ impl TracedContainer<'_> {
             .filter(|_| self.cluster.may_read(Kind::Service))?;
         self.find_in_namespace(Kind::Service, name).is_none().then(|| {
             Finding::new(
-                format!("{place} names the host {name}, but the namespace has no such Service"),
+                format!("{place} refers to the host {name}, but the namespace has no such Service"),
                 self.reference_lookup().missing_object_remedy(Kind::Service, name),
             )
         })
@@ -102,7 +104,7 @@ impl TracedContainer<'_> {
         let service =
             self.cluster.list(Kind::Service, &self.pod.metadata.namespace).find(is_meant)?;
         Some(Finding::new(
-            format!("{place} names localhost, which is the pod itself"),
+            format!("{place} refers to localhost, which is the pod itself"),
             format!("Use the name of the Service: {}.", service.name()),
         ))
     }
@@ -161,8 +163,9 @@ fn peer_addresses<'a>(
     });
     let commands =
         spec.command.iter().chain(&spec.args).flat_map(|item| item.split([';', '&', '|', '\n']));
-    let of_commands =
-        commands.filter_map(address_in_command).map(|address| ("Its command".to_owned(), address));
+    let of_commands = commands
+        .filter_map(address_in_command)
+        .map(|address| ("The container's command".to_owned(), address));
     Vec::from_iter(of_variables.chain(of_commands).take(MAX_PEERS)).into_iter()
 }
 

@@ -47,10 +47,14 @@ impl TracedContainer<'_> {
         if delay > NORMAL_DELAY_SECONDS
             && self.uptime_seconds().is_some_and(|uptime| uptime < delay)
         {
-            let message = format!("{waiting}: initialDelaySeconds holds it back for {delay} s");
+            let message =
+                format!("{waiting}: initialDelaySeconds delays the first check by {delay} s");
             return Some(match delay {
                 ..LONG_DELAY_SECONDS => step.waiting(&message),
-                _ => step.warning(&message, "Lower initialDelaySeconds; it counts seconds."),
+                _ => step.warning(
+                    &message,
+                    "Lower initialDelaySeconds. Its unit is seconds, not milliseconds.",
+                ),
             });
         }
         // It is normal for probes to fail while the application is starting, especially for a
@@ -116,14 +120,16 @@ impl TracedContainer<'_> {
                 (
                     "was not found",
                     format!(
-                        "Use a program that the image contains in {field}.exec.command, with each word as an item of its own."
+                        "In {field}.exec.command, use a program that the image contains, and \
+                         write each word as a separate item."
                     ),
                 )
             } else {
                 (
                     "did not succeed",
                     format!(
-                        "Compare {field}.exec.command with its output in the events: {}",
+                        "Compare {field}.exec.command with the command's output in the pod's \
+                         Events: {}",
                         super::advice::describe_command(self.pod)
                     ),
                 )
@@ -139,24 +145,31 @@ impl TracedContainer<'_> {
         let path = &target.path;
         let status = messages::http_status_in(&event.message);
         let remedy = if matches!(status, Some(404 | 405)) {
-            format!("Set {field}.httpGet.path to a path that the program serves; it has no {path}.")
+            format!(
+                "Set {field}.httpGet.path to a path that the program serves. The program does \
+                 not serve {path}."
+            )
         } else if matches!(status, Some(401 | 403)) {
             format!(
-                "The program denies {path}. Set {field}.httpGet.path to a path that needs no login."
+                "The program denies access to {path}. Set {field}.httpGet.path to a path that \
+                 needs no login."
             )
         } else if status.is_some() {
             format!(
-                "The program answers {path} with an error; read its log: {}",
+                "The program responds to {path} with an error; read its log: {}",
                 self.log_command()
             )
         } else if message_has(system::REFUSED) {
             self.refused_probe_remedy(probe_type, target)
         } else if target.scheme == "HTTPS" {
-            format!("Remove {field}.httpGet.scheme unless the program speaks TLS on this port.")
+            format!("Remove {field}.httpGet.scheme unless the program serves TLS on this port.")
         } else if message_has(&[messages::TIMEOUT, messages::DEADLINE]) {
             timeout_remedy
         } else {
-            format!("Check that the port speaks the protocol of {field}; tcpSocket works with any.")
+            format!(
+                "Check that the port serves the protocol that {field} uses. A tcpSocket probe \
+                 works with any protocol."
+            )
         };
         Some(step.failed(message, &remedy))
     }
@@ -166,14 +179,20 @@ impl TracedContainer<'_> {
     fn find_wrong_probe_target(&self, field: &str, target: &ProbeTarget) -> Option<Finding> {
         if matches!(&*target.host, "localhost" | "127.0.0.1") && !self.pod.spec.host_network {
             return Some(Finding::new(
-                format!("The node sends probes, so {} is the node", target.host),
-                format!("Remove host from {field}."),
+                format!(
+                    "Probes are sent by the node, so {} refers to the node instead of the pod",
+                    target.host
+                ),
+                format!("Remove the field host from {field}."),
             ));
         }
         let Some(port) = self.probe_port_number(target) else {
             return Some(Finding::new(
                 format!("The container has no port named {}", target.port),
-                format!("Give one of its ports this name, or use a number in {field}."),
+                format!(
+                    "Give this name to one of the container's ports, or use a port number in \
+                     {field}."
+                ),
             ));
         };
         let reach = self.probe_port_reachability(target)?;
@@ -230,15 +249,16 @@ impl TracedContainer<'_> {
                     .into()
             }
             STARTUP => "A program that starts slowly needs a higher failureThreshold.".into(),
-            _ => format!("Its log: {}", self.log_command()),
+            _ => format!("Read the container's log: {}", self.log_command()),
         };
         let expected_action = if target.path.is_empty() {
             "listen".into()
         } else {
-            format!("answer GET {}", target.path)
+            format!("respond to GET {}", target.path)
         };
         format!(
-            "Make container {} {expected_action} on port {port}, or correct the port of its {field}. {further_advice}",
+            "Make container {} {expected_action} on port {port}, or correct the port of its \
+             {field}. {further_advice}",
             self.spec.name
         )
     }

@@ -40,12 +40,12 @@ impl TracedContainer<'_> {
             let bytes = text.parse::<Quantity>().ok()?.bytes();
             let (meaning, number) = match text.strip_suffix('m') {
                 Some(number) => ("m means thousandths of a byte", number.to_owned()),
-                None => ("that counts bytes", bytes.to_string()),
+                None => ("this is a number of bytes", bytes.to_string()),
             };
             let is_measured_in_bytes = matches!(&**name, "memory" | "ephemeral-storage");
             (is_measured_in_bytes && (1..MIN_PLAUSIBLE_BYTES).contains(&bytes)).then(|| {
                 Finding::new(
-                    format!("Its resources.{field}.{name} is {text}, and {meaning}"),
+                    format!("The container's resources.{field}.{name} is {text}, and {meaning}"),
                     format!("Write the unit Mi or Gi, as in {number}Mi."),
                 )
             })
@@ -58,10 +58,16 @@ impl TracedContainer<'_> {
             self.spec.config_map_and_secret_refs().filter(|(kind, _)| *kind == Kind::Secret);
         secrets.find_map(|(kind, source)| {
             let mut values = self.find_in_namespace(kind, &source.name)?.data.iter();
-            let (key, _) = values.find(|(key, value)| value.has_stray_newline && reference_includes_key(&source.key, key))?;
+            let (key, _) = values.find(|(key, value)| {
+                value.has_stray_newline && reference_includes_key(&source.key, key)
+            })?;
             Some(Finding::new(
-                format!("Key {key} of Secret {} ends with a newline, which becomes part of the variable", source.name),
-                "Encode it with echo -n, or write it under stringData.",
+                format!(
+                    "Key {key} of Secret {} ends with a newline, which becomes part of the \
+                     variable",
+                    source.name
+                ),
+                "Encode the value with echo -n, or write it under stringData.",
             ))
         })
     }
@@ -78,7 +84,7 @@ impl TracedContainer<'_> {
                     object.data_keys().filter(|key| key.len().abs_diff(source.key.len()) < 2);
                 Some(Finding::new(
                     format!(
-                        "{} {} lacks the optional key {}, so its variable is unset",
+                        "{} {} lacks the optional key {}, so the environment variable is not set",
                         kind.name(),
                         source.name,
                         source.key
@@ -95,7 +101,7 @@ impl TracedContainer<'_> {
             .find(|(object, key)| !object.data_keys().any(|existing| existing == *key))?;
         Some(Finding::new(
             format!(
-                "Its subPath {key} is no key of {}, so the mount is an empty directory",
+                "The subPath {key} is not a key of {}, so the mount is an empty directory",
                 object.kind_and_name()
             ),
             format!("Set subPath to one of: {}.", join_first_items(object.data_keys(), ", ")),
@@ -115,7 +121,9 @@ impl TracedContainer<'_> {
             self.find_in_namespace(kind, &source.name)?.data_keys().any(|key| key == file).then(
                 || {
                     Finding::new(
-                        format!("Its mount {path} is a directory, with the file inside"),
+                        format!(
+                            "The mount {path} is a directory, and the file is inside that directory"
+                        ),
                         format!("Add subPath: {file} to the mount."),
                     )
                 },
@@ -138,11 +146,15 @@ impl TracedContainer<'_> {
             .find(|(object, key, _)| self.has_key_changed_since_start(object, key))?;
         Some(Finding::new(
             format!(
-                "{} {} has changed since it started, and {copies} keep their old values",
+                "{} {} has changed since the container started, and {copies} keep their old \
+                 values",
                 object.kind.name(),
                 object.name()
             ),
-            format!("To use the new ones, {}", advice::how_to_replace_pod(self.cluster, self.pod)),
+            format!(
+                "To use the new values, {}",
+                advice::how_to_replace_pod(self.cluster, self.pod)
+            ),
         ))
     }
 

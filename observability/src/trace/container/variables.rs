@@ -56,14 +56,18 @@ impl TracedContainer<'_> {
             let correct_form = format!("$({name})");
             let plain = format!("${name}");
             let braced = format!("${{{name}}}");
-// Kubernetes expands `$(NAME)` only if `NAME` is defined earlier in `env`.
-let too_early =
-    env[..index].iter().find(|earlier| earlier.value.replace("$$", "").contains(&correct_form));
-if let Some(user) = too_early {
+            // Kubernetes expands `$(NAME)` only if `NAME` is defined earlier in `env`.
+            let too_early = env[..index]
+                .iter()
+                .find(|earlier| earlier.value.replace("$$", "").contains(&correct_form));
+            if let Some(user) = too_early {
                 return self.spec.env_from.is_empty().then(|| {
                     Finding::new(
-                        format!("Variable {} uses {correct_form} before it is defined", user.name),
-                        format!("Move {name} above it in env."),
+                        format!(
+                            "Variable {} uses {correct_form} before that variable is defined",
+                            user.name
+                        ),
+                        format!("In env, move {name} above the variable that uses it."),
                     )
                 });
             }
@@ -71,29 +75,33 @@ if let Some(user) = too_early {
             // expands itself.
             let has_reference = |value: &str| {
                 let mut parts = value.split([':', '/', '@', ',']);
-                !value.contains(char::is_whitespace) && parts.any(|part| part == plain || part == braced)
+                !value.contains(char::is_whitespace)
+                    && parts.any(|part| part == plain || part == braced)
             };
             if has_reference(&variable.value) {
                 return Some(Finding::new(
-                    format!("Variable {name} has {plain}, which stays as it is written"),
-                    "Write the whole value: env replaces the image's variable, and cannot extend it.",
+                    format!("Variable {name} contains {plain}, which is not expanded"),
+                    "Write the whole value, because env replaces the image's variable and \
+                     cannot extend it.",
                 ));
             }
             // Some applications expand such references themselves, so report them only if the
             // container has failed.
-let is_failing = !self.status.ready && self.has_exited_or_restarted();
-if let Some(user) = env.iter().find(|other| is_failing && has_reference(&other.value)) {
+            let is_failing = !self.status.ready && self.has_exited_or_restarted();
+            if let Some(user) = env.iter().find(|other| is_failing && has_reference(&other.value)) {
                 return Some(Finding::new(
-                    format!("Variable {} has {plain}, which only a shell expands", user.name),
-                    format!("Write {correct_form}, below {name} in env."),
+                    format!("Variable {} contains {plain}, which only a shell expands", user.name),
+                    format!("Write {correct_form} instead, and define {name} earlier in env."),
                 ));
             }
-let is_unexpanded_in_command = !self.may_run_in_shell()
-    && self.command_and_args().any(|word| word.ends_with(&plain) || word.contains(&braced));
-is_unexpanded_in_command.then(|| {
+            let is_unexpanded_in_command = !self.may_run_in_shell()
+                && self
+                    .command_and_args()
+                    .any(|word| word.ends_with(&plain) || word.contains(&braced));
+            is_unexpanded_in_command.then(|| {
                 Finding::new(
-                    format!("Its command has {plain}, which only a shell expands"),
-                    format!("Write {correct_form}."),
+                    format!("The container's command contains {plain}, which only a shell expands"),
+                    format!("Write {correct_form} instead."),
                 )
             })
         })
@@ -116,8 +124,8 @@ is_unexpanded_in_command.then(|| {
                 && !self.spec.env.iter().any(|variable| variable.name == *name)
         })?;
         Some(Finding::new(
-            format!("Its command has $({name}), which env does not define"),
-            "Define it there, or correct the name.",
+            format!("The container's command contains $({name}), which env does not define"),
+            "Define the variable in env, or correct its name.",
         ))
     }
 
@@ -133,10 +141,11 @@ is_unexpanded_in_command.then(|| {
             let key = object.data_keys().next().filter(|_| object.data_keys().all(is_file))?;
             Some(Finding::new(
                 format!(
-                    "envFrom makes one variable of the whole file {key} in {}",
+                    "envFrom makes a single variable from the whole file {key} in {}",
                     object.kind_and_name()
                 ),
-                "Give each variable a key of its own: --from-env-file instead of --from-file.",
+                "Give each variable its own key: create the object with --from-env-file instead \
+                 of --from-file.",
             ))
         })
     }
@@ -149,8 +158,11 @@ is_unexpanded_in_command.then(|| {
         let name = services.find(|service| service.cluster_ip() == Some(host))?.name();
         let variable = name.to_uppercase().replace('-', "_") + "_PORT";
         Some(Finding::new(
-            format!("Its log has the URL that Service {name} puts into the variable {variable}"),
-            format!("Set {variable} in env, or the pod's enableServiceLinks to false."),
+            format!(
+                "The container's log contains the URL that Service {name} automatically puts \
+                 into the variable {variable}"
+            ),
+            format!("Set {variable} in env, or set the pod's enableServiceLinks to false."),
         ))
     }
 

@@ -19,26 +19,29 @@ pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
     let service_namespace = &service.metadata.namespace;
     let exists = |name| scope.cluster.find(Kind::Service, service_namespace, name).is_some();
     let incomplete_message =
-        format!("Its externalName {name} is incomplete: DNS adds no search domain to it");
+        format!("The externalName {name} is incomplete, because DNS adds no search domain to it");
     match Vec::from_iter(name.split('.'))[..] {
         _ if name.parse::<IpAddr>().is_ok() => step.failed(
-            &format!("Its externalName {name} is an address, which DNS takes for a host name"),
+            &format!("The externalName {name} is an address, but DNS treats it as a host name"),
             "Use a Service without a selector, and an EndpointSlice with the address.",
         ),
         ["localhost"] => step.failed(
-            "Its externalName localhost is each client's own pod",
-            "Name the server by a host name that pods can reach.",
+            "The externalName localhost leads each client to its own pod",
+            "Set externalName to a host name at which pods can reach the server.",
         ),
         [target, namespace, "svc", _, ..] if namespace == service_namespace && !exists(target) => {
             step.failed(
-                &format!("It is an alias of Service {target}, which does not exist"),
+                &format!("The Service is an alias of Service {target}, which does not exist"),
                 "Correct externalName, or create that Service.",
             )
         }
         [target, namespace, "svc", "cluster", "local"]
             if namespace == service_namespace && target == service.name() =>
         {
-            step.failed("It is an alias of itself", "Name the server's namespace in externalName.")
+            step.failed(
+                "The Service is an alias of itself",
+                "Specify the server's namespace in externalName.",
+            )
         }
         [_, namespace, "svc", "cluster", "local"]
             if namespace != service_namespace
@@ -46,19 +49,22 @@ pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
                 && scope.cluster.find(Kind::Namespace, "", namespace).is_none() =>
         {
             step.failed(
-                &format!("It is an alias into namespace {namespace}, which does not exist"),
+                &format!(
+                    "The Service is an alias of a Service in namespace {namespace}, which does \
+                     not exist"
+                ),
                 "Set externalName to SERVICE.NAMESPACE.svc.cluster.local.",
             )
         }
         [target, namespace, "svc", "cluster", "local"] => step.unchecked(&format!(
-            "It is an alias in DNS. Not checked whether {name} answers: \
-             `skiffctl -n {namespace} trace service/{target}`"
+            "The Service is an alias in DNS. Not checked whether {name} responds: `skiffctl -n \
+             {namespace} trace service/{target}`"
         )),
         [target, namespace, "svc", _, ..] | [target, namespace, "cluster", "local"]
             if namespace == service_namespace
                 || scope.cluster.find(Kind::Namespace, "", namespace).is_some() =>
         {
-            let message = format!("Its externalName {name} does not end in svc.cluster.local");
+            let message = format!("The externalName {name} does not end in svc.cluster.local");
             step.warning(&message, &full_name_remedy(target, namespace))
         }
         [target] if exists(target) && target != service.name() => {
@@ -70,7 +76,9 @@ pub(super) fn external_name_step(scope: &Scope<'_>, service: &Object) -> Step {
         {
             step.warning(&incomplete_message, &full_name_remedy(target, namespace))
         }
-        _ => step.unchecked(&format!("It is an alias in DNS. Not checked whether {name} answers")),
+        _ => step.unchecked(&format!(
+            "The Service is an alias in DNS. Not checked whether {name} responds"
+        )),
     }
 }
 
@@ -92,7 +100,7 @@ pub(super) fn manual_endpoints_step(
             "Add spec.selector, or an EndpointSlice with the label kubernetes.io/service-name={}.",
             service.name()
         );
-        return step.failed("It has no selector and no endpoints", &advice);
+        return step.failed("The Service has no selector and no endpoints", &advice);
     }
     if let Some((message, advice)) = find_endpoint_not_listening(scope, service, answers) {
         return step.failed(&message, advice);
@@ -103,12 +111,15 @@ pub(super) fn manual_endpoints_step(
     {
         Some(port) => step.failed(
             &format!(
-                "Its endpoints have no port with the name {:?} of port {}",
+                "The Service's endpoints have no port with the name {:?}, which is the name of \
+                 the Service's port {}",
                 port.name, port.port
             ),
             "Give the port the same name in the Service and in its EndpointSlice or Endpoints.",
         ),
-        None => step.unchecked("It has no selector. Not checked whether its endpoints listen"),
+        None => {
+            step.unchecked("The Service has no selector. Not checked whether its endpoints listen")
+        }
     }
 }
 
@@ -150,10 +161,10 @@ fn find_endpoint_not_listening(
             let reach = sockets.reach(port.protocol(), port.port, &pod.status.pod_ip);
             (reach != Reach::Open).then(|| {
                 let finding = sockets.describe(port.protocol(), port.port, reach);
-                let advice =
-                    "Put the program's address and port in the EndpointSlice or Endpoints.";
+                let advice = "Put the address and port on which the program listens into the \
+                     EndpointSlice or Endpoints.";
                 (
-                    format!("Its endpoint, pod {}, {finding}", pod.name()),
+                    format!("The Service's endpoint, pod {}, {finding}", pod.name()),
                     reach.remedy().unwrap_or(advice),
                 )
             })
@@ -173,17 +184,19 @@ pub(super) fn load_balancer_step(service: &Object) -> Option<Step> {
         entries.filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str())),
     );
     Some(match (service.condition(CONDITION), &*service.spec.load_balancer_class) {
-        _ if !addresses.is_empty() => step.done(&format!("Its load balancer has {addresses}")),
+        _ if !addresses.is_empty() => {
+            step.done(&format!("The Service's load balancer has the address {addresses}"))
+        }
         (Some(condition), _) => step.warning(
             &format!(
-                "Its external address is pending ({}): {}",
+                "The Service's external address is pending ({}): {}",
                 condition.reason, condition.message
             ),
             "",
         ),
-        (None, "") => step.waiting("It has no external address yet"),
+        (None, "") => step.waiting("The Service has no external address yet"),
         (None, class) => step.warning(
-            &format!("No load balancer of class {class} has given it an address"),
+            &format!("No load balancer of class {class} has given the Service an address"),
             "Create the Service again without loadBalancerClass, or install that load balancer.",
         ),
     })
@@ -214,7 +227,7 @@ pub(super) fn local_traffic_policy_warning(
         Step::new(Stage::Rule, service, "local").warning(
             &format!("{field} is Local, so connections {clients} {nodes_without_pod} find no pod"),
             &format!(
-                "Set {field} to Cluster, or use a node with a pod: {}.",
+                "Set {field} to Cluster, or use a node that runs one of the pods: {}.",
                 join_sorted(nodes_with_pod)
             ),
         )

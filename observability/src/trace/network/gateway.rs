@@ -24,12 +24,12 @@ pub(super) fn unserved_route_step(
         let has_address = array_items(&route.status.load_balancer["ingress"]).next().is_some();
         return (!has_address).then(|| match third_party_ingress_class(route) {
             Some(class) => step.failed(
-                &format!("No controller of class {class} has given it an address"),
+                &format!("No controller of class {class} has given the Ingress an address"),
                 "Set ingressClassName to skiff, or install the controller of that class.",
             ),
             None => step.waiting(&format!(
-                "The gateway has not given it an address yet; \
-                 `skiffctl -n {NAMESPACE} trace daemonset/{NAME}` follows its start"
+                "The gateway has not given the Ingress an address yet; `skiffctl -n {NAMESPACE} \
+                 trace daemonset/{NAME}` shows whether the gateway has started"
             )),
         });
     }
@@ -83,7 +83,7 @@ fn gateway_fault_step(route: &Object, gateway: &Object) -> Option<Step> {
         gateway.condition("Accepted").is_none_or(|condition| condition.status == "Unknown");
     if is_ignored && !class.is_empty() && class != CLASS {
         return Some(step.failed(
-            &format!("No controller of class {class} has accepted it"),
+            &format!("No controller of class {class} has accepted the Gateway"),
             "Set gatewayClassName to skiff, or install the controller of that class.",
         ));
     }
@@ -103,7 +103,8 @@ fn gateway_fault_step(route: &Object, gateway: &Object) -> Option<Step> {
             format!("Listener {name} does not work {}", format_reason_and_message(condition));
         let advice = match &*condition.reason {
             reasons::INVALID_CERTIFICATE_REF => {
-                "Name a Secret made with `skiffctl create secret tls` in its certificateRefs."
+                "In the listener's certificateRefs, specify a Secret that was created with \
+                 `skiffctl create secret tls`."
             }
             _ => "",
         };
@@ -112,7 +113,12 @@ fn gateway_fault_step(route: &Object, gateway: &Object) -> Option<Step> {
         return Some(report(step, &message, advice));
     }
     let condition = failed_condition(&gateway.status.conditions)?;
-    Some(step.failed(&format!("It is not served {}", format_reason_and_message(condition)), ""))
+    Some(
+        step.failed(
+            &format!("The Gateway is not served {}", format_reason_and_message(condition)),
+            "",
+        ),
+    )
 }
 
 fn failed_condition(conditions: &[Condition]) -> Option<&Condition> {
@@ -130,20 +136,28 @@ fn format_reason_and_message(condition: &Condition) -> String {
 /// shows no problem.
 fn route_status_problem(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
     if route.status.parents.is_empty() {
-        let (who, advice) = if array_items(&route.spec.parent_refs).len() == 0 {
-            return Some(step.failed("It names no Gateway", "Add the Gateway to spec.parentRefs."));
-        } else if is_mesh_route(route) {
+        if array_items(&route.spec.parent_refs).len() == 0 {
+            return Some(
+                step.failed(
+                    "The route refers to no Gateway",
+                    "Add the Gateway to spec.parentRefs.",
+                ),
+            );
+        }
+        let (message, advice) = if is_mesh_route(route) {
             (
-                "The mesh has not",
-                "A Service as parent needs group \"\", and `skiffctl mesh enable NAMESPACE`.",
+                "The mesh has not accepted the route yet",
+                "If the parent is a Service, set its group to \"\" in parentRefs, and run \
+         `skiffctl mesh enable NAMESPACE`.",
             )
         } else {
             (
-                "No Gateway has",
-                "If this lasts, check that its parentRefs name a Gateway of the class skiff.",
+                "No Gateway has accepted the route yet",
+                "If this does not change, check that the route's parentRefs refer to a Gateway of \
+         the class skiff.",
             )
         };
-        return Some(step.warning(&format!("{who} accepted it yet"), advice));
+        return Some(step.warning(message, advice));
     }
     let conditions = || route.status.parents.iter().flat_map(|parent| &parent.conditions);
     let find_condition = |name, status| {
@@ -151,15 +165,16 @@ fn route_status_problem(step: Step, route: &Object, gateways: &[&Object]) -> Opt
     };
     if let Some(condition) = find_condition("Accepted", "False") {
         if is_mesh_route(route) {
-            let advice = "Make its parentRefs name a TCP port of a Service with a cluster IP.";
+            let advice = "Make the route's parentRefs refer to a TCP port of a Service that has a \
+                 cluster IP.";
             return Some(step.failed(
-                &format!("The mesh refuses it {}", format_reason_and_message(condition)),
+                &format!("The mesh rejects the route {}", format_reason_and_message(condition)),
                 advice,
             ));
         }
         let advice = unattached_route_remedy(&condition.reason, gateways);
         return Some(step.failed(
-            &format!("A Gateway refuses it {}", format_reason_and_message(condition)),
+            &format!("A Gateway rejects the route {}", format_reason_and_message(condition)),
             &advice,
         ));
     }
@@ -176,10 +191,10 @@ fn route_status_problem(step: Step, route: &Object, gateways: &[&Object]) -> Opt
         ));
     }
     let message = format!(
-        "Some rules are not served {}",
+        "Some rules of the route are not served {}",
         format_reason_and_message(find_condition("PartiallyInvalid", "True")?)
     );
-    Some(step.warning(&message, "Correct or remove these rules."))
+    Some(step.warning(&message, "Correct or remove the invalid rules of the route."))
 }
 
 /// Returns advice for a route that no listener of its Gateways accepts. `reason` comes from the
@@ -193,17 +208,20 @@ fn unattached_route_remedy(reason: &str, gateways: &[&Object]) -> String {
     };
     match reason {
         reasons::NO_MATCHING_LISTENER_HOSTNAME => {
-            format!("Make its hostnames match that of its listener{}.", listener_values("hostname"))
+            format!(
+                "Make the route's hostnames match the hostname of its listener{}.",
+                listener_values("hostname")
+            )
         }
         reasons::NO_MATCHING_PARENT => {
             format!(
-                "Set the parentRef's sectionName and port to a listener's{}.",
+                "Set the parentRef's sectionName and port to those of a listener{}.",
                 listener_values("name")
             )
         }
         reasons::NOT_ALLOWED_BY_LISTENERS => {
-            "The listener's protocol must fit the route's kind, and its \
-                                    allowedRoutes the route's namespace."
+            "The listener's protocol must fit the route's kind, and the listener's \
+             allowedRoutes must include the route's namespace."
                 .into()
         }
         _ => String::new(),
@@ -226,34 +244,35 @@ pub(super) fn tls_secret_warnings(
     let check = |name: &str| {
         let step = Step::new(Stage::Route, route, &format!("tls/{name}"));
         if !scope.cluster.may_read(Kind::Secret) {
-            return Some(
-                step.unchecked(&format!("Secret {name} is not checked: you may not list Secrets")),
-            );
+            return Some(step.unchecked(&format!(
+                "Secret {name} is not checked, because you may not list Secrets"
+            )));
         }
-        let (fault, advice) = match scope.cluster.find(
-            Kind::Secret,
-            &route.metadata.namespace,
-            name,
-        ) {
-            Some(secret) => {
-                let key = ["tls.crt", "tls.key"]
-                    .into_iter()
-                    .find(|key| !secret.data.contains_key(*key))?;
-                let advice = format!(
-                    "Create it again with `skiffctl create secret tls {name} --cert FILE --key FILE`."
-                );
-                (format!("has no key {key}"), advice)
-            }
-            None => {
-                let copy = |_: &str| "copy it, since an Ingress uses only its own".to_owned();
-                (
-                    "does not exist".into(),
-                    missing_reference_remedy(scope, answers, Kind::Secret, name, &copy),
-                )
-            }
-        };
+        let (fault, advice) =
+            match scope.cluster.find(Kind::Secret, &route.metadata.namespace, name) {
+                Some(secret) => {
+                    let key = ["tls.crt", "tls.key"]
+                        .into_iter()
+                        .find(|key| !secret.data.contains_key(*key))?;
+                    let advice = format!(
+                        "Create the Secret again with `skiffctl create secret tls {name} --cert \
+                         FILE --key FILE`."
+                    );
+                    (format!("has no key {key}"), advice)
+                }
+                None => {
+                    let copy = |_: &str| {
+                        "copy it, because an Ingress can use only Secrets in its own namespace"
+                            .to_owned()
+                    };
+                    (
+                        "does not exist".into(),
+                        missing_reference_remedy(scope, answers, Kind::Secret, name, &copy),
+                    )
+                }
+            };
         Some(step.warning(
-            &format!("Secret {name} {fault}: clients get the default certificate"),
+            &format!("Secret {name} {fault}, so clients get the default certificate"),
             &advice,
         ))
     };

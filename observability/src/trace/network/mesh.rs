@@ -34,13 +34,15 @@ fn mesh_membership_step(pod: &Object) -> Option<Step> {
     let condition = pod.condition(CONDITION).filter(|_| !has_ended)?;
     let step = Step::new(Stage::Node, pod, "mesh");
     Some(if pod.has_true_condition(CONDITION) {
-        step.done("In the mesh: TCP to and from other members has mutual TLS")
+        step.done("In the mesh: TCP connections to and from other members use mutual TLS")
     } else if condition.reason == LEAVING {
-        step.waiting("Leaving the mesh")
+        step.waiting("The pod is leaving the mesh")
     } else {
         step.warning(
             &format!("Not in the mesh yet ({}): {}", condition.reason, condition.message),
-            &format!("If this lasts, run `skiffctl -n {NAMESPACE} trace daemonset/{NAME}`."),
+            &format!(
+                "If this does not change, run `skiffctl -n {NAMESPACE} trace daemonset/{NAME}`."
+            ),
         )
     })
 }
@@ -60,7 +62,10 @@ fn virtual_service_step(scope: &Scope<'_>, object: &Object) -> Option<Step> {
             host.split('.').zip(expected_parts).all(|(part, expected)| part == expected)
         })
     })?;
-    let message = format!("It has routes for members that call Service {}", service.name());
+    let message = format!(
+        "The VirtualService has routes for mesh members that call Service {}",
+        service.name()
+    );
     Some(Step::new(Stage::Route, object, "").done(&message))
 }
 
@@ -75,7 +80,8 @@ fn mesh_policy_step(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<
     }
     effects.extend((policy.kind == Kind::RequestAuthentication).then(|| "token checks".into()));
     let message = format!(
-        "It sets {} for pod {}; `skiffctl why connect POD HOST:PORT` checks a client",
+        "The policy sets {} for pod {}; `skiffctl why connect POD HOST:PORT` checks a specific \
+         client",
         effects.join(" and "),
         pod.name()
     );

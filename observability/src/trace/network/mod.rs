@@ -57,8 +57,9 @@ fn omitted_services_step(scope: &Scope<'_>) -> Option<Step> {
     });
     let omitted = join_sorted(services.map(|name| format!("service/{name}")).chain(ports));
     let step = Step::new(Stage::Endpoint, scope.root, "limits");
-    (!omitted.is_empty())
-        .then(|| step.unchecked(&format!("Too many to check; left out: {omitted}")))
+    (!omitted.is_empty()).then(|| {
+        step.unchecked(&format!("Too many Services or ports to check; left out: {omitted}"))
+    })
 }
 
 /// Returns the pods whose sockets and images the trace needs: first the pods that the trace shows,

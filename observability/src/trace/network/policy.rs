@@ -27,7 +27,7 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let is_subject_to_policies = |pod: &&Object| is_live(pod) && !pod.spec.host_network;
     let mut steps = Vec::new();
     if !scope.cluster.may_read(Kind::NetworkPolicy) {
-        let message = "NetworkPolicies are not checked: you may not list them";
+        let message = "NetworkPolicies are not checked, because you may not list them";
         let step =
             |service: &&Object| Step::new(Stage::Rule, service, "policies").unchecked(message);
         steps.extend(scope.services.first().map(step));
@@ -70,8 +70,10 @@ fn ineffective_policy_warning(scope: &Scope<'_>, policy: &Object, pod: &Object) 
                 && !read_policy_rules(policy, *direction).is_empty()
         };
         let direction = [Ingress, Egress].into_iter().find(is_ignored)?;
-        let message = format!("Its {direction} rules have no effect");
-        return Some(step.warning(&message, &format!("Add {direction:?} to its policyTypes.")));
+        let message = format!("The policy's {direction} rules have no effect");
+        return Some(
+            step.warning(&message, &format!("Add {direction:?} to the policy's policyTypes.")),
+        );
     }
     let pod_label_values = || pod.metadata.labels.values().map(String::as_str);
     let mut wanted = selector["matchLabels"].as_object()?.values().filter_map(Value::as_str);
@@ -82,11 +84,11 @@ fn ineffective_policy_warning(scope: &Scope<'_>, policy: &Object, pod: &Object) 
     (is_similar && !selects_any_pod(scope, selector)).then(|| {
         step.warning(
             &format!(
-                "Its podSelector {} matches no pod, so it has no effect",
+                "The podSelector {} matches no pod, so the policy has no effect",
                 format_selector(selector)
             ),
             &format!(
-                "If it is meant for pod {}, select {}.",
+                "If the policy is meant for pod {}, select {}.",
                 pod.name(),
                 format_labels(user_defined_labels(pod))
             ),
@@ -153,8 +155,12 @@ impl PolicyCheck<'_> {
         }
         if self.isolation.rules.is_empty() {
             return Some(step.warning(
-                &format!("Only its own node may connect to pod {pod}: no rule in {names} allows more"),
-                "Add an ingress rule for its clients; `skiffctl why connect POD HOST:PORT` checks one.",
+                &format!(
+                    "Only its own node may connect to pod {pod}, because no rule in {names} \
+                     allows other clients"
+                ),
+                "Add an ingress rule for the pod's clients; \
+                 `skiffctl why connect POD HOST:PORT` checks a specific client.",
             ));
         }
         let fault = ports().find_map(|(service, port)| {
@@ -169,8 +175,8 @@ impl PolicyCheck<'_> {
                 self.new_step_for_port("ingress", self.pod, port).warning(&message, &advice)
             }
             None => step.unchecked(&format!(
-                "Clients of pod {pod} need a rule in {names}; `skiffctl why connect POD HOST:PORT` \
-                 checks one"
+                "Clients of pod {pod} need a rule in {names}; \
+                 `skiffctl why connect POD HOST:PORT` checks a specific client"
             )),
         })
     }
@@ -224,7 +230,13 @@ impl PolicyCheck<'_> {
                 service.name(),
                 self.policy_names()
             );
-            (message, format!("For clients outside, add a rule for port {number} without `from`."))
+            (
+                message,
+                format!(
+                    "To admit clients outside the cluster, add a rule for port {number} without \
+                     `from`."
+                ),
+            )
         })
     }
 
@@ -248,7 +260,7 @@ impl PolicyCheck<'_> {
         }
         let message = format!(
             "No rule in {} admits the gateway to port {number} of pod {}: requests for {} time \
-             out unless they enter on the pod's node",
+             out unless they enter the cluster on the pod's node",
             self.policy_names(),
             pod.name(),
             route.kind_and_name()
@@ -257,8 +269,8 @@ impl PolicyCheck<'_> {
             use_target_port_remedy(port, number)
         } else {
             format!(
-                "Add an ingress rule with one peer that has the namespaceSelector {NAMESPACE_NAME_LABEL}={} \
-                 and the podSelector {}.",
+                "Add an ingress rule with one peer that has the namespaceSelector \
+                 {NAMESPACE_NAME_LABEL}={} and the podSelector {}.",
                 peer.namespace,
                 format_labels(labels.iter())
             )
@@ -286,10 +298,10 @@ impl PolicyCheck<'_> {
             format!("Pod {pod} cannot resolve names: no egress rule in {names} allows DNS");
         Some(match allows("UDP", "dns") {
             PeerMatch::Yes => step.done(&format!(
-                "Pod {pod} may ask DNS; its other connections need an egress rule in {names}"
+                "Pod {pod} may query DNS; its other connections need an egress rule in {names}"
             )),
             PeerMatch::Unknown => step.unchecked(&format!(
-                "Not checked whether pod {pod} may ask DNS: you may not list namespaces"
+                "Not checked whether pod {pod} may query DNS, because you may not list namespaces"
             )),
             PeerMatch::No if allows("TCP", "dns-tcp") == PeerMatch::Yes => step.warning(
                 &format!("{denied} over UDP"),
@@ -343,7 +355,8 @@ impl PolicyCheck<'_> {
                     && admits_server(&suspect_rules) == PeerMatch::Yes;
                 has_wrong_port.then(|| {
                     let message = format!(
-                        "Pod {} may not connect to Service {}: no egress rule allows port {number}",
+                        "Pod {} may not connect to Service {}: no egress rule allows port \
+                         {number}",
                         self.pod.name(),
                         service.name()
                     );
@@ -356,7 +369,10 @@ impl PolicyCheck<'_> {
 }
 
 fn use_target_port_remedy(port: &Port, target: i64) -> String {
-    format!("Policies see the pod's port, not the Service's: replace {} with {target}.", port.port)
+    format!(
+        "Policies see the pod's port, not the Service's port: replace {} with {target}.",
+        port.port
+    )
 }
 
 /// Returns a reason and advice if one `from` entry of a rule certainly matches no namespace or no
@@ -367,8 +383,10 @@ fn explain_unmatched_peer(scope: &Scope<'_>, entry: &Value) -> Option<(String, S
         let is_used =
             namespaces.any(|namespace| selector_matches(selector, &namespace.metadata.labels));
         return (scope.cluster.may_read(Kind::Namespace) && !is_used).then(|| {
-            let advice =
-                format!("Label the clients' namespace, or select it by {NAMESPACE_NAME_LABEL}.");
+            let advice = format!(
+                "Label the clients' namespace, or select that namespace by the label \
+                 {NAMESPACE_NAME_LABEL}."
+            );
             (format!("no namespace has {}", format_selector(selector)), advice)
         });
     }

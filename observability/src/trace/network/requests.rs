@@ -40,9 +40,9 @@ pub(super) fn recent_responses_step(
         count_with_noun(total_requests, "request")
     );
     if recent.is_empty() {
-        return Some(
-            step.unchecked(&format!("{totals_message}; none is recent enough to judge by")),
-        );
+        return Some(step.unchecked(&format!(
+            "{totals_message}; no request is recent enough to show the current health"
+        )));
     }
     let mut tally = BTreeMap::<_, usize>::new();
     for response in &recent {
@@ -51,7 +51,7 @@ pub(super) fn recent_responses_step(
     let shares = tally.iter().map(|((status, by_gateway), times)| {
         format!("{status}{} ({times}×)", if *by_gateway { " from the gateway" } else { "" })
     });
-    let message = format!("{totals_message}. The last answers: {}", join_sorted(shares));
+    let message = format!("{totals_message}. The last responses: {}", join_sorted(shares));
     Some(match newest_significant_error(&recent) {
         Some(response) if is_explained && response.status >= 500 => step.warning(&message, ""),
         Some(response) => step.warning(&message, &error_response_remedy(scope, route, response)),
@@ -80,13 +80,14 @@ fn unused_route_message(route: &Object, reports: &Reports, since: Option<Timesta
     let hosts = array_items(&route.spec.rules)
         .map(|rule| &rule["host"])
         .chain(array_items(&route.spec.hostnames));
-    let mut text = "No request has matched it yet".to_owned();
+    let mut text = "No request has matched this route yet".to_owned();
     // The gateway counts the requests that match no route under an empty kind, namespace and name.
     if traffic::recent_responses(reports, ("", "", ""), since)
         .iter()
         .any(|response| response.status == 404)
     {
-        text += ", but some matched no route and got a 404; `skiffctl why URL` explains one";
+        text += ", but some requests matched no route and got a 404; `skiffctl why URL` explains \
+             how a URL is routed";
     }
     match join_sorted(hosts.filter_map(|host| host.as_str())) {
         hosts if hosts.is_empty() => text,
@@ -116,7 +117,7 @@ fn error_response_remedy(scope: &Scope<'_>, route: &Object, response: Answer) ->
     let is_ingress = route.kind == Kind::Ingress;
     let logs = match &scope.services[..] {
         [service] => format!("`skiffctl logs service/{}`", service.name()),
-        _ => "the logs of its pods".into(),
+        _ => "the logs of the backend pods".into(),
     };
     let protocol = route
         .nginx_annotation("backend-protocol")
@@ -124,18 +125,20 @@ fn error_response_remedy(scope: &Scope<'_>, route: &Object, response: Answer) ->
     let annotation = "the annotation nginx.ingress.kubernetes.io";
     match (response.status, response.by_gateway, protocol) {
         (502, true, Some(protocol)) => format!(
-            "The gateway speaks {protocol} to the pods. If they serve plain HTTP, remove \
+            "The gateway speaks {protocol} to the pods. If the pods serve plain HTTP, remove \
              {annotation}/backend-protocol."
         ),
         (502, true, None) | (400, false, None) if is_ingress => format!(
-            "The gateway speaks plain HTTP to the pods. If that port serves TLS or gRPC, set \
-             {annotation}/backend-protocol to HTTPS or GRPC; otherwise see {logs}."
+            "The gateway speaks plain HTTP to the pods. If the pods' port serves TLS or gRPC, \
+             set {annotation}/backend-protocol to HTTPS or GRPC; otherwise see {logs}."
         ),
-        (502, true, _) => format!("The pods gave no valid answer; see {logs}."),
-        (504, true, _) | (499, ..) => format!("The pods did not answer in time; see {logs}."),
+        (502, true, _) => format!("The pods sent no valid response; see {logs}."),
+        (504, true, _) | (499, ..) => format!("The pods did not respond in time; see {logs}."),
         (413, true, _) if is_ingress => format!("Raise {annotation}/proxy-body-size."),
         (404, false, _) => backend_404_remedy(route),
-        (status, false, _) => format!("The program itself answers {status}; see {logs}."),
+        (status, false, _) => {
+            format!("The program in the pods responds with status {status}; see {logs}.")
+        }
         (_, true, _) => String::new(),
     }
 }
@@ -146,8 +149,8 @@ fn backend_404_remedy(route: &Object) -> String {
     let prefix = route::rule_paths(route).find(|path| *path != "/");
     let cause = match (route.nginx_annotation("rewrite-target"), prefix) {
         (Some(target), _) if !target.contains('$') => format!(
-            "rewrite-target turns every path into {target}; capture the rest, as in the path \
-             /app(/|$)(.*) with the target /$2"
+            "rewrite-target turns every path into {target}. Capture the rest of the path, for \
+             example with the path /app(/|$)(.*) and the target /$2"
         ),
         (None, Some(prefix)) if !filters.any(|filter| filter["type"] == "URLRewrite") => {
             let rewrite_setting = match route.kind {
@@ -155,10 +158,11 @@ fn backend_404_remedy(route: &Object) -> String {
                 _ => "a URLRewrite filter",
             };
             format!(
-                "it gets the path with {prefix} in front. If it expects none, add {rewrite_setting}"
+                "the program gets the path with {prefix} in front. If it expects no prefix, add \
+                 {rewrite_setting}"
             )
         }
-        _ => "it does not know the paths that it gets".into(),
+        _ => "the program does not serve the requested paths".into(),
     };
-    format!("The 404 comes from the program: {cause}.")
+    format!("The 404 comes from the program in the pods: {cause}.")
 }

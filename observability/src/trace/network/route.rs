@@ -126,13 +126,19 @@ fn backend_steps<'a>(
         if let Some(service) = scope.cluster.find(Kind::Service, &route.metadata.namespace, name) {
             return (name, check_backend_port(step, route, service, port));
         }
-        let advice =
-            gateway::missing_reference_remedy(scope, answers, Kind::Service, name, &|other_namespace| match route.kind {
-                Kind::Ingress => "create the Ingress there".into(),
+        let advice = gateway::missing_reference_remedy(
+            scope,
+            answers,
+            Kind::Service,
+            name,
+            &|other_namespace| match route.kind {
+                Kind::Ingress => "create the Ingress in that namespace".into(),
                 _ => format!(
-                    "add `namespace: {other_namespace}` to the backendRef, and a ReferenceGrant there"
+                    "add `namespace: {other_namespace}` to the backendRef, and create a \
+                     ReferenceGrant in that namespace"
                 ),
-            });
+            },
+        );
         (name, step.failed(&format!("Service {name} does not exist"), &advice))
     });
     // Show only the first few backends, but also show later backends that are broken.
@@ -153,11 +159,13 @@ fn check_backend_port(step: Step, route: &Object, service: &Object, wanted: &Val
         Vec::from_iter(ports.iter().filter(|port| refers_to_port(route, service, wanted, port)));
     let is_usable = matching_ports.iter().any(|port| port.protocol() == protocol);
     let Some(first) = ports.first().filter(|_| !is_usable && !service.needs_no_endpoints()) else {
-        return step.done(&format!("Its backend is port {wanted} of Service {name}"));
+        return step.done(&format!("The route's backend is port {wanted} of Service {name}"));
     };
     if !matching_ports.is_empty() {
-        let advice =
-            format!("Use another port, or set its protocol in Service {name} to {protocol}.");
+        let advice = format!(
+            "Use another port, or set the protocol of this port in Service {name} to \
+             {protocol}."
+        );
         return step.failed(&format!("Port {wanted} of Service {name} is not {protocol}"), &advice);
     }
     let meant = ports.iter().find(|port| port.target_port == *wanted || *wanted == port.node_port);
@@ -179,7 +187,8 @@ fn cross_namespace_backend_step(route: &Object) -> Option<Step> {
     let (namespace, name) =
         references.find(|(namespace, _)| *namespace != route.metadata.namespace)?;
     Some(Step::new(Stage::Route, route, "abroad").unchecked(&format!(
-        "Backends in other namespaces are not checked: `skiffctl -n {namespace} trace service/{name}`"
+        "Backends in other namespaces are not checked: `skiffctl -n {namespace} trace \
+         service/{name}`"
     )))
 }
 
@@ -203,8 +212,10 @@ fn literal_wildcard_warning(route: &Object) -> Option<Step> {
         .find(|path| path.contains('*') && !is_regex && is_served_by_skiff_gateway(route))?;
     let prefix = path.split(['*', '(']).next()?.trim_end_matches('.');
     Some(Step::new(Stage::Route, route, "path").warning(
-        &format!("The path {path} is no pattern here: it matches only these very characters"),
-        &format!("Use {prefix} as a prefix, which matches everything below it."),
+        &format!(
+            "The path {path} is not a pattern here, so it matches only these exact characters"
+        ),
+        &format!("Use {prefix} as a prefix, which matches every path below it."),
     ))
 }
 
@@ -226,7 +237,8 @@ pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step
         let message = format!("Reported{time} ({}): {}", event.reason, event.message);
         let advice = match &*event.reason {
             reasons::PATH_CONFLICT => {
-                "Give one of the Ingresses another host or path, or delete it."
+                "Give one of the conflicting Ingresses another host or path, or delete one of \
+                 them."
             }
             reasons::ANNOTATION_IGNORED | reasons::INVALID_ANNOTATION => {
                 "Correct or remove the annotation."

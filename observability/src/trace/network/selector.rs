@@ -23,7 +23,8 @@ pub(super) fn unmatched_selector_step(
         .filter(|deployment| is_scaled_to_zero_by_policy(scope.cluster, deployment));
     let selected = scaled_to_zero.find(|deployment| template_matches_selector(deployment, service));
     if let Some(title) = selected.map(Object::kind_and_name) {
-        return step.unchecked(&format!("{title} sleeps until the gateway gets a request"));
+        return step
+            .unchecked(&format!("{title} is scaled to zero until the gateway receives a request"));
     }
     let selector =
         Vec::from_iter(service.selector_labels().map(|(key, value)| format!("{key}={value}")));
@@ -65,7 +66,10 @@ fn explain_unmatched_selector(
             let advice = format!("Run `skiffctl scale {title} --replicas=1`.");
             (format!(": {title} is scaled to 0"), advice)
         } else {
-            (format!(": {title} has none"), format!("`skiffctl trace {title}` shows why."))
+            (
+                format!(": {title} has no running pods"),
+                format!("`skiffctl trace {title}` shows why."),
+            )
         };
     }
     if list_in_namespace(scope, Kind::Pod).any(|pod| service.selects_pod(pod)) {
@@ -73,7 +77,8 @@ fn explain_unmatched_selector(
     }
     if let Some(workload) = workloads().find(|workload| service.selects_pod(workload)) {
         let labels = format_labels(workload.spec.template.metadata.labels.iter());
-        let advice = format!("Set spec.selector to the labels of its pod template: {labels}.");
+        let advice =
+            format!("Set spec.selector to the labels in the workload's pod template: {labels}.");
         return (format!(", only {} itself", workload.kind_and_name()), advice);
     }
     // No workload matches. Suggest the most similar pod, or a workload in another namespace.
@@ -98,11 +103,15 @@ fn explain_unmatched_selector(
             format!("{advice} Pod {} has {}.", pod.name(), format_labels(user_defined_labels(pod)))
         }
         (_, Some((kind, name, other_namespace))) => format!(
-            "A Service selects only in its own namespace. {kind} {name} is in namespace \
-             {other_namespace}: if it is meant, create the Service there."
+            "A Service selects only pods in its own namespace. {kind} {name} is in namespace \
+             {other_namespace}. If the Service is meant for it, create the Service there."
         ),
-        (Some(_), None) => format!("{advice} `skiffctl get pods --show-labels` lists them."),
-        (None, None) => format!("Namespace {namespace} has no pods. Create them there."),
+        (Some(_), None) => {
+            format!("{advice} `skiffctl get pods --show-labels` lists these labels.")
+        }
+        (None, None) => format!(
+            "Namespace {namespace} has no pods. Create the Service's pods in this namespace."
+        ),
     };
     (String::new(), advice)
 }
@@ -136,7 +145,7 @@ pub(super) fn mixed_workloads_warning(
     });
     let other = others.first()?;
     let message = format!(
-        "Connections go to different programs: {first_owner} ({}) and {} ({})",
+        "The Service's connections go to different programs: {first_owner} ({}) and {} ({})",
         join_sorted(first_images),
         scope.cluster.top_level_owner(other).kind_and_name(),
         join_sorted(short_image_names(other))
@@ -166,7 +175,9 @@ pub(super) fn narrow_selector_remedy(
     let label = keep.first().and_then(|pod| user_defined_labels(pod).find(separates));
     let change = match label {
         Some((key, value)) => format!("add {key}={value} to the Service's selector"),
-        None => "give the other pods a further label, and add it to the Service's selector".into(),
+        None => "give the remaining pods an additional label, and add that label to the Service's \
+             selector"
+            .into(),
     };
     format!("To leave out {}, {change}.", join_sorted(owning_workloads(scope, exclude)))
 }

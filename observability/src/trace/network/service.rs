@@ -101,7 +101,7 @@ fn pod_endpoint_step(service: &Object, slices: &[&Object], pod: &Object) -> Step
     {
         Some(slice) => step
             .with_time(slice.marks.when_reached(&Milestone::Endpoint(uid.clone())), None)
-            .done(&format!("Added {} of pod {}", pod.status.pod_ip, pod.name())),
+            .done(&format!("Added {} of pod {} as an endpoint", pod.status.pod_ip, pod.name())),
         None => step.waiting(&format!("Pod {} is not an endpoint yet", pod.name())),
     }
 }
@@ -121,13 +121,13 @@ fn node_rules_step(
     let report = match report {
         Ok(report) => report,
         Err(error) => {
-            return step.unchecked(&format!("The rules of {node} are unknown: {error}"));
+            return step.unchecked(&format!("The Service rules of {node} are unknown: {error}"));
         }
     };
     match (report.failed, report.rule_load_state(wanted)) {
-        (true, _) => step.failed(&format!("{node} cannot load its rules"), &advice),
+        (true, _) => step.failed(&format!("{node} cannot load its Service rules"), &advice),
         (false, RuleLoadState::Behind) => {
-            step.waiting(&format!("{node} has not loaded the change yet"))
+            step.waiting(&format!("{node} has not loaded the latest change of the Service yet"))
         }
         (false, RuleLoadState::Applied(time)) => {
             // A busy master may record the time of a change only after the node has loaded it. The
@@ -151,7 +151,10 @@ fn packet_count_step(service: &Object, slices: &[&Object], reports: &Reports) ->
     let step = Step::new(Stage::Packets, service, "");
     let packets = FlowIndex::new(reports).packets_by_endpoint(service);
     if packets.is_empty() {
-        return step.unchecked("None yet; nodes count packets while somebody looks");
+        return step.unchecked(
+            "None yet; nodes count packets only while somebody is watching a trace or the \
+             dashboard",
+        );
     }
     let endpoints = slices
         .iter()

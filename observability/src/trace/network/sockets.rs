@@ -78,7 +78,9 @@ impl ServicePortCheck<'_> {
         let mut unknown = Vec::new();
         for (pod, number) in pods_with_port().filter(|(pod, _)| pod.has_true_condition("Ready")) {
             match self.answers.facts.current_sockets_of(pod) {
-                _ if protocol == "SCTP" => unknown.push((pod, number, "SCTP sockets are not read")),
+                _ if protocol == "SCTP" => {
+                    unknown.push((pod, number, "Skiff does not read SCTP sockets"))
+                }
                 Ok(sockets) => {
                     let reach = sockets.reach(protocol, number, self.pod_ip_in_service_family(pod));
                     known.push(TargetPod { pod, number, sockets, reach });
@@ -128,7 +130,9 @@ impl ServicePortCheck<'_> {
         let ports =
             || pods.iter().flat_map(|pod| declared_ports(pod)).filter(|port| !port.name.is_empty());
         if let Some(other) = ports().find(|port| port.name == name).map(Port::protocol) {
-            let message = format!("The pods' port {name} is {other}, the Service's {protocol}");
+            let message = format!(
+                "The pods' port {name} uses {other}, but the Service's port uses {protocol}"
+            );
             return Some(step.failed(&message, "Give both ports the same protocol."));
         }
         let advice = match join_sorted(ports().map(|port| &port.name)) {
@@ -136,8 +140,10 @@ impl ServicePortCheck<'_> {
             names => format!("a name that the pods have: {names}"),
         };
         let owners = join_sorted(selector::owning_workloads(self.scope, pods));
-        let advice =
-            format!("Name a container port {name} in {owners}, or set targetPort to {advice}.");
+        let advice = format!(
+            "Give the name {name} to a container port in {owners}, or set targetPort to \
+             {advice}."
+        );
         Some(step.failed(&format!("No selected pod has a port named {name}"), &advice))
     }
 
@@ -153,7 +159,7 @@ impl ServicePortCheck<'_> {
         let step = self.new_step(Stage::Socket);
         let name = pod.name();
         if self.answers.is_pending {
-            return step.waiting(&format!("Asking whether pod {name} listens on {number}"));
+            return step.waiting(&format!("Checking whether pod {name} listens on {number}"));
         }
         let message = format!("Not checked whether pod {name} listens on {number}: {reason}");
         // The sockets are unknown, so the ports that the pod declares are the best hint. This is
@@ -161,11 +167,14 @@ impl ServicePortCheck<'_> {
         let declared = Vec::from_iter(declared_ports(pod).map(|port| port.container_port));
         match declared.first() {
             _ if listening_pods > 0 => step.unchecked(&format!(
-                "{message}. Open in {}",
+                "{message}. The port is open in {}",
                 count_with_noun(listening_pods, "pod")
             )),
             Some(first) if !declared.contains(&number) => step.warning(
-                &format!("{message}. It declares only {}", join_sorted(&declared)),
+                &format!(
+                    "{message}. The pod declares only these ports: {}",
+                    join_sorted(&declared)
+                ),
                 &format!("Set targetPort to {first}, unless the program also listens on {number}."),
             ),
             _ => step.unchecked(&message),
@@ -186,9 +195,12 @@ impl ServicePortCheck<'_> {
         {
             return Some(step.warning(
                 &format!(
-                    "A headless Service translates no ports: {port} does not lead to {number}"
+                    "A headless Service translates no ports, so port {port} does not lead to \
+                     port {number}"
                 ),
-                &format!("Set port to {number} and connect to that, or remove `clusterIP: None`."),
+                &format!(
+                    "Set port to {number} and connect to that port, or remove `clusterIP: None`."
+                ),
             ));
         }
         let owners = selector::owning_workloads(self.scope, &pods_of(open));
@@ -202,7 +214,10 @@ impl ServicePortCheck<'_> {
             && !self.is_headless_without_route()
             && number != port
         {
-            message += &format!(", for routes only: it is headless, so pods must use {numbers}");
+            message += &format!(
+                ", but only for routes. The Service is headless, so client pods must use \
+                 {numbers}"
+            );
         }
         Some(step.done(&message))
     }
@@ -301,8 +316,8 @@ impl ServicePortCheck<'_> {
             no_listening_socket_remedy(worst)
         } else {
             format!(
-                "Its pods use different ports. Give the port one name in all versions, and set \
-                 targetPort in Service {} to that name.",
+                "The Service's pods use different ports. Give the port the same name in all \
+                 versions of the pods, and set targetPort in Service {} to that name.",
                 self.service.name()
             )
         }
@@ -335,7 +350,9 @@ impl ServicePortCheck<'_> {
             [only] => format!("Set {field} to {only}, or make the program listen on {number}."),
             [_, ..] => format!("Set {field} to one of {}.", join_sorted(unused_ports)),
             [] if sockets.is_empty() => no_listening_socket_remedy(worst),
-            [] if pod.spec.host_network => format!("Set {field} to the program's port."),
+            [] if pod.spec.host_network => {
+                format!("Set {field} to the port on which the program listens.")
+            }
             [] if ports().len() > 1 => format!(
                 "Make the program listen on 0.0.0.0:{number}, or remove port {} from Service {}.",
                 self.port.port,
@@ -349,8 +366,8 @@ impl ServicePortCheck<'_> {
 /// Returns advice for a pod that does not listen on any port.
 fn no_listening_socket_remedy(TargetPod { pod, number, .. }: &TargetPod<'_>) -> String {
     format!(
-        "Check that its command starts a server: `skiffctl logs {}`. If it only starts slowly, \
-         add a readinessProbe for port {number}.",
+        "Check that the pod's command starts a server: `skiffctl logs {}`. If the server only \
+         starts slowly, add a readinessProbe for port {number}.",
         pod.name()
     )
 }

@@ -194,7 +194,7 @@ fn a_route_with_many_backends_hides_none() {
     put_object(&mut cluster, Kind::Ingress, "i", [3, 5], json!({"spec": {"rules": rules}}));
     let message = |id| ingress_trace_step(&cluster, &Answers::default(), id).unwrap().message;
     assert_eq!(message("l:80"), "Service l does not exist");
-    assert_eq!(message("limits"), "Too many to check; left out: service/k");
+    assert_eq!(message("limits"), "Too many Services or ports to check; left out: service/k");
 }
 
 #[test]
