@@ -6,13 +6,13 @@ use flate2::bufread::GzDecoder;
 use serde_json::{Value, json};
 use skiff_api::gateway::{CLASS, CONTROLLER, GROUP};
 
-const GATEWAY_API: &[u8] = include_bytes!("../definitions/gateway-api.jsonl.gz");
-const POLICY: &str = include_str!("../definitions/policy.yaml");
+const GATEWAY_API_CRDS: &[u8] = include_bytes!("../definitions/gateway-api.jsonl.gz");
+const TRAFFIC_POLICY_CRD: &str = include_str!("../definitions/policy.yaml");
 
 /// Returns the definitions, and then the classes and APIServices, as JSON.
 pub fn bundled() -> Vec<Vec<String>> {
-    let lines = BufReader::new(GzDecoder::new(GATEWAY_API)).lines();
-    let policy = serde_yaml::from_str::<Value>(POLICY).map(|policy| policy.to_string());
+    let lines = BufReader::new(GzDecoder::new(GATEWAY_API_CRDS)).lines();
+    let policy = serde_yaml::from_str::<Value>(TRAFFIC_POLICY_CRD).map(|policy| policy.to_string());
     let class = |group: &str, kind: &str, spec: Value| {
         let version = format!("{group}/v1");
         json!({"apiVersion": version, "kind": kind, "metadata": {"name": CLASS}, "spec": spec})
@@ -50,7 +50,7 @@ mod tests {
     /// `serde_yaml` follows YAML 1.2, and these files must mean the same to `kubectl apply`.
     #[test]
     fn embedded_yaml_reads_as_in_kubernetes() {
-        for text in [POLICY, include_str!("../definitions/istio.yaml")] {
+        for text in [TRAFFIC_POLICY_CRD, include_str!("../definitions/istio.yaml")] {
             let read: Value = serde_yaml::from_str(text).unwrap();
             assert_eq!(read, skiff_yaml::read(text).unwrap());
         }

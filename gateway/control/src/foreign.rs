@@ -14,27 +14,27 @@ use skiff_gateway::table::{ConfigResult, Policy, invalid};
 use crate::json::Json as _;
 
 /// Domains, with their subdomains, whose harmless annotations are listed.
-const LISTED: [(&str, &str); 8] = [
-    ("traefik.ingress.kubernetes.io", TRAEFIK),
-    ("haproxy.org", HAPROXY),
-    ("haproxy.com", HAPROXY),
-    ("haproxy-ingress.github.io", HAPROXY),
-    ("haproxy.router.openshift.io", HAPROXY),
-    ("konghq.com", KONG),
-    ("nginx.org", F5),
-    ("nginx.com", F5),
+const HARMLESS_NAMES_BY_DOMAIN: [(&str, &str); 8] = [
+    ("traefik.ingress.kubernetes.io", HARMLESS_IN_TRAEFIK),
+    ("haproxy.org", HARMLESS_IN_HAPROXY),
+    ("haproxy.com", HARMLESS_IN_HAPROXY),
+    ("haproxy-ingress.github.io", HARMLESS_IN_HAPROXY),
+    ("haproxy.router.openshift.io", HARMLESS_IN_HAPROXY),
+    ("konghq.com", HARMLESS_IN_KONG),
+    ("nginx.org", HARMLESS_IN_F5),
+    ("nginx.com", HARMLESS_IN_F5),
 ];
 /// Domains, with their subdomains, of the remaining controllers.
-const UNLISTED: [&str; 2] = ["ingress.kubernetes.io", "f5.com"];
+const OTHER_CONTROLLER_DOMAINS: [&str; 2] = ["ingress.kubernetes.io", "f5.com"];
 
 // In these lists `*` stands for any text. A name in `GUARDS` is never harmless.
-const TRAEFIK: &str = "router.tls router.tls.certresolver router.tls.domains.* router.priority \
+const HARMLESS_IN_TRAEFIK: &str = "router.tls router.tls.certresolver router.tls.domains.* router.priority \
     router.pathmatcher router.rulesyntax router.observability.* service.* affinity app-root auth-* \
     *browser-xss-* buffering circuit-breaker-* content-* custom-* error-pages force-hsts frame-deny \
     hsts-* is-development load-balancer-method max-conn-* pass-* preserve-host priority protocol \
     proxy-headers public-key rate-limit redirect-* referrer-policy request-modifier \
     responseforwarding-* rewrite-target rule-type service-weights session-cookie-* ssl-* whitelist-*";
-const HAPROXY: &str = "abortonclose acme-* affinity agent-check-* allowlist-source-header app-root \
+const HARMLESS_IN_HAPROXY: &str = "abortonclose acme-* affinity agent-check-* allowlist-source-header app-root \
     assign-backend-* auth-* backend-* balance* blue-green-* cert-signer check* cookie-* cors-* \
     disable_cookies dynamic-scaling fcgi-app *forwarded-* forwardfor headers health-check-* hsts* \
     http-connection-mode http-keep-alive http-response-* http-server-close ingress.class \
@@ -42,38 +42,39 @@ const HAPROXY: &str = "abortonclose acme-* affinity agent-check-* allowlist-sour
     rate-limit* redirect-* request-* response-* rewrite-target scale-server-slots secure-* server* \
     service-upstream session-cookie-* set-host slots-min-free source-address-intf src-ip-header \
     ssl-* standalone-backend timeout* tls-alpn use-resolver var-namespace waf-mode";
-const KONG: &str = "ca-certificates* client-cert headers-separator host-* https-redirect-status-code \
+const HARMLESS_IN_KONG: &str = "ca-certificates* client-cert headers-separator host-* https-redirect-status-code \
     path path-handling preserve-host protocol protocols regex-* *-buffering retries rewrite snis \
     strip-path tags *-timeout tls-verify* upstream-policy";
-const F5: &str = "add-header* app-root *-realm client-body-* client-max-body-size cors-* enable-cors \
+const HARMLESS_IN_F5: &str = "add-header* app-root *-realm client-body-* client-max-body-size cors-* enable-cors \
     fail-timeout health-checks* hsts* http2 http-redirect-code jwt-login-url jwt-token keepalive* \
     lb-method limit-req-* max-* path-regex proxy-* redirect-to-https rewrite* server-tokens \
     *-services slow-start *-ciphers ssl-redirect upstream-* use-cluster-ip";
 
-const ENTRY_POINTS: &str = "router.entrypoints frontend-entry-points listen-ports listen-ports-ssl";
+const ENTRY_POINT_ANNOTATIONS: &str =
+    "router.entrypoints frontend-entry-points listen-ports listen-ports-ssl";
 /// Ports 80 and 443, and Traefik's usual names for them. Any other entry point may be a private port.
 const PUBLIC_ENTRY_POINTS: &str = "80 443 web websecure web-secure http https";
 
-const GUARDS: [(Guard, &str); 7] = [
-    (Guard::AllowList, ENTRY_POINTS),
+const ACCESS_RULE_NAMES: [(AccessRuleKind, &str); 7] = [
+    (AccessRuleKind::AllowList, ENTRY_POINT_ANNOTATIONS),
     (
-        Guard::AllowList,
+        AccessRuleKind::AllowList,
         "allow-list whitelist allow-source-range allowlist-source-range whitelist-source-range \
          ip_allowlist ip_whitelist",
     ),
-    (Guard::DenyList, "deny-list blacklist denylist-source-range"),
-    (Guard::Login, "auth-type auth-secret auth-url basic-auth-secret jwt-key oauth"),
-    (Guard::ClientCertificate, "auth-tls-secret client-ca router.tls.options"),
-    (Guard::Match, "allowed-hosts headers.* http-header-match* methods route-acl"),
+    (AccessRuleKind::DenyList, "deny-list blacklist denylist-source-range"),
+    (AccessRuleKind::Login, "auth-type auth-secret auth-url basic-auth-secret jwt-key oauth"),
+    (AccessRuleKind::ClientCertificate, "auth-tls-secret client-ca router.tls.options"),
+    (AccessRuleKind::Match, "allowed-hosts headers.* http-header-match* methods route-acl"),
     (
-        Guard::Unknown,
+        AccessRuleKind::Unknown,
         "*middlewares plugins *config-snippet config-backend* cr-backend enable-modsecurity waf \
          app-protect-enable",
     ),
 ];
 
 #[derive(Clone, Copy)]
-enum Guard {
+enum AccessRuleKind {
     AllowList,
     DenyList,
     Login,
@@ -87,26 +88,27 @@ enum Guard {
 /// The kinds of guard that a route has of its own. Charts spell one guard for several controllers,
 /// so one of the same kind replaces a foreign one. A default of the cluster never does.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct OwnGuards {
+pub(crate) struct EnforcedAccessRules {
     pub(crate) allow_list: bool,
     pub(crate) deny_list: bool,
     pub(crate) login: bool,
     pub(crate) certificate: bool,
 }
 
-impl OwnGuards {
-    pub(crate) fn with(mut self, policies: &[Arc<Policy>]) -> Self {
+impl EnforcedAccessRules {
+    pub(crate) fn with_rules_of(mut self, policies: &[Arc<Policy>]) -> Self {
         for policy in policies {
             let traffic = policy.traffic.as_deref();
-            let certificate = traffic.and_then(|it| it.access.client_certificate.as_ref());
+            let certificate =
+                traffic.and_then(|traffic| traffic.access.client_certificate.as_ref());
             // A client can sign any subject itself.
-            let admits_all = certificate.is_some_and(|it| {
-                it.admits_unknown_issuers || (it.is_optional && it.subject.is_none())
+            let admits_all = certificate.is_some_and(|check| {
+                check.admits_unknown_issuers || (check.is_optional && check.subject.is_none())
             });
             self.allow_list |= !policy.allow.is_empty();
             self.deny_list |= !policy.deny.is_empty();
             self.login |= policy.basic_auth.is_some()
-                || (traffic.is_some_and(|it| it.authenticates()) && !admits_all);
+                || (traffic.is_some_and(|traffic| traffic.authenticates()) && !admits_all);
             self.certificate |= certificate.is_some() && !admits_all;
         }
         self
@@ -114,57 +116,73 @@ impl OwnGuards {
 }
 
 /// Whether an annotation is meant for an ingress controller.
-pub(crate) fn is_for_controller(name: &str) -> bool {
-    LISTED.iter().map(|(domain, _)| domain).chain(&UNLISTED).any(|domain| is_in(name, domain))
+pub(crate) fn is_controller_annotation(name: &str) -> bool {
+    HARMLESS_NAMES_BY_DOMAIN
+        .iter()
+        .map(|(domain, _)| domain)
+        .chain(&OTHER_CONTROLLER_DOMAINS)
+        .any(|domain| is_in_domain(name, domain))
 }
 
-/// Fails for an annotation that guards more than `own` does.
-pub(crate) fn check(name: &str, value: &str, own: OwnGuards) -> ConfigResult<()> {
-    match Guard::of(name, value) {
-        Some(guard) if !guard.is_replaced_by(own) => {
-            Err(invalid!("Skiff cannot enforce {name}; replace it with {}", guard.replacement()))
-        }
+/// Fails for an annotation that guards more than `enforced` does.
+pub(crate) fn check_annotation(
+    name: &str,
+    value: &str,
+    enforced: EnforcedAccessRules,
+) -> ConfigResult<()> {
+    match AccessRuleKind::from_annotation(name, value) {
+        Some(kind) if !kind.is_replaced_by(enforced) => Err(invalid!(
+            "Skiff cannot enforce {name}; replace it with {}",
+            kind.suggested_replacement()
+        )),
         _ => Ok(()),
     }
 }
 
 /// Checks a Service or a Gateway API route, where Kong, HAProxy and Traefik read guards too.
-pub(crate) fn check_object(object: &Value, own: OwnGuards) -> ConfigResult<()> {
-    let all = object["metadata"]["annotations"].entries();
-    all.filter(|(name, _)| is_for_controller(name) && !name.starts_with("nginx.ingress."))
-        .try_for_each(|(name, value)| check(name, value.text(), own))
+pub(crate) fn check_object_annotations(
+    object: &Value,
+    enforced: EnforcedAccessRules,
+) -> ConfigResult<()> {
+    let annotations = object["metadata"]["annotations"].entries();
+    annotations
+        .filter(|(name, _)| is_controller_annotation(name) && !name.starts_with("nginx.ingress."))
+        .try_for_each(|(name, value)| check_annotation(name, value.text(), enforced))
 }
 
-impl Guard {
-    fn of(name: &str, value: &str) -> Option<Self> {
+impl AccessRuleKind {
+    fn from_annotation(name: &str, value: &str) -> Option<Self> {
         // Traefik ignores the case of names.
         let key = name.rsplit('/').next()?.to_ascii_lowercase();
         let value = value.trim().to_ascii_lowercase();
         let is_off = matches!(&*value, "" | "none" | "false" | "f" | "off" | "0")
             && !key.starts_with("headers.");
-        let is_public = lists(ENTRY_POINTS, &key)
-            && value.split(',').any(|entry| lists(PUBLIC_ENTRY_POINTS, entry.trim()));
+        let is_public = matches_any_pattern(ENTRY_POINT_ANNOTATIONS, &key)
+            && value.split(',').any(|entry| matches_any_pattern(PUBLIC_ENTRY_POINTS, entry.trim()));
         if is_off || is_public || (key == "router.tls.options" && value == "default") {
             return None;
         }
-        if let Some((guard, _)) = GUARDS.iter().find(|(_, names)| lists(names, &key)) {
-            return Some(*guard);
+        if let Some((kind, _)) =
+            ACCESS_RULE_NAMES.iter().find(|(_, names)| matches_any_pattern(names, &key))
+        {
+            return Some(*kind);
         }
-        let (_, harmless) = LISTED.iter().find(|(domain, _)| is_in(name, domain))?;
-        (!lists(harmless, &key)).then_some(Self::Unknown)
+        let (_, harmless) =
+            HARMLESS_NAMES_BY_DOMAIN.iter().find(|(domain, _)| is_in_domain(name, domain))?;
+        (!matches_any_pattern(harmless, &key)).then_some(Self::Unknown)
     }
 
-    fn is_replaced_by(self, own: OwnGuards) -> bool {
+    fn is_replaced_by(self, enforced: EnforcedAccessRules) -> bool {
         match self {
-            Self::AllowList => own.allow_list,
-            Self::DenyList => own.deny_list,
-            Self::Login | Self::Unknown => own.login,
-            Self::ClientCertificate => own.certificate,
+            Self::AllowList => enforced.allow_list,
+            Self::DenyList => enforced.deny_list,
+            Self::Login | Self::Unknown => enforced.login,
+            Self::ClientCertificate => enforced.certificate,
             Self::Match => false,
         }
     }
 
-    fn replacement(self) -> &'static str {
+    fn suggested_replacement(self) -> &'static str {
         match self {
             Self::AllowList => "nginx.ingress.kubernetes.io/allowlist-source-range",
             Self::DenyList => "nginx.ingress.kubernetes.io/denylist-source-range",
@@ -180,12 +198,12 @@ impl Guard {
 }
 
 /// Kong's oldest annotations, such as `plugins.konghq.com`, are only a domain.
-fn is_in(name: &str, domain: &str) -> bool {
-    let subdomain = name.split('/').next().and_then(|own| own.strip_suffix(domain));
+fn is_in_domain(name: &str, domain: &str) -> bool {
+    let subdomain = name.split('/').next().and_then(|prefix| prefix.strip_suffix(domain));
     subdomain.is_some_and(|start| start.is_empty() || start.ends_with('.'))
 }
 
-fn lists(patterns: &str, key: &str) -> bool {
+fn matches_any_pattern(patterns: &str, key: &str) -> bool {
     patterns.split(' ').any(|pattern| {
         let text = pattern.trim_matches('*');
         match (pattern.starts_with('*'), pattern.ends_with('*')) {
@@ -211,8 +229,11 @@ mod tests {
             certificate.is_optional = is_optional;
             let mut policy = Policy::default();
             policy.traffic_mut().access.client_certificate = Some(certificate);
-            let own = OwnGuards::default().with(&[Arc::new(policy)]);
-            assert_eq!(check(&format!("haproxy.org/{key}"), "x", own).is_err(), is_optional);
+            let enforced = EnforcedAccessRules::default().with_rules_of(&[Arc::new(policy)]);
+            assert_eq!(
+                check_annotation(&format!("haproxy.org/{key}"), "x", enforced).is_err(),
+                is_optional
+            );
         }
     }
 }

@@ -5,33 +5,41 @@ use skiff_client::Change;
 use skiff_gateway::telemetry::{Question, explain};
 
 use crate::kind::Kind;
-use crate::model::Model;
+use crate::model::GatewayModel;
 use crate::objects::Objects;
-use crate::publish::address::Reach;
-use crate::publish::{View, ready_pods};
+use crate::publish::address::Reachability;
+use crate::publish::{WritePlanner, ready_pods};
 
 /// Translates a JSON list of objects, plans their statuses, and routes a request. The first
 /// line of `data` is its URL. Returns the outcomes.
 pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     let (url, list) = std::str::from_utf8(data).ok()?.split_once('\n')?;
     let mut objects = Objects::default();
-    let mut model = Model::default();
+    let mut model = GatewayModel::default();
     for object in serde_json::from_str::<Vec<Value>>(list).ok()? {
         let kind = Kind::ALL.iter().find(|kind| object["kind"] == kind.name())?;
-        objects.apply(*kind, Change::Put(object));
+        objects.apply_event(*kind, Change::Put(object));
     }
     let changes = std::mem::take(&mut objects.changes);
     model.update(&objects, &changes, 0);
     let (table, _) = model.plan_table(&objects, &[[192, 0, 2, 1].into()], &[].into());
-    let (objects, model, pods) = (&objects, &model, &ready_pods(&objects));
-    if let Some(own) = pods.first() {
-        let ingress_reach = &Reach::default();
+    let pods = &ready_pods(&objects);
+    let objects = &objects;
+    let model = &model;
+    if let Some(own_pod) = pods.first() {
+        let ingress_reach = &Reachability::default();
         let now = String::new();
-        let view = View { objects, model, pods, own, bound: &[], ingress_reach, now };
+        let view = WritePlanner { objects, model, pods, own_pod, bound: &[], ingress_reach, now };
         changes.touched.iter().for_each(|key| drop(view.plan_writes(key)));
     }
     let question = Question { method: "GET".into(), url: url.into(), headers: Vec::new() };
-    Some(explain(&table, &question).ok()?.into_iter().map(|one| one.outcome).collect())
+    Some(
+        explain(&table, &question)
+            .ok()?
+            .into_iter()
+            .map(|explanation| explanation.outcome)
+            .collect(),
+    )
 }
 
 #[cfg(test)]

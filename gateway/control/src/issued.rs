@@ -21,18 +21,19 @@ pub(crate) struct HostCertificates {
 
 impl HostCertificates {
     /// Stands for all of them in a listener. Unknown hosts get a self-signed certificate.
-    pub(crate) fn certificate(&self) -> ConfigResult<Certificate> {
+    pub(crate) fn listener_certificate(&self) -> ConfigResult<Certificate> {
         let make = || Ok(Certificate::self_signed()?.unless_issued(self.issued.clone()));
         self.certificate.get_or_init(make).clone()
     }
 
     /// If the changed or deleted object is a shard, moves its data to the proxy.
-    pub(crate) fn take(&self, key: &Key, object: Option<&mut Value>) {
-        if !key.is_in(Kind::Secret, NAMESPACE) {
+    pub(crate) fn take_certificates_from(&self, key: &Key, object: Option<&mut Value>) {
+        if !key.has_kind_and_namespace(Kind::Secret, NAMESPACE) {
             return;
         }
         let Some(shard) = (0..SHARDS).find(|shard| shard_name(*shard) == *key.name) else { return };
-        let data = object.and_then(|it| it.get_mut("data")).map(Value::take).unwrap_or_default();
+        let data =
+            object.and_then(|secret| secret.get_mut("data")).map(Value::take).unwrap_or_default();
         let decode = |value: &Value| BASE64_STANDARD.decode(value.text()).unwrap_or_default();
         let entries = data.entries();
         let mut by_host: HashMap<String, Vec<u8>> =

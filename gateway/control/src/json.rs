@@ -35,12 +35,18 @@ impl Json for Value {
 }
 
 /// Whether `observed` has all fields of `desired`.
-pub(crate) fn contains(observed: &Value, desired: &Value) -> bool {
+pub(crate) fn has_desired_fields(observed: &Value, desired: &Value) -> bool {
     match desired {
-        Value::Object(fields) => fields.iter().all(|(key, value)| contains(&observed[key], value)),
+        Value::Object(fields) => {
+            fields.iter().all(|(key, value)| has_desired_fields(&observed[key], value))
+        }
         Value::Array(items) => {
             observed.list().len() == items.len()
-                && observed.list().iter().zip(items).all(|(own, item)| contains(own, item))
+                && observed
+                    .list()
+                    .iter()
+                    .zip(items)
+                    .all(|(observed_item, item)| has_desired_fields(observed_item, item))
         }
         _ => observed == desired,
     }

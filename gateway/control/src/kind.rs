@@ -17,14 +17,16 @@ use crate::json::Json as _;
 
 macro_rules! kinds {
     ($($kind:ident: $name:literal, $group:expr, $version:literal, $plural:literal;)+) => {
-        /// A watched kind. Those from `Gateway` on may get a status, in this order.
+        /// A kind of object that is watched. The order matters: only `Gateway` and the kinds after
+        /// it may get a status, and their statuses are written in this order.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub(crate) enum Kind { $($kind),+ }
 
         impl Kind {
-            /// All kinds of the gateway.
+            /// All kinds that the gateway watches, without those that only the mesh watches.
             pub(crate) const ALL: &[Self] = [$(Self::$kind),+].split_at(Self::Definition as usize).0;
 
+            /// Returns the kind's name, API group, preferred version and plural resource name.
             pub(crate) fn names(self) -> [&'static str; 4] {
                 match self { $(Self::$kind => [$name, $group, $version, $plural]),+ }
             }
@@ -88,13 +90,17 @@ impl Kind {
         if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
     }
 
-    pub(crate) fn api(self, client: &Client, namespace: &str) -> Api<Value> {
+    pub(crate) fn api_client(self, client: &Client, namespace: &str) -> Api<Value> {
         let [_, group, version, plural] = self.names();
         Api::of_resource(client.clone(), group, version, plural, namespace)
     }
 
     /// [`Self::api`], and then the other versions that the kind's definition may serve.
-    pub(crate) fn apis(self, client: &Client, namespace: &str) -> Vec<Api<Value>> {
+    pub(crate) fn api_clients_for_all_versions(
+        self,
+        client: &Client,
+        namespace: &str,
+    ) -> Vec<Api<Value>> {
         let [_, group, preferred, plural] = self.names();
         let api = |version| Api::of_resource(client.clone(), group, version, plural, namespace);
         // An older Istio's definitions lack `v1`, and their policies would seem not to exist.
@@ -105,7 +111,7 @@ impl Kind {
     /// The namespace and selectors of the kind's watch. The API server allows pods, Secrets and
     /// ConfigMaps only with exactly these, and sends only those Secrets and ConfigMaps that
     /// [`references`] finds.
-    pub(crate) fn selection(self) -> (&'static str, Config) {
+    pub(crate) fn watch_namespace_and_selectors(self) -> (&'static str, Config) {
         // A parsed page is twenty times the size of its text.
         let config = Config::default().page_size(100);
         match self {
@@ -131,12 +137,12 @@ impl Key {
         Self { kind, namespace: namespace.into(), name: name.into() }
     }
 
-    pub(crate) fn of(kind: Kind, object: &Value) -> Self {
+    pub(crate) fn from_object(kind: Kind, object: &Value) -> Self {
         Self::new(kind, object["metadata"]["namespace"].text(), object["metadata"]["name"].text())
     }
 
     /// The target of a reference in this object, if it is one of `kinds`. The first is the default.
-    pub(crate) fn target(&self, reference: &Value, kinds: &[Kind]) -> Option<Self> {
+    pub(crate) fn resolve_reference(&self, reference: &Value, kinds: &[Kind]) -> Option<Self> {
         let kind = kinds.iter().find(|kind| {
             reference["kind"].as_str().is_none_or(|name| name == kind.name())
                 && reference["group"].as_str().is_none_or(|group| group == kind.group())
@@ -146,17 +152,17 @@ impl Key {
     }
 
     /// Whether the object is of `kind` and in `namespace`; an empty one stands for all.
-    pub(crate) fn is_in(&self, kind: Kind, namespace: &str) -> bool {
+    pub(crate) fn has_kind_and_namespace(&self, kind: Kind, namespace: &str) -> bool {
         self.kind == kind && (namespace.is_empty() || *self.namespace == *namespace)
     }
 
-    pub(crate) fn object(&self) -> references::Object {
+    pub(crate) fn to_reference_object(&self) -> references::Object {
         let namespace = self.namespace.to_string();
         let name = self.name.to_string();
         references::Object { group: self.kind.group(), kind: self.kind.name(), namespace, name }
     }
 
-    pub(crate) fn source(&self) -> Source {
+    pub(crate) fn to_route_source(&self) -> Source {
         Source {
             kind: self.kind.name(),
             namespace: self.namespace.clone(),

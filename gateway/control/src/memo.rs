@@ -17,26 +17,26 @@ use skiff_gateway::table::{ConfigResult, invalid};
 use crate::issued::HostCertificates;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::objects::{Changes, Object, Objects};
+use crate::objects::{CachedObject, Changes, Objects};
 use crate::settings::Settings;
 
 /// Hash of a read. An empty name or namespace stands for a list. A collision only costs
 /// a needless translation.
-fn read_hash(kind: Kind, namespace: &str, name: &str) -> u64 {
+fn hash_of_read(kind: Kind, namespace: &str, name: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((kind, namespace, name))
 }
 
-type Reads = HashSet<u64, foldhash::fast::RandomState>;
+type ReadHashes = HashSet<u64, foldhash::fast::RandomState>;
 
 /// The Secrets and ConfigMaps that the translation of each object did not find.
-pub(crate) type Missing = BTreeMap<Key, Vec<Key>>;
+pub(crate) type MissingReferences = BTreeMap<Key, Vec<Key>>;
 
 /// Gives objects to one translation.
 pub(crate) struct Reader<'a> {
     /// The object that is being translated.
     pub(crate) subject: &'a Key,
     objects: &'a Objects,
-    reads: RefCell<Reads>,
+    reads: RefCell<ReadHashes>,
     missing: RefCell<Vec<Key>>,
 }
 
@@ -51,34 +51,34 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn get(&self, key: &Key) -> Option<Value> {
-        self.record(key.kind, &key.namespace, &key.name);
-        self.objects.get(key).map(Object::value)
+        self.record_read(key.kind, &key.namespace, &key.name);
+        self.objects.get(key).map(CachedObject::value)
     }
 
     /// As [`Self::get`], for an object that has to exist.
     pub(crate) fn require(&self, key: &Key) -> ConfigResult<Value> {
         self.get(key).ok_or_else(|| {
             let mut error = invalid!("{key} {DOES_NOT_EXIST}");
-            error.missing = Some(Box::new(key.source()));
+            error.missing = Some(Box::new(key.to_route_source()));
             error
         })
     }
 
     /// The objects of one namespace, or of all if it is empty; oldest first.
     pub(crate) fn list(&self, kind: Kind, namespace: &str) -> Vec<Value> {
-        self.record(kind, namespace, "");
+        self.record_read(kind, namespace, "");
         let mut objects = Vec::from_iter(self.objects.list(kind, namespace));
         objects.sort_by_key(|(_, object)| object.created);
         objects.iter().map(|(_, object)| object.value()).collect()
     }
 
     /// The certificates of the ingress CA, which change in place.
-    pub(crate) fn issued(&self) -> &HostCertificates {
+    pub(crate) fn issued_certificates(&self) -> &HostCertificates {
         &self.objects.issued
     }
 
     /// The decoded entries of a Secret or ConfigMap.
-    pub(crate) fn data(&self, key: &Key) -> ConfigResult<BTreeMap<String, Vec<u8>>> {
+    pub(crate) fn decoded_data(&self, key: &Key) -> ConfigResult<BTreeMap<String, Vec<u8>>> {
         let object =
             self.require(key).inspect_err(|_| self.missing.borrow_mut().push(key.clone()))?;
         let mut data = BTreeMap::new();
@@ -96,26 +96,26 @@ impl<'a> Reader<'a> {
     }
 
     /// One entry of a Secret or ConfigMap.
-    pub(crate) fn entry(&self, key: &Key, name: &str) -> ConfigResult<Vec<u8>> {
-        self.data(key)?.remove(name).ok_or_else(|| invalid!("{key} {HAS_NO_KEY} {name}"))
+    pub(crate) fn decoded_entry(&self, key: &Key, name: &str) -> ConfigResult<Vec<u8>> {
+        self.decoded_data(key)?.remove(name).ok_or_else(|| invalid!("{key} {HAS_NO_KEY} {name}"))
     }
 
-    fn record(&self, kind: Kind, namespace: &str, name: &str) {
-        self.reads.borrow_mut().insert(read_hash(kind, namespace, name));
+    fn record_read(&self, kind: Kind, namespace: &str, name: &str) {
+        self.reads.borrow_mut().insert(hash_of_read(kind, namespace, name));
     }
 }
 
 /// The translations of the objects of some kinds.
-pub(crate) struct Memos<T>(BTreeMap<Key, Memo>, PhantomData<T>);
+pub(crate) struct Memos<T>(BTreeMap<Key, CachedTranslation>, PhantomData<T>);
 
 /// A `T` of [`Memos`]. Without its type, the map and its update are compiled once.
-type AnyPlan = Box<dyn Any + Send + Sync>;
+type TypeErasedPlan = Box<dyn Any + Send + Sync>;
 
-struct Memo {
+struct CachedTranslation {
     created: i64,
     reads: Box<[u64]>,
     /// `None` for an object of another controller.
-    plan: Option<AnyPlan>,
+    plan: Option<TypeErasedPlan>,
 }
 
 impl<T> Default for Memos<T> {
@@ -129,9 +129,9 @@ pub(crate) struct Pass<'a> {
     pub(crate) objects: &'a Objects,
     pub(crate) edited: &'a BTreeSet<Key>,
     /// The reads that would have another result now.
-    dirty: Reads,
+    dirty: ReadHashes,
     pub(crate) translated: Vec<Key>,
-    pub(crate) missing: &'a mut Missing,
+    pub(crate) missing: &'a mut MissingReferences,
 }
 
 impl<'a> Pass<'a> {
@@ -139,10 +139,10 @@ impl<'a> Pass<'a> {
     pub(crate) fn new(
         objects: &'a Objects,
         changes: &'a Changes,
-        missing: &'a mut Missing,
+        missing: &'a mut MissingReferences,
     ) -> Self {
         let edited = &changes.edited;
-        let dirty = Reads::default();
+        let dirty = ReadHashes::default();
         let mut pass = Self { objects, edited, dirty, translated: Vec::new(), missing };
         edited.iter().for_each(|key| pass.invalidate(key));
         pass
@@ -151,7 +151,7 @@ impl<'a> Pass<'a> {
     /// Makes the reads of an object dirty, and those of the lists that have it.
     pub(crate) fn invalidate(&mut self, key: &Key) {
         let reads = [(&*key.namespace, &*key.name), (&*key.namespace, ""), ("", "")];
-        self.dirty.extend(reads.map(|(namespace, name)| read_hash(key.kind, namespace, name)));
+        self.dirty.extend(reads.map(|(namespace, name)| hash_of_read(key.kind, namespace, name)));
     }
 }
 
@@ -163,8 +163,8 @@ impl<T: Any + Send + Sync> Memos<T> {
         kinds: &[Kind],
         translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<T>,
     ) {
-        update(&mut self.0, pass, kinds, &|reader, key, object| {
-            translate(reader, key, object).map(|plan| Box::new(plan) as AnyPlan)
+        update_translations(&mut self.0, pass, kinds, &|reader, key, object| {
+            translate(reader, key, object).map(|plan| Box::new(plan) as TypeErasedPlan)
         });
     }
 
@@ -173,39 +173,41 @@ impl<T: Any + Send + Sync> Memos<T> {
     }
 
     /// As `get`, for another translation.
-    pub(crate) fn read(&self, reader: &Reader<'_>, key: &Key) -> Option<&T> {
-        reader.record(key.kind, &key.namespace, &key.name);
+    pub(crate) fn get_and_record(&self, reader: &Reader<'_>, key: &Key) -> Option<&T> {
+        reader.record_read(key.kind, &key.namespace, &key.name);
         self.get(key)
     }
 
     /// The plans of one namespace, oldest first, for another translation.
-    pub(crate) fn read_all(
+    pub(crate) fn list_and_record(
         &self,
         reader: &Reader<'_>,
         kind: Kind,
         namespace: &str,
     ) -> Vec<(&Key, &T)> {
-        reader.record(kind, namespace, "");
+        reader.record_read(kind, namespace, "");
         let from = self.0.range(Key::new(kind, namespace, "")..);
-        by_age(from.take_while(|(key, _)| key.is_in(kind, namespace)).collect())
+        plans_oldest_first(
+            from.take_while(|(key, _)| key.has_kind_and_namespace(kind, namespace)).collect(),
+        )
     }
 
     /// All plans by age, then by name.
     pub(crate) fn oldest_first(&self) -> Vec<(&Key, &T)> {
-        by_age(self.0.iter().collect())
+        plans_oldest_first(self.0.iter().collect())
     }
 }
 
-fn update(
-    memos: &mut BTreeMap<Key, Memo>,
+fn update_translations(
+    memos: &mut BTreeMap<Key, CachedTranslation>,
     pass: &mut Pass<'_>,
     kinds: &[Kind],
-    translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<AnyPlan>,
+    translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<TypeErasedPlan>,
 ) {
-    let all = pass.edited.contains(&Settings::key());
-    let stale = memos
-        .iter()
-        .filter(|(_, memo)| all || memo.reads.iter().any(|read| pass.dirty.contains(read)));
+    let have_settings_changed = pass.edited.contains(&Settings::key());
+    let stale = memos.iter().filter(|(_, memo)| {
+        have_settings_changed || memo.reads.iter().any(|read| pass.dirty.contains(read))
+    });
     let edited = pass.edited.iter().filter(|key| kinds.contains(&key.kind));
     for key in BTreeSet::from_iter(stale.map(|(key, _)| key).chain(edited).cloned()) {
         pass.missing.remove(&key);
@@ -217,7 +219,7 @@ fn update(
                 pass.missing.insert(key.clone(), missing);
             }
             let reads = reader.reads.into_inner().into_iter().collect();
-            memos.insert(key.clone(), Memo { created: object.created, reads, plan });
+            memos.insert(key.clone(), CachedTranslation { created: object.created, reads, plan });
         } else {
             memos.remove(&key);
         }
@@ -226,12 +228,14 @@ fn update(
     }
 }
 
-fn by_age<'a, T: Any>(mut memos: Vec<(&'a Key, &'a Memo)>) -> Vec<(&'a Key, &'a T)> {
+fn plans_oldest_first<'a, T: Any>(
+    mut memos: Vec<(&'a Key, &'a CachedTranslation)>,
+) -> Vec<(&'a Key, &'a T)> {
     // A closure would be a type of its own for each `T`, with a copy of the sort.
-    fn created((_, memo): &(&Key, &Memo)) -> i64 {
+    fn creation_time((_, memo): &(&Key, &CachedTranslation)) -> i64 {
         memo.created
     }
-    memos.sort_by_key(created);
+    memos.sort_by_key(creation_time);
     let memos = memos.into_iter();
     memos.filter_map(|(key, memo)| Some((key, memo.plan.as_ref()?.downcast_ref()?))).collect()
 }

@@ -11,10 +11,10 @@ use skiff_gateway::table::{Port, Socket, Table};
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
 use crate::kind::Key;
-use crate::memo::{Missing, Pass};
+use crate::memo::{MissingReferences, Pass};
 use crate::objects::{Changes, Objects};
 use crate::policies::Policies;
-use crate::ports::{NodePorts, Unavailable, transport};
+use crate::ports::{NodePortAssignments, PortUnavailable, transport_protocol};
 use crate::services::Services;
 use crate::translation::{Frontend, Warnings};
 
@@ -23,74 +23,85 @@ pub(crate) type HostPorts = BTreeMap<String, String>;
 
 /// The results of all translations.
 #[derive(Default)]
-pub(crate) struct Model {
+pub(crate) struct GatewayModel {
     services: Services,
     pub(crate) policies: Policies,
     pub(crate) ingresses: Ingresses,
     pub(crate) gateway_api: GatewayApi,
     /// Oldest first.
     pub(crate) frontends: Vec<Frontend>,
-    pub(crate) node_ports: NodePorts,
+    pub(crate) node_ports: NodePortAssignments,
     /// Of hosts on which frontends or the namespaces of routes meet.
     pub(crate) warnings: Warnings,
     /// Filled by translations, and emptied by the caller when it stops waiting.
-    pub(crate) missing: Missing,
+    pub(crate) missing: MissingReferences,
 }
 
 /// The sockets of a frontend's port, two for each family, as indexes into the table.
-pub(crate) struct Placement {
+pub(crate) struct PortSockets {
     pub(crate) frontend: Key,
     pub(crate) port: Arc<Port>,
     /// The sockets on any free port, to which the frontend's Service leads.
     pub(crate) private: Range<usize>,
     /// The sockets on the node's port of the same number, or the reason against them.
-    pub(crate) node: Result<Range<usize>, Unavailable>,
+    pub(crate) node: Result<Range<usize>, PortUnavailable>,
 }
 
-impl Model {
+impl GatewayModel {
     /// Applies changes at the time `now`, in seconds since 1970. Returns the objects that
     /// have a new result; without any, the table stays as it is.
     pub(crate) fn update(&mut self, objects: &Objects, changes: &Changes, now: i64) -> Vec<Key> {
         let mut pass = Pass::new(objects, changes, &mut self.missing);
-        let refenced = self.services.isolation.update(objects, changes);
-        if !changes.edited.is_empty() || !refenced.is_empty() {
-            refenced.iter().for_each(|key| pass.invalidate(key));
-            self.policies.update(&mut pass, &self.services.isolation);
-            self.ingresses.update(&mut pass, &self.services, &self.policies, now);
-            self.gateway_api.update(&mut pass, &self.services, &self.policies);
+        let affected_services = self.services.isolation.update(objects, changes);
+        if !changes.edited.is_empty() || !affected_services.is_empty() {
+            affected_services.iter().for_each(|key| pass.invalidate(key));
+            self.policies.translate_changes(&mut pass, &self.services.isolation);
+            self.ingresses.translate_changes(&mut pass, &self.services, &self.policies, now);
+            self.gateway_api.translate_changes(&mut pass, &self.services, &self.policies);
         }
         self.services.update(objects, &changes.endpoints);
         let mut translated = pass.translated;
         // The class sets the type of a Service that may outlast the last Ingress.
         translated.extend(changes.edited.get(&Frontend::ingress_key()).cloned());
-        translated.extend(self.read_holders(objects, &changes.endpoints));
+        translated.extend(self.read_ownership_records(objects, &changes.endpoints));
         if !translated.is_empty() {
-            translated.extend(self.assemble(objects));
+            translated.extend(self.assemble_frontends(objects));
         }
         translated
     }
 
     /// Joins the translations. Returns the objects that may have new warnings.
-    fn assemble(&mut self, objects: &Objects) -> Vec<Key> {
-        let before = std::mem::take(&mut self.warnings);
-        self.frontends = self.gateway_api.assemble(&mut self.warnings);
-        let conflicts = std::mem::take(&mut self.ingresses.conflicts);
-        self.frontends.extend(self.ingresses.assemble(&mut self.node_ports.holders));
+    fn assemble_frontends(&mut self, objects: &Objects) -> Vec<Key> {
+        let old_warnings = std::mem::take(&mut self.warnings);
+        self.frontends = self.gateway_api.assemble_frontends(&mut self.warnings);
+        let old_conflicts = std::mem::take(&mut self.ingresses.conflicts);
+        self.frontends.extend(self.ingresses.assemble_frontend(&mut self.node_ports.holders));
         self.frontends
             .sort_by_key(|frontend| objects.get(&frontend.oldest).map(|object| object.created));
-        self.read_holders(objects, &BTreeSet::new());
-        self.node_ports.update(objects, &self.frontends, &self.gateway_api, &mut self.warnings);
-        let news = self.warnings.iter().filter(|&(key, all)| before.get(key) != Some(all));
-        let more =
-            self.ingresses.conflicts.iter().filter(|&(key, all)| conflicts.get(key) != Some(all));
-        news.chain(more).map(|(key, _)| key.clone()).collect()
+        self.read_ownership_records(objects, &BTreeSet::new());
+        self.node_ports.assign_ports(
+            objects,
+            &self.frontends,
+            &self.gateway_api,
+            &mut self.warnings,
+        );
+
+        let new_warnings =
+            self.warnings.iter().filter(|&(key, list)| old_warnings.get(key) != Some(list));
+        let conflicts = self.ingresses.conflicts.iter();
+        let new_conflicts = conflicts.filter(|&(key, list)| old_conflicts.get(key) != Some(list));
+        new_warnings.chain(new_conflicts).map(|(key, _)| key.clone()).collect()
     }
 
-    fn read_holders(&mut self, objects: &Objects, changed: &BTreeSet<Key>) -> Vec<Key> {
-        let all = self.frontends.iter().chain(&self.gateway_api.closed).map(|it| &it.key);
+    fn read_ownership_records(&mut self, objects: &Objects, changed: &BTreeSet<Key>) -> Vec<Key> {
+        let keys = self
+            .frontends
+            .iter()
+            .chain(&self.gateway_api.closed_frontends)
+            .map(|frontend| &frontend.key);
         // The Ingresses need their record before they have a frontend.
         let ingresses = Frontend::ingress_key();
-        self.node_ports.holders.read(objects, &all.chain([&ingresses]).collect(), changed)
+        self.node_ports.holders.read_records(objects, &keys.chain([&ingresses]).collect(), changed)
     }
 
     pub(crate) fn frontend(&self, key: &Key) -> Option<&Frontend> {
@@ -103,7 +114,7 @@ impl Model {
         objects: &Objects,
         addresses: &[IpAddr],
         host_ports: &HostPorts,
-    ) -> (Table, Vec<Placement>) {
+    ) -> (Table, Vec<PortSockets>) {
         let mut table = Table::default();
         let mut placements = Vec::new();
         let mut opened = BTreeMap::new();
@@ -111,7 +122,7 @@ impl Model {
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
             IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
         }));
-        let mut add = |name: &str, addresses: &[IpAddr], number, port: &Arc<Port>| {
+        let mut add_sockets = |name: &str, addresses: &[IpAddr], number, port: &Arc<Port>| {
             let first = table.sockets.len();
             table.sockets.extend(addresses.iter().map(|address| Socket {
                 name: name.to_owned(),
@@ -121,24 +132,25 @@ impl Model {
             first..table.sockets.len()
         };
         let ingresses = Frontend::ingress_key();
-        let is_balanced = self.frontend(&ingresses).is_some_and(|it| !it.wants_node_ports(objects));
+        let ingresses_use_balancer =
+            self.frontend(&ingresses).is_some_and(|frontend| !frontend.wants_node_ports(objects));
         for frontend in &self.frontends {
             let wants_node_ports = frontend.wants_node_ports(objects);
             for port in &frontend.ports {
-                let name = format!("{}/{}", transport(port), port.number);
-                let shared = self.node_ports.get(&frontend.key, port);
-                let shared_port = self.node_ports.at_shared_address(objects, port);
+                let name = format!("{}/{}", transport_protocol(port), port.number);
+                let shared = self.node_ports.assigned_port(&frontend.key, port);
+                let shared_port = self.node_ports.port_at_shared_address(objects, port);
                 let node = if !wants_node_ports {
-                    Err(Unavailable::OwnAddresses)
-                } else if is_balanced && shared_port.is_some() && shared.is_ok() {
-                    Err(Unavailable::Balanced)
-                } else if is_reserved(transport(port), port.number) {
-                    Err(Unavailable::Reserved)
+                    Err(PortUnavailable::OwnAddresses)
+                } else if ingresses_use_balancer && shared_port.is_some() && shared.is_ok() {
+                    Err(PortUnavailable::Balanced)
+                } else if is_reserved_port(transport_protocol(port), port.number) {
+                    Err(PortUnavailable::Reserved)
                 } else if let Some(pod) = host_ports.get(&name) {
-                    Err(Unavailable::HostPort(pod.clone()))
+                    Err(PortUnavailable::HostPort(pod.clone()))
                 } else {
                     shared.map(|port| {
-                        let open = || add("node", &wildcards, port.number, &port);
+                        let open = || add_sockets("node", &wildcards, port.number, &port);
                         Range::clone(opened.entry(name).or_insert_with(open))
                     })
                 };
@@ -146,11 +158,11 @@ impl Model {
                     shared_port.as_ref().filter(|_| frontend.key == ingresses).unwrap_or(port);
                 let frontend = frontend.key.clone();
                 let port = port.clone();
-                placements.push(Placement { frontend, port, private: 0..0, node });
+                placements.push(PortSockets { frontend, port, private: 0..0, node });
             }
         }
-        for Placement { frontend, port, private, .. } in &mut placements {
-            *private = add(&format!("{frontend} port {}", port.number), addresses, 0, port);
+        for PortSockets { frontend, port, private, .. } in &mut placements {
+            *private = add_sockets(&format!("{frontend} port {}", port.number), addresses, 0, port);
         }
         (table, placements)
     }
@@ -158,7 +170,7 @@ impl Model {
 
 /// Ports that a listener must not take while their owner restarts: those of system
 /// services, of Skiff's API server, VXLAN, DNS and agent, and node ports.
-fn is_reserved(transport: &str, port: u16) -> bool {
+fn is_reserved_port(transport: &str, port: u16) -> bool {
     match port {
         80 | 443 => false,
         8473 => transport == "UDP",
@@ -170,7 +182,7 @@ fn is_reserved(transport: &str, port: u16) -> bool {
 mod tests {
     #[test]
     fn the_port_of_the_probe_is_free_for_tcp() {
-        assert!(super::is_reserved("UDP", 8473));
-        assert!(!super::is_reserved("TCP", 8473));
+        assert!(super::is_reserved_port("UDP", 8473));
+        assert!(!super::is_reserved_port("TCP", 8473));
     }
 }

@@ -20,7 +20,7 @@ pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// All objects, and their changes since the last pass.
 #[derive(Default)]
 pub(crate) struct Objects {
-    all: BTreeMap<Key, Object>,
+    all: BTreeMap<Key, CachedObject>,
     /// Pairs of a Service and one of its EndpointSlices.
     slices: BTreeSet<(Key, Key)>,
     listed: HashSet<Kind>,
@@ -40,7 +40,7 @@ pub(crate) struct Changes {
     pub(crate) endpoints: BTreeSet<Key>,
 }
 
-pub(crate) struct Object {
+pub(crate) struct CachedObject {
     /// Seconds since 1970. The older object wins a conflict.
     pub(crate) created: i64,
     pub(crate) revision: Box<str>,
@@ -48,7 +48,7 @@ pub(crate) struct Object {
     status: Box<str>,
 }
 
-impl Object {
+impl CachedObject {
     /// The object without its status.
     pub(crate) fn value(&self) -> Value {
         serde_json::from_str(&self.content).unwrap_or_default()
@@ -77,26 +77,30 @@ impl Object {
 }
 
 impl Objects {
-    pub(crate) fn apply(&mut self, kind: Kind, change: Change<Value, Key>) {
+    pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, Key>) {
         match change {
             Change::Listing => {}
             // Only the addresses and the zone of a Node matter, and its status is large.
             Change::Put(node) if kind == Kind::Node => {
                 let status = json!({"addresses": node["status"]["addresses"]});
                 let metadata = json!({"labels": {ZONE_LABEL: meta::label(&node, ZONE_LABEL)}});
-                self.put(
-                    Key::of(kind, &node),
+                self.store_or_remove(
+                    Key::from_object(kind, &node),
                     Some(json!({"metadata": metadata, "spec": node["spec"], "status": status})),
                 );
             }
             Change::Put(value) if kind == Kind::Definition => {
-                self.put(Key::of(kind, &value), Some(json!({"status": value["status"]})));
+                self.store_or_remove(
+                    Key::from_object(kind, &value),
+                    Some(json!({"status": value["status"]})),
+                );
             }
-            Change::Put(value) => self.put(Key::of(kind, &value), Some(value)),
-            Change::Delete(value) => self.put(Key::of(kind, &value), None),
-            Change::Listed(shown) => {
-                for key in Vec::from_iter(self.keys(kind).filter(|key| !shown.contains(key))) {
-                    self.put(key, None);
+            Change::Put(value) => self.store_or_remove(Key::from_object(kind, &value), Some(value)),
+            Change::Delete(value) => self.store_or_remove(Key::from_object(kind, &value), None),
+            Change::Listed(listed_keys) => {
+                for key in Vec::from_iter(self.keys(kind).filter(|key| !listed_keys.contains(key)))
+                {
+                    self.store_or_remove(key, None);
                 }
                 self.listed.insert(kind);
             }
@@ -104,7 +108,7 @@ impl Objects {
     }
 
     /// Whether every kind has been listed. Before that, a route could lack its policy.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub(crate) fn has_listed_all_kinds(&self) -> bool {
         self.listed.len() == Kind::ALL.len()
     }
 
@@ -112,13 +116,13 @@ impl Objects {
         self.listed.contains(&kind)
     }
 
-    pub(crate) fn get(&self, key: &Key) -> Option<&Object> {
+    pub(crate) fn get(&self, key: &Key) -> Option<&CachedObject> {
         self.all.get(key)
     }
 
     /// An object without its status; `null` if it does not exist.
     pub(crate) fn value(&self, key: &Key) -> Value {
-        self.get(key).map(Object::value).unwrap_or_default()
+        self.get(key).map(CachedObject::value).unwrap_or_default()
     }
 
     /// The objects of a kind in one namespace, or in all if it is empty.
@@ -126,39 +130,39 @@ impl Objects {
         &self,
         kind: Kind,
         namespace: &str,
-    ) -> impl Iterator<Item = (&Key, &Object)> {
+    ) -> impl Iterator<Item = (&Key, &CachedObject)> {
         self.all
             .range(Key::new(kind, namespace, "")..)
-            .take_while(move |(key, _)| key.is_in(kind, namespace))
+            .take_while(move |(key, _)| key.has_kind_and_namespace(kind, namespace))
     }
 
     pub(crate) fn keys(&self, kind: Kind) -> impl Iterator<Item = Key> {
         self.list(kind, "").map(|(key, _)| key.clone())
     }
 
-    pub(crate) fn slices_of(&self, service: &Key) -> Vec<Value> {
+    pub(crate) fn endpoint_slices_of(&self, service: &Key) -> Vec<Value> {
         let pairs = self.slices.range((service.clone(), Key::new(Kind::EndpointSlice, "", ""))..);
-        let own = pairs.take_while(|(of, _)| of == service);
-        own.filter_map(|(_, slice)| Some(self.get(slice)?.value())).collect()
+        let service_pairs = pairs.take_while(|(owner, _)| owner == service);
+        service_pairs.filter_map(|(_, slice)| Some(self.get(slice)?.value())).collect()
     }
 
-    fn put(&mut self, key: Key, mut value: Option<Value>) {
-        self.issued.take(&key, value.as_mut());
+    fn store_or_remove(&mut self, key: Key, mut value: Option<Value>) {
+        self.issued.take_certificates_from(&key, value.as_mut());
         let old = self.all.remove(&key);
-        let new = value.map(Object::new);
+        let new = value.map(CachedObject::new);
         if key.kind == Kind::EndpointSlice {
-            let service = |slice: &Object| {
+            let service_of = |slice: &CachedObject| {
                 Key::new(
                     Kind::Service,
                     &key.namespace,
                     slice.value()["metadata"]["labels"][SERVICE_LABEL].text(),
                 )
             };
-            if let Some(service) = old.as_ref().map(service) {
+            if let Some(service) = old.as_ref().map(service_of) {
                 self.slices.remove(&(service.clone(), key.clone()));
                 self.changes.endpoints.insert(service);
             }
-            if let Some(service) = new.as_ref().map(service) {
+            if let Some(service) = new.as_ref().map(service_of) {
                 self.slices.insert((service.clone(), key.clone()));
                 self.changes.endpoints.insert(service);
             }

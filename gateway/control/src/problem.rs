@@ -37,12 +37,15 @@ impl Problem {
     }
 
     /// A problem because of which requests are refused.
-    pub(crate) fn closed(reason: &'static str, cause: impl Into<ConfigError>) -> Self {
+    pub(crate) fn for_rejected_requests(
+        reason: &'static str,
+        cause: impl Into<ConfigError>,
+    ) -> Self {
         Self { effect: Effect::Closed, ..Self::new(reason, cause) }
     }
 
     /// A problem because of which a part of the object has no effect.
-    pub(crate) fn ignored(reason: &'static str, cause: impl Into<ConfigError>) -> Self {
+    pub(crate) fn for_ignored_part(reason: &'static str, cause: impl Into<ConfigError>) -> Self {
         Self { effect: Effect::Ignored, ..Self::new(reason, cause) }
     }
 

@@ -11,13 +11,13 @@ use crate::memo::Reader;
 use crate::problem::Problem;
 
 /// The target of a reference, if it is one of `kinds`.
-pub(crate) fn supported(
+pub(crate) fn resolve_supported_reference(
     from: &Key,
     reference: &Value,
     kinds: &[Kind],
     wrong_kind: &'static str,
 ) -> Result<Key, Problem> {
-    from.target(reference, kinds).ok_or_else(|| {
+    from.resolve_reference(reference, kinds).ok_or_else(|| {
         let names = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" or ");
         Problem::new(
             wrong_kind,
@@ -30,17 +30,19 @@ pub(crate) fn supported(
 }
 
 /// The target of a reference, if it is one of `kinds` and `from` may use it.
-pub(crate) fn permitted(
+pub(crate) fn resolve_permitted_reference(
     reader: &Reader<'_>,
     from: &Key,
     reference: &Value,
     kinds: &[Kind],
     wrong_kind: &'static str,
 ) -> Result<Key, Problem> {
-    let to = supported(from, reference, kinds, wrong_kind)?;
-    let grants = |grant: &Value| permits(&grant["spec"], &from.object(), &to.object());
+    let to = resolve_supported_reference(from, reference, kinds, wrong_kind)?;
+    let allows_reference = |grant: &Value| {
+        permits(&grant["spec"], &from.to_reference_object(), &to.to_reference_object())
+    };
     if to.namespace == from.namespace
-        || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(grants)
+        || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(allows_reference)
     {
         return Ok(to);
     }
@@ -51,34 +53,44 @@ pub(crate) fn permitted(
 }
 
 /// The certificate and key in a Secret.
-pub(crate) fn certificate(reader: &Reader<'_>, secret: &Key) -> ConfigResult<Certificate> {
-    let chain = reader.entry(secret, "tls.crt")?;
-    let key = reader.entry(secret, "tls.key")?;
+pub(crate) fn certificate_in_secret(
+    reader: &Reader<'_>,
+    secret: &Key,
+) -> ConfigResult<Certificate> {
+    let chain = reader.decoded_entry(secret, "tls.crt")?;
+    let key = reader.decoded_entry(secret, "tls.key")?;
     Certificate::from_pem(&chain, &key).within(secret)
 }
 
-/// The certificate behind a reference. `invalid` is the reason for all but a missing grant.
+/// The certificate behind a reference. `invalid_reason` is the reason for all but a missing grant.
 pub(crate) fn referenced_certificate(
     reader: &Reader<'_>,
     from: &Key,
     reference: &Value,
-    invalid: &'static str,
+    invalid_reason: &'static str,
 ) -> Result<Certificate, Problem> {
-    let secret = permitted(reader, from, reference, &[Kind::Secret], invalid)?;
-    certificate(reader, &secret).map_err(|error| Problem::new(invalid, error))
+    let secret =
+        resolve_permitted_reference(reader, from, reference, &[Kind::Secret], invalid_reason)?;
+    certificate_in_secret(reader, &secret).map_err(|error| Problem::new(invalid_reason, error))
 }
 
 /// The PEM of all valid `caCertificateRefs`, and the problem of the first invalid one.
-pub(crate) fn ca_bundle(
+pub(crate) fn load_ca_bundle(
     reader: &Reader<'_>,
     from: &Key,
     references: &Value,
     wrong_kind: &'static str,
 ) -> (Vec<u8>, Option<Problem>) {
     let read = |reference| {
-        let key = permitted(reader, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind)?;
+        let key = resolve_permitted_reference(
+            reader,
+            from,
+            reference,
+            &[Kind::ConfigMap, Kind::Secret],
+            wrong_kind,
+        )?;
         let problem = |error| Problem::new("InvalidCACertificateRef", error);
-        let pem = reader.entry(&key, "ca.crt").map_err(problem)?;
+        let pem = reader.decoded_entry(&key, "ca.crt").map_err(problem)?;
         if skiff_gateway::table::has_authority(&pem) {
             Ok(pem)
         } else {

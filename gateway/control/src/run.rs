@@ -18,27 +18,29 @@ use tracing::{debug, info, warn};
 
 use crate::kind::{Key, Kind};
 use crate::member::Membership;
-use crate::model::{HostPorts, Model};
+use crate::model::{GatewayModel, HostPorts};
 use crate::objects::{Changes, Objects};
-use crate::publish::address::{BALANCER, Bound, Reach, explain_in_use};
-use crate::publish::{Pod, View, host_ports_of, ready_pods};
+use crate::publish::address::{
+    BALANCER_REASON_PREFIX, BoundPort, Reachability, explain_port_in_use,
+};
+use crate::publish::{GatewayPod, WritePlanner, host_ports_of, ready_pods};
 use crate::settings::Settings;
-use crate::shutdown::{Awaited, Shutdown};
-use crate::startup_probe::Started;
-use crate::translation::{Frontend, service_key};
-use crate::watch::{AWAIT_DATA, AWAIT_WARNING, TRIM_EVENTS, TRIM_PAUSE, watch};
+use crate::shutdown::{Shutdown, ShutdownWaitReason};
+use crate::startup_probe::StartupSignal;
+use crate::translation::{Frontend, frontend_service_key};
+use crate::watch::{MISSING_DATA_TIMEOUT, TRIM_EVENTS, TRIM_PAUSE, WARNING_DELAY, watch_kind};
 use crate::writer::Writer;
 
 /// Pause before another attempt at a busy port. The kernel does not tell when it is free.
-const REBIND: Duration = Duration::from_secs(5);
+const REBIND_PAUSE: Duration = Duration::from_secs(5);
 /// Time for a busy old pod to hand over its admin port. After that, it counts as unable to do so.
-const AWAIT_HANDOVER: Duration = Duration::from_secs(15);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest wait for a busy admin port. It covers the old pod's whole grace period.
-const AWAIT_ADMIN_PORT: Duration = Duration::from_secs(60);
+const ADMIN_PORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for running requests at a stop.
-const DRAIN: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same after a change of address, with which most connections have died.
-const DRAIN_AFTER_MOVE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT_AFTER_ADDRESS_CHANGE: Duration = Duration::from_secs(1);
 
 /// Configuration of one gateway.
 pub struct Config {
@@ -74,96 +76,101 @@ pub async fn run_until_moved(
         ..Options::default()
     })?;
     let mut shutdown = Shutdown::new(stop);
-    let mut started = Started::default();
+    let mut started = StartupSignal::default();
     if let Some(token) = &config.token {
         // An old pod that cannot hand over its ports frees them only after this pod is ready.
-        let when_busy = || started.signal(config.pod.as_deref());
+        let when_busy = || started.let_probe_succeed(config.pod.as_deref());
         tokio::select! {
-            _ = shutdown.signalled() => return Ok(None),
-            served = serve_admin(&proxy, admin, token, when_busy) => served?,
+            _ = shutdown.wait_for_stop_signal() => return Ok(None),
+            served = open_admin_port(&proxy, admin, token, when_busy) => served?,
         }
         // If the probe has not run yet, it can now wait for the first table after all.
-        started = Started::default();
+        started = StartupSignal::default();
     }
     info!(addresses = ?config.addresses, "the gateway starts");
     let mut tasks = JoinSet::new();
-    tasks.spawn(crate::scale::run(client.clone(), scale_rx).boxed());
-    let watches = stream::select_all(Kind::ALL.iter().map(|&kind| watch(&client, kind)));
+    tasks.spawn(crate::scale::serve_scale_requests(client.clone(), scale_rx).boxed());
+    let watches = stream::select_all(Kind::ALL.iter().map(|&kind| watch_kind(&client, kind)));
     // Events that arrive together share one new table.
     let mut batches = watches.ready_chunks(128);
-    let (objects, model, pods, bound, ingress_reach) = Default::default();
-    let mut state = State {
+    let mut state = GatewayState {
         config,
         admin,
         proxy,
         membership: Membership::new(client.clone()),
         writer: Writer::new(client),
-        objects,
-        model,
-        pods,
+        objects: Objects::default(),
+        model: GatewayModel::default(),
+        pods: Vec::new(),
         host_ports: HostPorts::new(),
-        bound,
-        ingress_reach,
+        bound: Vec::new(),
+        ingress_reach: Reachability::default(),
         rebind_at: None,
-        held: None,
+        delayed: None,
         started,
     };
-    let mut untrimmed = 0;
+    let mut events_since_trim = 0;
     loop {
-        let held_until = state.held.as_ref().map(|held| held.until);
-        let awaited = || Awaited::of(&state.objects, &state.model, state.config.pod.as_deref());
+        let delayed_until = state.delayed.as_ref().map(|delayed| delayed.deadline);
+        let awaited = || {
+            ShutdownWaitReason::from_objects(
+                &state.objects,
+                &state.model,
+                state.config.pod.as_deref(),
+            )
+        };
         // Every arm is cancel-safe.
         tokio::select! {
-            () = shutdown.due(awaited) => break,
+            () = shutdown.wait_until_ports_may_close(awaited) => break,
             Some(batch) = batches.next() => {
                 for (kind, change) in batch {
                     // A Secret of the ingress CA is as large as hundreds of routes.
-                    untrimmed += if kind == Kind::Secret { TRIM_EVENTS } else { 1 };
-                    state.objects.apply(kind, change);
+                    events_since_trim += if kind == Kind::Secret { TRIM_EVENTS } else { 1 };
+                    state.objects.apply_event(kind, change);
                 }
-                if state.objects.is_complete()
-                    && let Some(joining) = state.membership.follow(&state.objects)
+                if state.objects.has_listed_all_kinds()
+                    && let Some(joining) = state.membership.update_and_join_if_needed(&state.objects)
                 {
-                    let awaited = Awaited::of(&state.objects, &state.model, state.config.pod.as_deref());
+                    let awaited = ShutdownWaitReason::from_objects(&state.objects, &state.model, state.config.pod.as_deref());
                     tokio::select! {
-                        () = shutdown.due(|| awaited) => break,
+                        () = shutdown.wait_until_ports_may_close(|| awaited) => break,
                         dialler = joining => state.proxy.set_dialler(dialler),
                     }
                 }
                 state.apply_changes();
             }
-            () = state.membership.leave() => state.proxy.set_dialler(Dialler::default()),
-            () = skiff_clock::sleep_until(held_until) => {
+            () = state.membership.leave_when_mesh_stops() => state.proxy.set_dialler(Dialler::default()),
+            () = skiff_clock::sleep_until(delayed_until) => {
                 state.apply_changes();
             }
-            () = skiff_clock::sleep_until(state.rebind_at), if held_until.is_none() => {
+            () = skiff_clock::sleep_until(state.rebind_at), if delayed_until.is_none() => {
                 state.apply_table();
-                state.queue_frontends();
+                state.queue_frontend_writes();
             }
-            () = state.writer.ready(), if held_until.is_none() => {}
-            () = sleep(TRIM_PAUSE), if untrimmed >= TRIM_EVENTS => {
-                untrimmed = 0;
+            () = state.writer.wait_for_work(), if delayed_until.is_none() => {}
+            () = sleep(TRIM_PAUSE), if events_since_trim >= TRIM_EVENTS => {
+                events_since_trim = 0;
                 skiff_malloc::trim();
             }
         }
-        if let Some(addresses) = state.new_addresses() {
+        if let Some(addresses) = state.changed_node_addresses() {
             info!(?addresses, "the node has other addresses");
-            state.proxy.drain(DRAIN_AFTER_MOVE).await;
-            let is_stopping = shutdown.signalled().now_or_never().is_some();
+            state.proxy.drain(DRAIN_TIMEOUT_AFTER_ADDRESS_CHANGE).await;
+            let is_stopping = shutdown.wait_for_stop_signal().now_or_never().is_some();
             return Ok((!is_stopping).then_some(addresses));
         }
-        if state.held.is_none() {
+        if state.delayed.is_none() {
             state.start_writes();
         }
     }
     info!("closing the ports");
-    state.proxy.drain(DRAIN).await;
+    state.proxy.drain(DRAIN_TIMEOUT).await;
     Ok(None)
 }
 
 /// Opens the admin port. While another process has it, tries again, and after some time also calls
 /// `when_busy`.
-async fn serve_admin(
+async fn open_admin_port(
     proxy: &Proxy,
     admin: SocketAddr,
     token: &str,
@@ -175,9 +182,9 @@ async fn serve_admin(
             Ok(_) => return Ok(()),
             Err(error)
                 if error.kind() == io::ErrorKind::AddrInUse
-                    && began.elapsed() < AWAIT_ADMIN_PORT =>
+                    && began.elapsed() < ADMIN_PORT_TIMEOUT =>
             {
-                if began.elapsed() >= AWAIT_HANDOVER {
+                if began.elapsed() >= HANDOVER_TIMEOUT {
                     when_busy();
                 }
                 sleep(Duration::from_millis(200)).await;
@@ -190,73 +197,81 @@ async fn serve_admin(
     }
 }
 
-struct State {
+struct GatewayState {
     config: Config,
     admin: SocketAddr,
     proxy: Proxy,
     membership: Membership,
     writer: Writer,
     objects: Objects,
-    model: Model,
-    pods: Vec<Pod>,
+    model: GatewayModel,
+    pods: Vec<GatewayPod>,
     /// The own pod's, kept while that pod is not among the ready ones.
     host_ports: HostPorts,
-    bound: Vec<Bound>,
-    ingress_reach: Reach,
+    bound: Vec<BoundPort>,
+    ingress_reach: Reachability,
     rebind_at: Option<Instant>,
-    held: Option<Held>,
-    started: Started,
+    delayed: Option<UnappliedChanges>,
+    started: StartupSignal,
 }
 
 /// Changes that are in the model, but not yet in the table and the statuses.
-struct Held {
+struct UnappliedChanges {
     changes: Changes,
     translated: Vec<Key>,
-    until: Instant,
+    deadline: Instant,
 }
 
-impl State {
+impl GatewayState {
     /// The addresses in the pod's status, if the sockets have others.
-    fn new_addresses(&self) -> Option<Vec<IpAddr>> {
-        self.own_pod().map(|own| &own.addresses).filter(|it| **it != self.config.addresses).cloned()
+    fn changed_node_addresses(&self) -> Option<Vec<IpAddr>> {
+        let addresses = &self.own_pod()?.addresses;
+        (*addresses != self.config.addresses).then(|| addresses.clone())
     }
 
-    fn own_pod(&self) -> Option<&Pod> {
+    fn own_pod(&self) -> Option<&GatewayPod> {
         self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref())
     }
 
     /// Translates the changes. Returns all unapplied ones, unless they wait for missing data.
-    fn translate(&mut self, now: Instant) -> Option<Held> {
+    fn translate_changes(&mut self, now: Instant) -> Option<UnappliedChanges> {
         let changes = std::mem::take(&mut self.objects.changes);
         let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
-        let mut held = Held { changes, translated, until: skiff_clock::after(now, AWAIT_DATA) };
-        if let Some(earlier) = self.held.take() {
-            held.changes.touched.extend(earlier.changes.touched);
-            held.changes.endpoints.extend(earlier.changes.endpoints);
-            held.translated.extend(earlier.translated);
-            held.until = earlier.until;
+        let mut unapplied = UnappliedChanges {
+            changes,
+            translated,
+            deadline: skiff_clock::after(now, MISSING_DATA_TIMEOUT),
+        };
+        if let Some(earlier) = self.delayed.take() {
+            unapplied.changes.touched.extend(earlier.changes.touched);
+            unapplied.changes.endpoints.extend(earlier.changes.endpoints);
+            unapplied.translated.extend(earlier.translated);
+            unapplied.deadline = earlier.deadline;
         }
-        if !self.model.missing.is_empty() && now < held.until {
-            self.held = Some(held);
+        if !self.model.missing.is_empty() && now < unapplied.deadline {
+            self.delayed = Some(unapplied);
             return None;
         }
         let incomplete = std::mem::take(&mut self.model.missing).into_keys();
         for key in incomplete.filter(|key| key.kind == Kind::Ingress) {
-            self.writer.postpone(key, AWAIT_WARNING);
+            self.writer.postpone(key, WARNING_DELAY);
         }
-        Some(held)
+        Some(unapplied)
     }
 
     fn apply_changes(&mut self) {
-        if !self.objects.is_complete() {
+        if !self.objects.has_listed_all_kinds() {
             return;
         }
-        self.proxy.configure(self.objects.settings.edge().0);
-        let since = Instant::now();
-        let Some(Held { changes, translated, .. }) = self.translate(since) else { return };
+        self.proxy.configure(self.objects.settings.front_proxy_settings().0);
+        let started_at = Instant::now();
+        let Some(UnappliedChanges { changes, translated, .. }) = self.translate_changes(started_at)
+        else {
+            return;
+        };
         let has_changed_pods = changes.touched.iter().any(|key| key.kind == Kind::Pod);
         if has_changed_pods {
-            self.update_pods();
+            self.update_ready_pods();
         }
         // The first table must already spare these ports, although the pod is not ready yet.
         let own_name = self.config.pod.as_deref().filter(|_| has_changed_pods);
@@ -267,118 +282,124 @@ impl State {
                 self.host_ports = ports;
             }
             self.apply_table();
-            debug!(objects = translated.len(), took = ?since.elapsed(), "new table");
-            self.queue_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
+            debug!(objects = translated.len(), took = ?started_at.elapsed(), "new table");
+            self.queue_writes_of_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
         }
         // The first table is applied, so the old pod on this node may stop.
-        self.started.signal(self.config.pod.as_deref());
+        self.started.let_probe_succeed(self.config.pod.as_deref());
         let has_new_address = self.model.frontends.iter().any(|frontend| {
-            let service = service_key(&frontend.key);
+            let service = frontend_service_key(&frontend.key);
             changes.touched.contains(&service) || changes.endpoints.contains(&service)
         });
         if !translated.is_empty() || has_changed_pods || has_new_address {
-            self.queue_frontends();
+            self.queue_frontend_writes();
         }
-        self.writer.queue.extend(changes.touched.into_iter().chain(translated).filter(has_status));
+        self.writer
+            .queue
+            .extend(changes.touched.into_iter().chain(translated).filter(may_get_status_or_events));
     }
 
     fn apply_table(&mut self) {
         let (table, placements) =
             self.model.plan_table(&self.objects, &self.config.addresses, &self.host_ports);
         let results = self.proxy.apply(&table);
-        let is_retry = self.rebind_at.is_some_and(|at| at <= Instant::now());
+        let is_retry = self.rebind_at.is_some_and(|retry_at| retry_at <= Instant::now());
         let had_failed = self.rebind_at.take().is_some();
         for (socket, result) in table.sockets.iter().zip(&results) {
             let Err(error) = result else { continue };
-            self.rebind_at = Some(skiff_clock::after(Instant::now(), REBIND));
+            self.rebind_at = Some(skiff_clock::after(Instant::now(), REBIND_PAUSE));
             if !had_failed {
                 warn!(address = %socket.bind, %error, "cannot listen, will try again");
             }
         }
-        // A Service's port is freed a moment after its change, so it is named until the next retry.
-        let earlier = |port: &Port| {
-            let same = self.bound.iter().filter(|it| !is_retry && it.port.number == port.number);
-            same.filter_map(|it| it.unavailable.clone()).find(|why| why.starts_with(BALANCER))
+        // After a LoadBalancer Service has changed, its port is freed only a moment later. So keep
+        // reporting that Service as the port's user until the next retry.
+        let earlier_reason = |port: &Port| {
+            let same_port =
+                self.bound.iter().filter(|bound| !is_retry && bound.port.number == port.number);
+            let mut explanations = same_port.filter_map(|bound| bound.unavailable.clone());
+            explanations.find(|text| text.starts_with(BALANCER_REASON_PREFIX))
         };
         let explain = |error: &io::Error, port: &Port| match error.kind() {
-            io::ErrorKind::AddrInUse => earlier(port)
-                .unwrap_or_else(|| explain_in_use(&self.objects, &self.config.addresses, port)),
+            io::ErrorKind::AddrInUse => earlier_reason(port).unwrap_or_else(|| {
+                explain_port_in_use(&self.objects, &self.config.addresses, port)
+            }),
             _ => error.to_string(),
         };
-        let bound = placements.into_iter().map(|placed| Bound {
-            frontend: placed.frontend,
-            port: placed.port.clone(),
-            private: placed
+        let bound = placements.into_iter().map(|placement| BoundPort {
+            frontend: placement.frontend,
+            port: placement.port.clone(),
+            private: placement
                 .private
                 .filter_map(|index| results[index].as_ref().ok().copied())
                 .collect(),
-            unavailable: match placed.node {
+            unavailable: match placement.node {
                 Ok(sockets) => results[sockets]
                     .iter()
-                    .find_map(|result| Some(explain(result.as_ref().err()?, &placed.port))),
+                    .find_map(|result| Some(explain(result.as_ref().err()?, &placement.port))),
                 Err(reason) => Some(reason.to_string()),
             },
         });
         self.bound = bound.collect();
     }
 
-    fn update_pods(&mut self) {
+    fn update_ready_pods(&mut self) {
         let pods = ready_pods(&self.objects);
         if pods == self.pods {
             return;
         }
         if pods.first() != self.pods.first() {
-            self.queue_kinds(Kind::ALL);
+            self.queue_writes_of_kinds(Kind::ALL);
         }
         self.pods = pods;
         if self.config.token.is_some() {
             let addresses = self.pods.iter().filter_map(|pod| pod.addresses.first());
-            let all = addresses.map(|address| SocketAddr::new(*address, ADMIN_PORT));
-            self.proxy.set_peers(self.admin, all.collect());
+            let peers = addresses.map(|address| SocketAddr::new(*address, ADMIN_PORT));
+            self.proxy.set_peers(self.admin, peers.collect());
         }
     }
 
-    fn queue_frontends(&mut self) {
-        self.queue_kinds(&[Kind::Gateway, Kind::ListenerSet]);
+    fn queue_frontend_writes(&mut self) {
+        self.queue_writes_of_kinds(&[Kind::Gateway, Kind::ListenerSet]);
         let key = Frontend::ingress_key();
         let reach = self
             .model
             .frontend(&key)
-            .map(|frontend| Reach::of(&self.objects, &self.pods, frontend))
+            .map(|frontend| Reachability::for_frontend(&self.objects, &self.pods, frontend))
             .unwrap_or_default();
         self.writer.queue.insert(key);
         if reach != self.ingress_reach {
             self.ingress_reach = reach;
-            self.queue_kinds(&[Kind::Ingress]);
+            self.queue_writes_of_kinds(&[Kind::Ingress]);
         }
     }
 
-    fn queue_kinds(&mut self, kinds: &[Kind]) {
-        self.writer
-            .queue
-            .extend(kinds.iter().flat_map(|kind| self.objects.keys(*kind)).filter(has_status));
+    fn queue_writes_of_kinds(&mut self, kinds: &[Kind]) {
+        self.writer.queue.extend(
+            kinds.iter().flat_map(|kind| self.objects.keys(*kind)).filter(may_get_status_or_events),
+        );
     }
 
     fn start_writes(&mut self) {
         let Self { objects, model, pods, bound, ingress_reach, writer, config, .. } = self;
-        let Some(own) = pods.iter().find(|pod| Some(&pod.name) == config.pod.as_ref()) else {
-            // The pod's readiness queues its work again.
+        let Some(own_pod) = pods.iter().find(|pod| Some(&pod.name) == config.pod.as_ref()) else {
+            // This pod is not ready, so it writes nothing. The work is queued again when it is ready.
             return writer.queue.clear();
         };
-        let view = View {
+        let view = WritePlanner {
             objects,
             model,
             pods,
-            own,
+            own_pod,
             bound,
             ingress_reach,
             now: skiff_api::meta::rfc3339(Timestamp::now()),
         };
-        writer.start(&|key| view.plan_writes(key));
+        writer.start_next_batch(&|key| view.plan_writes(key));
     }
 }
 
 /// Whether the object can get a status or Events.
-fn has_status(key: &Key) -> bool {
+fn may_get_status_or_events(key: &Key) -> bool {
     key.kind >= Kind::Gateway || (key.kind == Kind::ConfigMap && *key == Settings::key())
 }

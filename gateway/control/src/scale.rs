@@ -10,13 +10,13 @@ use skiff_gateway::server::Scale;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-const ATTEMPTS: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 
-pub(crate) async fn run(client: Client, mut scale_rx: mpsc::Receiver<Scale>) {
+pub(crate) async fn serve_scale_requests(client: Client, mut scale_rx: mpsc::Receiver<Scale>) {
     while let Some(scale) = scale_rx.recv().await {
-        for attempt in 1..=ATTEMPTS {
-            let Err(error) = apply(&client, &scale).await else { break };
-            if attempt == ATTEMPTS
+        for attempt in 1..=MAX_ATTEMPTS {
+            let Err(error) = scale_deployment(&client, &scale).await else { break };
+            if attempt == MAX_ATTEMPTS
                 || matches!(&error, kube::Error::Api(status) if status.code == 404)
             {
                 warn!(
@@ -32,7 +32,7 @@ pub(crate) async fn run(client: Client, mut scale_rx: mpsc::Receiver<Scale>) {
     }
 }
 
-async fn apply(client: &Client, scale: &Scale) -> kube::Result<()> {
+async fn scale_deployment(client: &Client, scale: &Scale) -> kube::Result<()> {
     // The name comes from a policy and becomes part of a URL.
     let name =
         scale.deployment.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '.', "_");
@@ -40,7 +40,8 @@ async fn apply(client: &Client, scale: &Scale) -> kube::Result<()> {
         Request::new(format!("/apis/apps/v1/namespaces/{}/deployments", scale.namespace));
     let get = requests.get_subresource("scale", &name).map_err(kube::Error::BuildRequest)?;
     let observed: Value = client.request(get).await?;
-    if (observed["spec"]["replicas"].as_u64() > Some(0)) == scale.awake {
+    let is_awake = observed["spec"]["replicas"].as_u64() > Some(0);
+    if is_awake == scale.awake {
         return Ok(());
     }
     let replicas = u8::from(scale.awake);

@@ -10,7 +10,7 @@ use skiff_gateway::table::{
     Address, ConfigResult, Endpoint, Endpoints, Fence, Upstream, Within as _, invalid,
 };
 
-use crate::isolation::{Isolation, has_selector, is_generated};
+use crate::isolation::{NamespaceIsolation, has_selector, is_controller_managed_slice};
 use crate::json::Json as _;
 use crate::kind::Key;
 use crate::memo::Reader;
@@ -18,13 +18,13 @@ use crate::objects::Objects;
 
 /// A Service and the name of a port. For hand-made endpoints also their fence, and their port if
 /// no slice has that name.
-type ListKey = (Key, String, Option<u128>, Option<u16>);
+type EndpointListKey = (Key, String, Option<u128>, Option<u16>);
 
 /// The endpoint lists that routes use.
 #[derive(Default)]
 pub(crate) struct Services {
-    pub(crate) isolation: Isolation,
-    lists: RefCell<BTreeMap<ListKey, Weak<Endpoints>>>,
+    pub(crate) isolation: NamespaceIsolation,
+    lists: RefCell<BTreeMap<EndpointListKey, Weak<Endpoints>>>,
     /// Services with a new list, which `update` has to fill.
     unfilled: RefCell<BTreeSet<Key>>,
 }
@@ -39,8 +39,8 @@ impl Services {
         protocol: &str,
     ) -> ConfigResult<(Upstream, String)> {
         let service = reader.require(key)?;
-        let found = find_port(key, &service["spec"], port, protocol)?;
-        self.upstream(reader, key, &service, found, None)
+        let service_port = find_service_port(key, &service["spec"], port, protocol)?;
+        self.build_upstream(reader, key, &service, service_port, None)
     }
 
     /// Resolves the backend of an Ingress as ingress-nginx does: it may name the port's target,
@@ -53,41 +53,48 @@ impl Services {
     ) -> ConfigResult<Upstream> {
         let service = reader.require(key)?;
         let spec = &service["spec"];
-        let found = find_port(key, spec, port, "TCP").or_else(|error| {
-            let leading = spec["ports"].list().iter().filter(|own| own["targetPort"] == *port);
-            let mut found =
-                leading.filter_map(|own| find_port(key, spec, &own["port"], "TCP").ok());
-            found.find(|(own, _)| own["targetPort"] == *port).ok_or(error)
+        let service_port = find_service_port(key, spec, port, "TCP").or_else(|error| {
+            // Fall back to a TCP port of the Service whose `targetPort` matches.
+            let candidates =
+                spec["ports"].list().iter().filter(|entry| entry["targetPort"] == *port);
+            let mut tcp_candidates = candidates
+                .filter_map(|entry| find_service_port(key, spec, &entry["port"], "TCP").ok());
+            tcp_candidates.find(|(entry, _)| entry["targetPort"] == *port).ok_or(error)
         })?;
-        Ok(self.upstream(reader, key, &service, found, found.0["targetPort"].number())?.0)
+        let target_port = service_port.0["targetPort"].number();
+        let (upstream, _) =
+            self.build_upstream(reader, key, &service, service_port, target_port)?;
+        Ok(upstream)
     }
 
-    fn upstream(
+    fn build_upstream(
         &self,
         reader: &Reader<'_>,
         key: &Key,
         service: &Value,
-        (found, number): (&Value, u16),
+        (service_port, number): (&Value, u16),
         target: Option<u16>,
     ) -> ConfigResult<(Upstream, String)> {
         let spec = &service["spec"];
         let is_external = spec["type"] == "ExternalName";
-        let port_name = found["name"].text().to_owned();
+        let port_name = service_port["name"].text().to_owned();
         let endpoints = if is_external {
             let address = Address::Name(
                 spec["externalName"].text().into(),
-                found["targetPort"].number().unwrap_or(number),
+                service_port["targetPort"].number().unwrap_or(number),
             );
             Endpoints::single(address)
         } else {
-            let is_hand_made = !has_selector(service) || self.isolation.has_hand_made(key);
-            let fence = is_hand_made.then(|| self.isolation.fence(reader, key));
-            self.list(key, &port_name, fence, target.filter(|_| is_hand_made))
+            let has_manual_endpoints =
+                !has_selector(service) || self.isolation.has_manual_endpoints(key);
+            let fence =
+                has_manual_endpoints.then(|| self.isolation.address_check_for_service(reader, key));
+            self.get_or_create_list(key, &port_name, fence, target.filter(|_| has_manual_endpoints))
         };
-        let http2 = matches!(found["appProtocol"].text(), "kubernetes.io/h2c" | "grpc");
-        let upstream = Upstream { http2, ..upstream(key, number, endpoints) };
+        let http2 = matches!(service_port["appProtocol"].text(), "kubernetes.io/h2c" | "grpc");
+        let upstream = Upstream { http2, ..upstream_for_service(key, number, endpoints) };
         if is_external {
-            self.isolation.restrict(reader, &upstream, Some(key)).within(key)?;
+            self.isolation.add_address_check(reader, &upstream, Some(key)).within(key)?;
         }
         Ok((upstream, port_name))
     }
@@ -101,19 +108,20 @@ impl Services {
         }
         for service in changed.union(&unfilled) {
             let ports = lists.range((service.clone(), String::new(), None, None)..);
-            for ((_, port, fence, target), list) in ports.take_while(|((of, ..), _)| of == service)
+            for ((_, port, fence, target), list) in
+                ports.take_while(|((owner, ..), _)| owner == service)
             {
                 if let Some(list) = list.upgrade() {
-                    let mut slices = objects.slices_of(service);
+                    let mut slices = objects.endpoint_slices_of(service);
                     // The table with the fenced list comes a moment later.
-                    slices.retain(|slice| fence.is_some() || is_generated(slice));
-                    fill(&list, &slices, port, *target);
+                    slices.retain(|slice| fence.is_some() || is_controller_managed_slice(slice));
+                    fill_endpoint_list(&list, &slices, port, *target);
                 }
             }
         }
     }
 
-    fn list(
+    fn get_or_create_list(
         &self,
         service: &Key,
         port: &str,
@@ -121,15 +129,15 @@ impl Services {
         target: Option<u16>,
     ) -> Arc<Endpoints> {
         let mut lists = self.lists.borrow_mut();
-        let known = lists
+        let weak_list = lists
             .entry((service.clone(), port.to_owned(), fence.as_ref().map(Fence::id), target))
             .or_default();
-        known.upgrade().unwrap_or_else(|| {
+        weak_list.upgrade().unwrap_or_else(|| {
             let list = Arc::<Endpoints>::default();
             if let Some(fence) = fence {
                 list.restrict(fence);
             }
-            *known = Arc::downgrade(&list);
+            *weak_list = Arc::downgrade(&list);
             self.unfilled.borrow_mut().insert(service.clone());
             list
         })
@@ -141,44 +149,57 @@ pub(crate) fn cluster_ips(service: &Value) -> Vec<IpAddr> {
 }
 
 pub(crate) fn tcp_ports(spec: &Value) -> impl Iterator<Item = (u16, &Value)> {
-    let all = spec["ports"].list().iter().filter(|it| matches!(it["protocol"].text(), "" | "TCP"));
-    all.filter_map(|port| Some((port["port"].number()?, port)))
+    let entries =
+        spec["ports"].list().iter().filter(|port| matches!(port["protocol"].text(), "" | "TCP"));
+    entries.filter_map(|port| Some((port["port"].number()?, port)))
 }
 
-pub(crate) fn upstream(service: &Key, port: u16, endpoints: Arc<Endpoints>) -> Upstream {
+pub(crate) fn upstream_for_service(
+    service: &Key,
+    port: u16,
+    endpoints: Arc<Endpoints>,
+) -> Upstream {
     let name = format!("{}/{}:{port}", service.namespace, service.name);
     Upstream { name, endpoints, ..Upstream::default() }
 }
 
 /// The entry and the number of a port. An ExternalName Service has every number.
-pub(crate) fn find_port<'a>(
+pub(crate) fn find_service_port<'a>(
     key: &Key,
     spec: &'a Value,
     port: &Value,
     protocol: &str,
 ) -> ConfigResult<(&'a Value, u16)> {
     let field = if port.is_string() { "name" } else { "port" };
-    let is_meant =
-        |own: &&Value| own[field] == *port && own["protocol"].as_str().unwrap_or("TCP") == protocol;
-    let found = spec["ports"].list().iter().find(is_meant).unwrap_or(&Value::Null);
-    let number =
-        found["port"].number().or(port.number().filter(|_| spec["type"] == "ExternalName"));
-    Ok((found, number.ok_or_else(|| invalid!("{key} has no {protocol} port {port}"))?))
+    let is_wanted = |entry: &&Value| {
+        entry[field] == *port && entry["protocol"].as_str().unwrap_or("TCP") == protocol
+    };
+    let entry = spec["ports"].list().iter().find(is_wanted).unwrap_or(&Value::Null);
+    let external_number = port.number().filter(|_| spec["type"] == "ExternalName");
+    let number = entry["port"].number().or(external_number);
+    Ok((entry, number.ok_or_else(|| invalid!("{key} has no {protocol} port {port}"))?))
 }
 
 /// Lists the ready endpoints of a port; without any, those that still serve while they terminate.
 /// With `target`, slices count even if none has the port's name. An unnamed port then takes each
 /// slice's first port, and a named one takes `target`.
-pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str, target: Option<u16>) {
-    let named = |slice: &Value| {
+pub(crate) fn fill_endpoint_list(
+    list: &Endpoints,
+    slices: &[Value],
+    port_name: &str,
+    target: Option<u16>,
+) {
+    let named_port = |slice: &Value| {
         slice["ports"].list().iter().find(|port| port["name"].text() == port_name)?["port"].number()
     };
-    let target = target.filter(|_| slices.iter().all(|slice| named(slice).is_none()));
-    let [mut ready, mut serving, mut unready] = [(); 3].map(|()| HashMap::new());
+    let target = target.filter(|_| slices.iter().all(|slice| named_port(slice).is_none()));
+    let mut ready = HashMap::new();
+    let mut serving = HashMap::new();
+    let mut unready = HashMap::new();
     for slice in slices {
-        let first = || slice["ports"][0]["port"].number().filter(|_| port_name.is_empty());
-        let stand_in = target.map(|target| first().unwrap_or(target));
-        let Some(port) = named(slice).or(stand_in) else { continue };
+        let first_port = || slice["ports"][0]["port"].number().filter(|_| port_name.is_empty());
+        let fallback_port = target.map(|target| first_port().unwrap_or(target));
+        let Some(port) = named_port(slice).or(fallback_port) else { continue };
         for endpoint in slice["endpoints"].list() {
             let Ok(ip) = endpoint["addresses"][0].text().parse::<IpAddr>() else { continue };
             let address = SocketAddr::new(ip, port);
@@ -192,17 +213,18 @@ pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str, target: 
             }
         }
     }
-    let by_pod = |found: HashMap<SocketAddr, &str>| {
-        let mut sorted = Vec::from_iter(found.into_iter().map(|(ip, pod)| (pod.to_owned(), ip)));
+    let sort_by_pod = |pods_by_address: HashMap<SocketAddr, &str>| {
+        let mut sorted =
+            Vec::from_iter(pods_by_address.into_iter().map(|(ip, pod)| (pod.to_owned(), ip)));
         sorted.sort();
         Vec::from_iter(
             sorted.into_iter().map(|(pod, ip)| Endpoint { address: Address::Ip(ip), pod }),
         )
     };
     match (ready.is_empty(), serving.is_empty()) {
-        (false, _) => list.set(by_pod(ready)),
-        (true, false) => list.set_terminating(by_pod(serving)),
-        (true, true) => list.set_unready(by_pod(unready)),
+        (false, _) => list.set(sort_by_pod(ready)),
+        (true, false) => list.set_terminating(sort_by_pod(serving)),
+        (true, true) => list.set_unready(sort_by_pod(unready)),
     }
 }
 
@@ -223,8 +245,9 @@ mod tests {
             ("web", None, ""),
         ] {
             let list = Endpoints::default();
-            fill(&list, &slices, name, target);
-            let found = String::from_iter(list.get().iter().map(|it| it.address.to_string()));
+            fill_endpoint_list(&list, &slices, name, target);
+            let found =
+                String::from_iter(list.get().iter().map(|endpoint| endpoint.address.to_string()));
             assert_eq!(found, expected, "{name} {target:?}");
         }
     }

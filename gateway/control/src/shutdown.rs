@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
 use crate::kind::{Key, Kind};
-use crate::model::Model;
+use crate::model::GatewayModel;
 use crate::objects::Objects;
-use crate::publish::address::has_slices;
+use crate::publish::address::pod_has_endpoint_slices;
 use crate::publish::node_of;
 
 /// Time for the DaemonSet's controller to create a pod that replaces the only gateway.
@@ -31,7 +31,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(18);
 
 /// What a stopping gateway waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Awaited {
+pub(crate) enum ShutdownWaitReason {
     /// The gateway serves no route, so no client needs it.
     Nothing,
     /// No other gateway exists, but one may be created in a moment.
@@ -42,9 +42,13 @@ pub(crate) enum Awaited {
     LateNodes,
 }
 
-impl Awaited {
+impl ShutdownWaitReason {
     /// Reads the progress of the hand-over from the objects. `own_name` is the gateway's pod.
-    pub(crate) fn of(objects: &Objects, model: &Model, own_name: Option<&str>) -> Self {
+    pub(crate) fn from_objects(
+        objects: &Objects,
+        model: &GatewayModel,
+        own_name: Option<&str>,
+    ) -> Self {
         let Some(own_name) = own_name else { return Self::Nothing };
         if model.frontends.is_empty() {
             return Self::Nothing;
@@ -70,7 +74,9 @@ impl Awaited {
             return Self::Replacement;
         }
         // If only the container stops, the pod keeps its EndpointSlices.
-        if meta::is_deleting(&own_pod) && has_slices(objects, &model.frontends, own_name) {
+        if meta::is_deleting(&own_pod)
+            && pod_has_endpoint_slices(objects, &model.frontends, own_name)
+        {
             return Self::Handover;
         }
         Self::LateNodes
@@ -91,7 +97,7 @@ impl Shutdown {
     }
 
     /// Waits for the signal, and returns the time at which it was seen. Cancel-safe.
-    pub(crate) async fn signalled(&mut self) -> Instant {
+    pub(crate) async fn wait_for_stop_signal(&mut self) -> Instant {
         if let Some(time) = self.signalled_at {
             return time;
         }
@@ -102,15 +108,18 @@ impl Shutdown {
 
     /// Waits until the gateway may close its ports. `awaited` is called once, after the signal, so
     /// call this function again whenever the objects change. Cancel-safe.
-    pub(crate) async fn due(&mut self, awaited: impl FnOnce() -> Awaited) {
-        let signalled_at = self.signalled().await;
+    pub(crate) async fn wait_until_ports_may_close(
+        &mut self,
+        awaited: impl FnOnce() -> ShutdownWaitReason,
+    ) {
+        let signalled_at = self.wait_for_stop_signal().await;
         let latest = skiff_clock::after(signalled_at, LONGEST_WAIT);
         let earlier_handover = self.handed_over_at.take();
         let deadline = match awaited() {
-            Awaited::Nothing => return,
-            Awaited::Replacement => skiff_clock::after(signalled_at, AWAIT_REPLACEMENT),
-            Awaited::Handover => latest,
-            Awaited::LateNodes => {
+            ShutdownWaitReason::Nothing => return,
+            ShutdownWaitReason::Replacement => skiff_clock::after(signalled_at, AWAIT_REPLACEMENT),
+            ShutdownWaitReason::Handover => latest,
+            ShutdownWaitReason::LateNodes => {
                 let handed_over_at = earlier_handover.unwrap_or_else(Instant::now);
                 self.handed_over_at = Some(handed_over_at);
                 skiff_clock::after(handed_over_at, AWAIT_LATE_NODES)
@@ -131,51 +140,61 @@ mod tests {
     async fn late_nodes_get_their_time_after_the_handover_and_every_wait_ends() {
         // Seconds that the hand-over takes, the state after it, and seconds until the ports close.
         let cases = [
-            (0, Awaited::Nothing, 0),
-            (0, Awaited::Replacement, 2),
-            (0, Awaited::LateNodes, 10),
-            (5, Awaited::LateNodes, 15),
-            (12, Awaited::LateNodes, 18),
-            (60, Awaited::LateNodes, 18),
+            (0, ShutdownWaitReason::Nothing, 0),
+            (0, ShutdownWaitReason::Replacement, 2),
+            (0, ShutdownWaitReason::LateNodes, 10),
+            (5, ShutdownWaitReason::LateNodes, 15),
+            (12, ShutdownWaitReason::LateNodes, 18),
+            (60, ShutdownWaitReason::LateNodes, 18),
         ];
         for (handover_seconds, afterwards, expected_seconds) in cases {
             let began = Instant::now();
             let mut shutdown = Shutdown::new(Box::pin(async {}));
             let awaited = || match began.elapsed().as_secs() < handover_seconds {
-                true => Awaited::Handover,
+                true => ShutdownWaitReason::Handover,
                 false => afterwards,
             };
             // An event interrupts the wait once a second.
             let second = Duration::from_secs(1);
-            while tokio::time::timeout(second, shutdown.due(awaited)).await.is_err() {}
+            while tokio::time::timeout(second, shutdown.wait_until_ports_may_close(awaited))
+                .await
+                .is_err()
+            {}
             assert_eq!(began.elapsed().as_secs(), expected_seconds, "{handover_seconds} s");
         }
     }
 
     #[test]
     fn a_deleted_pod_waits_for_its_successor_and_for_the_end_of_its_slices() {
-        let awaited = |cluster: &Cluster| Awaited::of(&cluster.objects, &cluster.model, Some("p"));
-        assert_eq!(awaited(&Cluster::default()), Awaited::Nothing);
+        let awaited = |cluster: &Cluster| {
+            ShutdownWaitReason::from_objects(&cluster.objects, &cluster.model, Some("p"))
+        };
+        assert_eq!(awaited(&Cluster::default()), ShutdownWaitReason::Nothing);
 
         let mut cluster = Cluster::new();
         let deleted =
             "{metadata: {deletionTimestamp: '2026-01-01T00:00:00Z'}, spec: {nodeName: one}}";
         cluster.put(Kind::Pod, "kube-system/p", deleted);
-        assert_eq!(awaited(&cluster), Awaited::Replacement);
+        assert_eq!(awaited(&cluster), ShutdownWaitReason::Replacement);
 
         cluster.put(Kind::Pod, "kube-system/next", "spec: {nodeName: two}");
-        assert_eq!(awaited(&cluster), Awaited::LateNodes, "a pod of another node is no successor");
+        assert_eq!(
+            awaited(&cluster),
+            ShutdownWaitReason::LateNodes,
+            "a pod of another node is no successor"
+        );
 
         cluster.put(Kind::Pod, "kube-system/next", "spec: {nodeName: one}");
-        assert_eq!(awaited(&cluster), Awaited::Handover);
+        assert_eq!(awaited(&cluster), ShutdownWaitReason::Handover);
 
         let ready =
             "{spec: {nodeName: one}, status: {conditions: [{type: Ready, status: 'True'}]}}";
         cluster.put(Kind::Pod, "kube-system/next", ready);
         cluster.put(Kind::EndpointSlice, "a/gw-skiff-p", "addressType: IPv4");
-        assert_eq!(awaited(&cluster), Awaited::Handover);
+        assert_eq!(awaited(&cluster), ShutdownWaitReason::Handover);
 
-        cluster.event(Kind::EndpointSlice, Change::Delete(named_object("a/gw-skiff-p", "{}")));
-        assert_eq!(awaited(&cluster), Awaited::LateNodes);
+        cluster
+            .apply_event(Kind::EndpointSlice, Change::Delete(named_object("a/gw-skiff-p", "{}")));
+        assert_eq!(awaited(&cluster), ShutdownWaitReason::LateNodes);
     }
 }

@@ -17,7 +17,7 @@ use skiff_api::gateway::STARTUP_PROBE;
 use tracing::warn;
 
 /// Time after which one run of the probe fails. It is shorter than the probe's `timeoutSeconds`.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two attempts to connect. The kernel does not announce a new socket.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -30,7 +30,7 @@ pub fn run_startup_probe_if_asked() -> Option<ExitCode> {
         return None;
     }
     let pod = std::env::var("SKIFF_POD_NAME").unwrap_or_default();
-    if wait_for_signal(&pod, PATIENCE) {
+    if wait_for_signal(&pod, PROBE_TIMEOUT) {
         return Some(ExitCode::SUCCESS);
     }
     eprintln!("the gateway has not yet read its routes from the API server; see the pod's log");
@@ -39,13 +39,13 @@ pub fn run_startup_probe_if_asked() -> Option<ExitCode> {
 
 /// The gateway's side of the probe. The socket closes when this value is dropped.
 #[derive(Default)]
-pub(crate) struct Started {
+pub(crate) struct StartupSignal {
     socket: Option<UnixListener>,
 }
 
-impl Started {
+impl StartupSignal {
     /// Lets the probe of `pod` succeed. A gateway that runs outside a pod has no probe.
-    pub(crate) fn signal(&mut self, pod: Option<&str>) {
+    pub(crate) fn let_probe_succeed(&mut self, pod: Option<&str>) {
         let Some(pod) = pod else { return };
         if self.socket.is_some() {
             return;
@@ -58,14 +58,14 @@ impl Started {
 }
 
 /// Returns whether the gateway in `pod` has signalled its start in time.
-fn wait_for_signal(pod: &str, patience: Duration) -> bool {
+fn wait_for_signal(pod: &str, timeout: Duration) -> bool {
     let began = Instant::now();
     loop {
         // The connection succeeds although the gateway never accepts it.
         if socket_address(pod).and_then(|address| UnixStream::connect_addr(&address)).is_ok() {
             return true;
         }
-        if began.elapsed() >= patience {
+        if began.elapsed() >= timeout {
             return false;
         }
         std::thread::sleep(RETRY_PAUSE);
@@ -85,12 +85,12 @@ mod tests {
     fn the_old_pod_does_not_answer_for_the_new_pod() {
         let old_pod = format!("old-{}", rand::random::<u64>());
         let new_pod = format!("new-{}", rand::random::<u64>());
-        let mut old_gateway = Started::default();
-        old_gateway.signal(Some(&old_pod));
+        let mut old_gateway = StartupSignal::default();
+        old_gateway.let_probe_succeed(Some(&old_pod));
         assert!(!wait_for_signal(&new_pod, Duration::ZERO));
 
-        let mut new_gateway = Started::default();
-        new_gateway.signal(Some(&new_pod));
+        let mut new_gateway = StartupSignal::default();
+        new_gateway.let_probe_succeed(Some(&new_pod));
         assert!(wait_for_signal(&new_pod, Duration::ZERO));
     }
 }

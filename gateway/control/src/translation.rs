@@ -69,7 +69,7 @@ impl Frontend {
 }
 
 /// The Service of a frontend.
-pub(crate) fn service_key(frontend: &Key) -> Key {
+pub(crate) fn frontend_service_key(frontend: &Key) -> Key {
     match frontend.kind {
         Kind::Gateway => {
             Key::new(Kind::Service, &frontend.namespace, &service_name(&frontend.name))

@@ -13,12 +13,12 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use crate::kind::Key;
-use crate::publish::Write;
+use crate::publish::PlannedWrite;
 
 /// Objects that are written at a time; the others wait in the queue.
-const CONCURRENCY: usize = 8;
+const MAX_CONCURRENT_WRITES: usize = 8;
 /// Objects that one turn plans, so that new routes do not wait behind thousands of statuses.
-const BATCH: usize = 16;
+const MAX_OBJECTS_PER_BATCH: usize = 16;
 /// Names of Events that are remembered. Beyond them the API server refuses the repetition.
 const REMEMBERED_EVENTS: usize = 10_000;
 
@@ -31,27 +31,34 @@ pub(crate) struct Writer {
     failures: HashMap<Key, u32>,
     writes: JoinSet<(Key, bool)>,
     pauses: JoinSet<Key>,
-    events: BTreeSet<String>,
+    sent_events: BTreeSet<String>,
 }
 
 impl Writer {
     pub(crate) fn new(client: Client) -> Self {
-        let (queue, busy, failures, writes, pauses, events) = Default::default();
-        Self { client, queue, busy, failures, writes, pauses, events }
+        Self {
+            client,
+            queue: BTreeSet::new(),
+            busy: BTreeSet::new(),
+            failures: HashMap::new(),
+            writes: JoinSet::new(),
+            pauses: JoinSet::new(),
+            sent_events: BTreeSet::new(),
+        }
     }
 
     /// Plans and starts the writes of some queued objects.
-    pub(crate) fn start(&mut self, plan: &dyn Fn(&Key) -> Vec<Write>) {
-        for _ in 0..BATCH {
-            let Some(key) = self.next().cloned() else { return };
+    pub(crate) fn start_next_batch(&mut self, plan: &dyn Fn(&Key) -> Vec<PlannedWrite>) {
+        for _ in 0..MAX_OBJECTS_PER_BATCH {
+            let Some(key) = self.next_writable_key().cloned() else { return };
             self.queue.remove(&key);
             let mut writes = plan(&key);
-            if self.events.len() > REMEMBERED_EVENTS {
-                self.events.clear();
+            if self.sent_events.len() > REMEMBERED_EVENTS {
+                self.sent_events.clear();
             }
             writes.retain(|write| match write {
-                Write::Event(event) => {
-                    self.events.insert(meta::name(event).to_owned())
+                PlannedWrite::Event(event) => {
+                    self.sent_events.insert(meta::name(event).to_owned())
                         || self.failures.contains_key(&key)
                 }
                 _ => true,
@@ -60,7 +67,7 @@ impl Writer {
                 self.failures.remove(&key);
             } else {
                 self.busy.insert(key.clone());
-                self.writes.spawn(send_all(self.client.clone(), key, writes));
+                self.writes.spawn(send_object_writes(self.client.clone(), key, writes));
             }
         }
     }
@@ -76,12 +83,12 @@ impl Writer {
     }
 
     /// Waits until `start` may have work. Cancel-safe.
-    pub(crate) async fn ready(&mut self) {
-        if self.next().is_some() {
+    pub(crate) async fn wait_for_work(&mut self) {
+        if self.next_writable_key().is_some() {
             return tokio::task::yield_now().await;
         }
         tokio::select! {
-            Some(Ok((key, succeeded))) = self.writes.join_next() => self.finish(key, succeeded),
+            Some(Ok((key, succeeded))) = self.writes.join_next() => self.record_write_result(key, succeeded),
             Some(Ok(key)) = self.pauses.join_next() => {
                 self.busy.remove(&key);
                 self.queue.insert(key);
@@ -90,7 +97,7 @@ impl Writer {
         }
     }
 
-    fn finish(&mut self, key: Key, succeeded: bool) {
+    fn record_write_result(&mut self, key: Key, succeeded: bool) {
         self.busy.remove(&key);
         if succeeded {
             self.failures.remove(&key);
@@ -102,22 +109,23 @@ impl Writer {
         self.postpone(key, pause);
     }
 
-    fn next(&self) -> Option<&Key> {
+    fn next_writable_key(&self) -> Option<&Key> {
         self.queue
             .iter()
             .find(|key| !self.busy.contains(key))
-            .filter(|_| self.writes.len() < CONCURRENCY)
+            .filter(|_| self.writes.len() < MAX_CONCURRENT_WRITES)
     }
 }
 
-async fn send_all(client: Client, key: Key, writes: Vec<Write>) -> (Key, bool) {
+async fn send_object_writes(client: Client, key: Key, writes: Vec<PlannedWrite>) -> (Key, bool) {
     let mut succeeded = true;
     for write in writes {
-        match send(&client, &write).await {
+        match send_write(&client, &write).await {
             Ok(()) => {}
             // The object has changed or is gone, and its watch will say so.
             Err(kube::Error::Api(status))
-                if matches!(status.code, 404 | 409) && !matches!(write, Write::Apply(..)) => {}
+                if matches!(status.code, 404 | 409)
+                    && !matches!(write, PlannedWrite::Apply(..)) => {}
             Err(error) => {
                 warn!(object = %key, error = chain(&error), "a write failed, will try again");
                 succeeded = false;
@@ -127,16 +135,16 @@ async fn send_all(client: Client, key: Key, writes: Vec<Write>) -> (Key, bool) {
     (key, succeeded)
 }
 
-async fn send(client: &Client, write: &Write) -> kube::Result<()> {
-    let api = |key: &Key| key.kind.api(client, &key.namespace);
+async fn send_write(client: &Client, write: &PlannedWrite) -> kube::Result<()> {
+    let api = |key: &Key| key.kind.api_client(client, &key.namespace);
     let params = PatchParams::apply(NAME);
     match write {
-        Write::Apply(key, object) => {
+        PlannedWrite::Apply(key, object) => {
             api(key).patch(&key.name, &params.force(), &Patch::Apply(object)).await.map(drop)
         }
-        Write::Delete(key) => api(key).delete(&key.name, &DeleteParams::default()).await,
-        Write::Status(key, patch) => {
-            for api in key.kind.apis(client, &key.namespace) {
+        PlannedWrite::Delete(key) => api(key).delete(&key.name, &DeleteParams::default()).await,
+        PlannedWrite::Status(key, patch) => {
+            for api in key.kind.api_clients_for_all_versions(client, &key.namespace) {
                 match api.patch_status(&key.name, &params, &Patch::Merge(patch)).await {
                     Err(kube::Error::Api(status)) if status.code == 404 => {}
                     written => return written.map(drop),
@@ -144,7 +152,7 @@ async fn send(client: &Client, write: &Write) -> kube::Result<()> {
             }
             Ok(())
         }
-        Write::Event(event) => {
+        PlannedWrite::Event(event) => {
             let events = Api::<Value>::of_resource(
                 client.clone(),
                 "",
@@ -176,8 +184,8 @@ mod tests {
         writer.postpone(late.clone(), Duration::from_secs(1));
         writer.postpone(late.clone(), Duration::from_secs(5));
         writer.queue.extend([late.clone(), other.clone()]);
-        while tokio::time::timeout(Duration::from_secs(60), writer.ready()).await.is_ok() {
-            writer.start(&|key| {
+        while tokio::time::timeout(Duration::from_secs(60), writer.wait_for_work()).await.is_ok() {
+            writer.start_next_batch(&|key| {
                 planned.borrow_mut().push((key.clone(), began.elapsed().as_secs()));
                 Vec::new()
             });

@@ -19,32 +19,36 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// A peer is lost if it ignores a packet that was sent this long after its last answer. An outage
 /// may begin just before the first keep-alive, so a connection outlasts one of 30 s.
-const LIMIT: Duration = Duration::from_secs(30 + FIRST_PROBE.as_secs());
+const SILENCE_LIMIT: Duration = Duration::from_secs(30 + FIRST_PROBE_DELAY.as_secs());
 /// The limit for probes of a full window, whose times the kernel does not tell. Their pauses
 /// double, so by now the unanswered ones span more than 30 s.
-const WINDOW_LIMIT: Duration = Duration::from_secs(120);
+const FULL_WINDOW_LIMIT: Duration = Duration::from_secs(120);
 /// The time until the first keep-alive, and until the first look after a write.
-const FIRST_PROBE: Duration = Duration::from_secs(10);
-const NEXT_PROBE: Duration = Duration::from_secs(2);
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Gives an idle connection the same limit.
-pub(crate) fn keepalive() -> TcpKeepalive {
-    let probes = (LIMIT.saturating_sub(FIRST_PROBE)).div_duration_f32(NEXT_PROBE) as u32;
-    TcpKeepalive::new().with_time(FIRST_PROBE).with_interval(NEXT_PROBE).with_retries(probes + 1)
+pub(crate) fn keepalive_settings() -> TcpKeepalive {
+    let probes =
+        (SILENCE_LIMIT.saturating_sub(FIRST_PROBE_DELAY)).div_duration_f32(PROBE_INTERVAL) as u32;
+    TcpKeepalive::new()
+        .with_time(FIRST_PROBE_DELAY)
+        .with_interval(PROBE_INTERVAL)
+        .with_retries(probes + 1)
 }
 
 /// The timer of one socket. It runs only while written bytes may be unacknowledged.
 #[derive(Default)]
-pub(crate) struct Watchdog {
+pub(crate) struct SilenceWatchdog {
     timer: Option<Pin<Box<Sleep>>>,
     /// The reader waits longest, so the timer has to wake it.
-    reader: Option<Waker>,
+    reader_waker: Option<Waker>,
     /// The timer would wake a writer instead.
     wakes_writer: bool,
 }
 
 /// The sending side of a connection, as the kernel sees it.
-struct Sender {
+struct TcpSendState {
     has_queue: bool,
     /// Retransmissions or window probes in a row without an answer.
     unanswered: u8,
@@ -53,47 +57,51 @@ struct Sender {
     since_sent: Duration,
 }
 
-impl Watchdog {
+impl SilenceWatchdog {
     /// Is called for each write. Fails if the peer is lost.
     pub(crate) fn on_write(
         &mut self,
         cx: &mut Context<'_>,
         stream: &TcpStream,
-        waits: bool,
+        is_pending: bool,
     ) -> io::Result<()> {
-        if !waits && (self.timer.is_none() || self.wakes_writer) {
-            self.reader.take().into_iter().for_each(Waker::wake);
+        if !is_pending && (self.timer.is_none() || self.wakes_writer) {
+            self.reader_waker.take().into_iter().for_each(Waker::wake);
         }
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(FIRST_PROBE)));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(FIRST_PROBE_DELAY)));
         // After the peer's half-close, no reader looks at the timer.
-        self.wakes_writer = waits || timer.deadline() <= Instant::now();
+        self.wakes_writer = is_pending || timer.deadline() <= Instant::now();
         if self.wakes_writer { self.poll_timer(cx, stream) } else { Ok(()) }
     }
 
     /// Is called when a read has to wait. Fails if the peer is lost.
     pub(crate) fn on_read(&mut self, cx: &mut Context<'_>, stream: &TcpStream) -> io::Result<()> {
-        self.reader.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        self.reader_waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         self.poll_timer(cx, stream)
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>, stream: &TcpStream) -> io::Result<()> {
         while self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            self.timer = plan_next_look(&Sender::of(stream)?)?.map(|wait| Box::pin(sleep(wait)));
+            let send_state = TcpSendState::from_stream(stream)?;
+            let next_check = plan_next_check(&send_state)?;
+            self.timer = next_check.map(|wait| Box::pin(sleep(wait)));
         }
         Ok(())
     }
 }
 
 /// Returns the time until the next look; `None` if the peer has acknowledged everything.
-fn plan_next_look(sender: &Sender) -> io::Result<Option<Duration>> {
+fn plan_next_check(sender: &TcpSendState) -> io::Result<Option<Duration>> {
     // The network may have returned in the long pause between two retransmissions.
-    let has_failed_late = sender.since_sent >= NEXT_PROBE
-        && sender.since_answer.saturating_sub(sender.since_sent) >= LIMIT;
+    let ignores_late_packet = sender.since_sent >= PROBE_INTERVAL
+        && sender.since_answer.saturating_sub(sender.since_sent) >= SILENCE_LIMIT;
     // A single probe may be on its way.
-    if sender.unanswered >= 2 && (has_failed_late || sender.since_answer >= WINDOW_LIMIT) {
+    if sender.unanswered >= 2 && (ignores_late_packet || sender.since_answer >= FULL_WINDOW_LIMIT) {
         return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer's machine is silent"));
     }
-    Ok(sender.has_queue.then(|| LIMIT.saturating_sub(sender.since_answer).max(NEXT_PROBE)))
+    Ok(sender
+        .has_queue
+        .then(|| SILENCE_LIMIT.saturating_sub(sender.since_answer).max(PROBE_INTERVAL)))
 }
 
 /// The first words of `struct tcp_info` in `linux/tcp.h`. libc's whole struct is longer than
@@ -102,8 +110,8 @@ fn plan_next_look(sender: &Sender) -> io::Result<Option<Duration>> {
 struct TcpInfo;
 nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, [u32; 37], GetStruct<[u32; 37]>);
 
-impl Sender {
-    fn of(stream: &TcpStream) -> io::Result<Self> {
+impl TcpSendState {
+    fn from_stream(stream: &TcpStream) -> io::Result<Self> {
         let info = getsockopt(stream, TcpInfo)?;
         let [_state, _congestion_state, retransmits, probes] = info[0].to_ne_bytes();
         let [unacked, last_data_sent, last_data_recv, last_ack_recv, notsent_bytes] =
@@ -136,8 +144,13 @@ mod tests {
             ("does not read, without power", true, 2, [240, 300], None),
         ] {
             let [since_answer, since_sent] = seconds.map(Duration::from_secs);
-            let next = plan_next_look(&Sender { has_queue, unanswered, since_answer, since_sent });
-            assert_eq!(next.ok().map(|wait| wait.map(|it| it.as_secs())), expected, "{name}");
+            let next =
+                plan_next_check(&TcpSendState { has_queue, unanswered, since_answer, since_sent });
+            assert_eq!(
+                next.ok().map(|wait| wait.map(|duration| duration.as_secs())),
+                expected,
+                "{name}"
+            );
         }
     }
 
@@ -155,18 +168,19 @@ mod tests {
         };
         let (to_slow, _slow) = connect().await;
         let (to_silent, silent) = connect().await;
-        assert!(!Sender::of(&to_slow).unwrap().has_queue);
+        assert!(!TcpSendState::from_stream(&to_slow).unwrap().has_queue);
         while to_slow.try_write(&[0; 1 << 16]).is_ok() {}
         let drop_all = socket2::SockFilter::new(libc::BPF_RET as u16, 0, 0, 0);
         socket2::SockRef::from(&silent).attach_filter(&[drop_all]).unwrap();
         to_silent.try_write(b"x").unwrap();
         let unanswered = async {
-            while Sender::of(&to_silent).unwrap().unanswered < 2 {
+            while TcpSendState::from_stream(&to_silent).unwrap().unanswered < 2 {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(skiff_test_needs::scaled(LIMIT), unanswered).await.unwrap();
-        let [slow, silent] = [&to_slow, &to_silent].map(|it| Sender::of(it).unwrap());
+        tokio::time::timeout(skiff_test_needs::scaled(SILENCE_LIMIT), unanswered).await.unwrap();
+        let [slow, silent] =
+            [&to_slow, &to_silent].map(|stream| TcpSendState::from_stream(stream).unwrap());
         assert!(slow.has_queue && slow.unanswered < 2);
         assert!(silent.since_sent < silent.since_answer);
         assert!(silent.has_queue && silent.since_answer > Duration::from_millis(400));

@@ -15,12 +15,12 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::silence::{self, Watchdog};
+use crate::silence::{self, SilenceWatchdog};
 
 /// Up to this size, a copy and `send` cost less than `writev`, which passes the file layer.
 const MAX_JOINED_BYTES: usize = 8 << 10;
 /// rustls asks for 4 to 18 KiB at a time, each of which would be a system call.
-const AHEAD_BYTES: usize = 96 << 10;
+const READ_AHEAD_BYTES: usize = 96 << 10;
 /// Lets TLS pass on the largest read of a tunnel in one write.
 pub(crate) const TLS_QUEUE_BYTES: usize = 132 << 10;
 
@@ -33,9 +33,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// A TCP stream that joins the parts of a small write, and reads ahead of a fast sender.
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
-    reset: Option<Reset>,
-    watchdog: Option<Watchdog>,
-    ahead: Bytes,
+    reset: Option<ResetSwitch>,
+    watchdog: Option<SilenceWatchdog>,
+    read_ahead: Bytes,
     /// The last read has filled its buffer.
     is_behind: bool,
     /// A write to a peer that has closed counts as done. Otherwise h2 stops at once, and loses the
@@ -45,41 +45,51 @@ pub(crate) struct Socket {
 
 /// A switch that lets a socket end with a reset, from beneath any number of layers.
 #[derive(Clone, Default)]
-pub(crate) struct Reset(Arc<AtomicBool>);
+pub(crate) struct ResetSwitch(Arc<AtomicBool>);
 
-impl Reset {
+impl ResetSwitch {
     /// Dropping the socket resets the connection, unless a shutdown comes between.
-    pub(crate) fn arm(&self) {
+    pub(crate) fn reset_on_drop(&self) {
         self.0.store(true, Relaxed);
     }
 }
 
 impl Socket {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        let (reset, watchdog, ahead) = Default::default();
-        Self { stream, reset, watchdog, ahead, is_behind: false, ignores_broken_pipe: false }
+        Self {
+            stream,
+            reset: None,
+            watchdog: None,
+            read_ahead: Bytes::new(),
+            is_behind: false,
+            ignores_broken_pipe: false,
+        }
     }
 
     /// A socket whose fate another connection shares. The death of the process resets it, so that
     /// no cut stream looks complete. It fails when its peer goes silent, unless that is in the same
     /// pod: older kernels answer nothing for an application whose buffer is full.
-    pub(crate) fn relayed(stream: TcpStream, reset: &Reset, is_local: bool) -> io::Result<Self> {
+    pub(crate) fn for_relay(
+        stream: TcpStream,
+        reset: &ResetSwitch,
+        is_local: bool,
+    ) -> io::Result<Self> {
         SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
         let mut socket = Self::new(stream);
         socket.reset = Some(reset.clone());
-        socket.watchdog = (!is_local).then(Watchdog::default);
+        socket.watchdog = (!is_local).then(SilenceWatchdog::default);
         Ok(socket)
     }
 
     /// Ends the wait of a read if the peer is lost.
-    fn watch_read<T>(&mut self, cx: &mut Context<'_>, read: Polled<T>) -> Polled<T> {
+    fn check_peer_after_read<T>(&mut self, cx: &mut Context<'_>, read: Polled<T>) -> Polled<T> {
         if let Some(watchdog) = self.watchdog.as_mut().filter(|_| read.is_pending()) {
             watchdog.on_read(cx, &self.stream)?;
         }
         read
     }
 
-    fn watch_write<T>(&mut self, cx: &mut Context<'_>, written: Polled<T>) -> Polled<T> {
+    fn check_peer_after_write<T>(&mut self, cx: &mut Context<'_>, written: Polled<T>) -> Polled<T> {
         if let Some(watchdog) = &mut self.watchdog {
             watchdog.on_write(cx, &self.stream, written.is_pending())?;
         }
@@ -93,13 +103,13 @@ impl Socket {
         length: usize,
     ) -> Polled<usize> {
         let is_closed = |err: &io::Error| matches!(err.kind(), BrokenPipe | ConnectionReset);
-        match ready!(self.watch_write(cx, written)) {
+        match ready!(self.check_peer_after_write(cx, written)) {
             Err(err) if self.ignores_broken_pipe && is_closed(&err) => Poll::Ready(Ok(length)),
             written => Poll::Ready(written),
         }
     }
 
-    fn disarm(&mut self) {
+    fn cancel_reset(&mut self) {
         if self.reset.take().is_some() {
             let _ = SockRef::from(&self.stream).set_linger(None);
         }
@@ -109,13 +119,13 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         if self.reset.as_ref().is_some_and(|reset| !reset.0.load(Relaxed)) {
-            self.disarm();
+            self.cancel_reset();
         }
     }
 }
 
 /// Sends small writes at once, and detects peers that vanish.
-pub(crate) fn tune(socket: &socket2::Socket) -> io::Result<()> {
+pub(crate) fn set_tcp_options(socket: &socket2::Socket) -> io::Result<()> {
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(60))
         .with_interval(Duration::from_secs(10));
@@ -124,8 +134,8 @@ pub(crate) fn tune(socket: &socket2::Socket) -> io::Result<()> {
 }
 
 /// As [`tune`], for peers in the cluster, whose loss is noticed sooner.
-pub(crate) fn tune_for_cluster(socket: &socket2::Socket) -> io::Result<()> {
-    socket.set_tcp_keepalive(&silence::keepalive())?;
+pub(crate) fn set_cluster_tcp_options(socket: &socket2::Socket) -> io::Result<()> {
+    socket.set_tcp_keepalive(&silence::keepalive_settings())?;
     socket.set_tcp_nodelay(true)
 }
 
@@ -167,9 +177,9 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        self.disarm();
+        self.cancel_reset();
         let written = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.watch_write(cx, written)
+        self.check_peer_after_write(cx, written)
     }
 }
 
@@ -179,24 +189,26 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Polled<()> {
-        if self.ahead.is_empty() {
-            if !std::mem::take(&mut self.is_behind) || buffer.remaining() > AHEAD_BYTES / 4 {
+        if self.read_ahead.is_empty() {
+            let was_behind = std::mem::take(&mut self.is_behind);
+            let is_buffer_large = buffer.remaining() > READ_AHEAD_BYTES / 4;
+            if !was_behind || is_buffer_large {
                 let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-                ready!(self.watch_read(cx, read))?;
+                ready!(self.check_peer_after_read(cx, read))?;
                 self.is_behind = buffer.remaining() == 0;
                 return Poll::Ready(Ok(()));
             }
-            let mut ahead = Vec::with_capacity(AHEAD_BYTES);
+            let mut ahead = Vec::with_capacity(READ_AHEAD_BYTES);
             let read = pin!(self.stream.read_buf(&mut ahead)).poll(cx);
-            self.is_behind = ready!(self.watch_read(cx, read))? == AHEAD_BYTES;
-            self.ahead = ahead.into();
+            self.is_behind = ready!(self.check_peer_after_read(cx, read))? == READ_AHEAD_BYTES;
+            self.read_ahead = ahead.into();
         }
-        replay(&mut self.ahead, buffer)
+        read_from_memory(&mut self.read_ahead, buffer)
     }
 }
 
 /// Serves a read from memory.
-pub(crate) fn replay(input: &mut Bytes, buffer: &mut ReadBuf<'_>) -> Polled<()> {
+pub(crate) fn read_from_memory(input: &mut Bytes, buffer: &mut ReadBuf<'_>) -> Polled<()> {
     buffer.put_slice(&input.split_to(input.len().min(buffer.remaining())));
     Poll::Ready(Ok(()))
 }

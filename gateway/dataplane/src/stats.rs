@@ -14,10 +14,10 @@ const MAX_CONSUMERS: usize = 500;
 static ALL_CONSUMERS: Semaphore = Semaphore::const_new(10_000);
 const MAX_NAME_BYTES: usize = 253;
 /// Number of a route's last answers that are kept.
-const RECENT: usize = 16;
+const MAX_RECENT_RESPONSES: usize = 16;
 
 /// Upper bounds of the latency buckets, in seconds.
-pub(crate) const BOUNDS: [f64; 15] = [
+pub(crate) const LATENCY_BOUNDS: [f64; 15] = [
     0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0,
 ];
 
@@ -26,7 +26,7 @@ pub(crate) const BOUNDS: [f64; 15] = [
 pub struct Stats {
     /// Responses by class, from 1xx to 5xx.
     pub classes: [u64; 5],
-    pub(crate) buckets: [u64; BOUNDS.len() + 1],
+    pub(crate) buckets: [u64; LATENCY_BOUNDS.len() + 1],
     pub(crate) seconds: f64,
 }
 
@@ -38,8 +38,11 @@ impl Stats {
 
     /// Adds the counters of another gateway.
     pub fn add(&mut self, other: &Self) {
-        let own = self.classes.iter_mut().chain(&mut self.buckets);
-        own.zip(other.classes.iter().chain(&other.buckets)).for_each(|(own, other)| *own += other);
+        let counters = self.classes.iter_mut().chain(&mut self.buckets);
+        let other_counters = other.classes.iter().chain(&other.buckets);
+        for (counter, other_counter) in counters.zip(other_counters) {
+            *counter += other_counter;
+        }
         self.seconds += other.seconds;
     }
 
@@ -47,18 +50,19 @@ impl Stats {
     pub fn quantile(&self, quantile: f64) -> f64 {
         let mut rank = quantile * self.requests() as f64;
         let mut lower = 0.0;
-        for (count, upper) in self.buckets.iter().map(|&count| count as f64).zip(BOUNDS) {
+        for (count, upper) in self.buckets.iter().map(|&count| count as f64).zip(LATENCY_BOUNDS) {
             if rank <= count {
                 return lower + (upper - lower) * rank / count.max(1.0);
             }
-            (rank, lower) = (rank - count, upper);
+            rank -= count;
+            lower = upper;
         }
         lower
     }
 
     pub(crate) fn record(&mut self, status: StatusCode, seconds: f64) {
         self.classes[usize::from(status.as_u16() / 100).clamp(1, 5) - 1] += 1;
-        self.buckets[BOUNDS.partition_point(|&bound| bound < seconds)] += 1;
+        self.buckets[LATENCY_BOUNDS.partition_point(|&bound| bound < seconds)] += 1;
         self.seconds += seconds;
     }
 }
@@ -73,7 +77,7 @@ pub(crate) struct Consumer {
 /// One answer, for traces. It is reported without the admin token, so it names no request.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Answer {
+pub(crate) struct RecentResponse {
     pub(crate) status: u16,
     /// Whether the gateway refused the request or got no answer from the backend.
     pub(crate) by_gateway: bool,
@@ -87,22 +91,27 @@ fn age_millis<S: serde::Serializer>(time: &Instant, serializer: S) -> Result<S::
 
 /// The counters of a route, in total and by consumer.
 #[derive(Default)]
-pub(crate) struct Tally {
+pub(crate) struct RouteCounters {
     pub(crate) total: Stats,
     /// The oldest first.
-    pub(crate) recent: VecDeque<Answer>,
+    pub(crate) recent: VecDeque<RecentResponse>,
     consumers: HashMap<Consumer, (Stats, Option<SemaphorePermit<'static>>)>,
 }
 
-impl Tally {
-    pub(crate) fn remember(&mut self, answer: Answer) {
-        if self.recent.len() == RECENT {
+impl RouteCounters {
+    pub(crate) fn remember_response(&mut self, response: RecentResponse) {
+        if self.recent.len() == MAX_RECENT_RESPONSES {
             self.recent.pop_front();
         }
-        self.recent.push_back(answer);
+        self.recent.push_back(response);
     }
 
-    pub(crate) fn record(&mut self, consumer: Option<Consumer>, status: StatusCode, seconds: f64) {
+    pub(crate) fn count_request(
+        &mut self,
+        consumer: Option<Consumer>,
+        status: StatusCode,
+        seconds: f64,
+    ) {
         self.total.record(status, seconds);
         let Some(mut consumer) = consumer else { return };
         if let Some((stats, _)) = self.consumers.get_mut(&consumer) {
@@ -117,7 +126,7 @@ impl Tally {
         stats.record(status, seconds);
     }
 
-    pub(crate) fn consumers(&self) -> impl Iterator<Item = (&Consumer, &Stats)> {
+    pub(crate) fn stats_by_consumer(&self) -> impl Iterator<Item = (&Consumer, &Stats)> {
         self.consumers.iter().map(|(consumer, (stats, _))| (consumer, stats))
     }
 }
@@ -125,7 +134,7 @@ impl Tally {
 /// A route's shortcut to the counters of its source. Finding them by name takes several
 /// cache misses in a large table.
 #[derive(Default)]
-pub struct Counters(pub(crate) OnceLock<Arc<Mutex<Tally>>>);
+pub struct Counters(pub(crate) OnceLock<Arc<Mutex<RouteCounters>>>);
 
 /// A copy of a route may get another source, so it looks for its counters again.
 impl Clone for Counters {
@@ -140,11 +149,12 @@ mod tests {
 
     #[test]
     fn consumers_beyond_the_limit_are_counted_together() {
-        let mut tally = Tally::default();
+        let mut tally = RouteCounters::default();
         for name in (0..MAX_CONSUMERS + 3).chain([0]).map(|number| number.to_string()) {
-            tally.record(Some(Consumer { name, is_public: false }), StatusCode::OK, 0.0);
+            tally.count_request(Some(Consumer { name, is_public: false }), StatusCode::OK, 0.0);
         }
-        let counts = tally.consumers().map(|(one, stats)| (&*one.name, stats.requests()));
+        let counts =
+            tally.stats_by_consumer().map(|(consumer, stats)| (&*consumer.name, stats.requests()));
         let counts: HashMap<_, _> = counts.collect();
         assert_eq!((counts.len(), counts["0"], counts["<other>"]), (MAX_CONSUMERS + 1, 2, 3));
     }

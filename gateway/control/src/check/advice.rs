@@ -2,15 +2,15 @@
 
 use serde_json::Value;
 
-use super::cluster::{Cluster, annotation, paths, services};
+use super::cluster::{SimulatedCluster, backend_services, nginx_annotation, paths_with_hosts};
 use super::{Effect, Report};
-use crate::ingress::class;
+use crate::ingress::ingress_class_name;
 use crate::isolation::has_selector;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::settings::{Dialect, Settings, flag};
+use crate::settings::{Dialect, Settings, parse_flag};
 
-pub(super) const USE_DEFAULTS: &str =
+pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
     "set ingress-nginx-defaults: \"true\" in the ConfigMap kube-system/skiff-gateway";
 
 /// Names of annotations, settings and directives, and the advice for a warning that quotes them.
@@ -30,7 +30,8 @@ const ALTERNATIVES: [(&str, &str); 13] = [
     ("access-log", "SKIFF_NO_ACCESS_LOG turns off the whole log"),
 ];
 
-const COUNTED: &str = "counts for the whole cluster; multiply it by the replicas of ingress-nginx";
+const CLUSTER_WIDE_LIMIT_NOTE: &str =
+    "counts for the whole cluster; multiply it by the replicas of ingress-nginx";
 
 const OFF_IS_OBEYED: &str =
     "obeys \"off\", which ingress-nginx ignores; remove it to keep the default";
@@ -38,7 +39,7 @@ const FALSE_IS_OBEYED: &str =
     "obeys \"false\", which ingress-nginx ignores; remove it to keep the default";
 
 /// Annotations that work a little differently if their value contains a text.
-const NOTES: [(&str, &str, &str); 12] = [
+const ANNOTATION_NOTES: [(&str, &str, &str); 12] = [
     ("ssl-redirect", "off", OFF_IS_OBEYED),
     ("force-ssl-redirect", "off", OFF_IS_OBEYED),
     ("cors-allow-credentials", "off", OFF_IS_OBEYED),
@@ -49,8 +50,8 @@ const NOTES: [(&str, &str, &str); 12] = [
         "https://",
         "needs a trusted certificate; name a private CA in skiff.dev/auth-ca-secret",
     ),
-    ("limit-rps", "", COUNTED),
-    ("limit-rpm", "", COUNTED),
+    ("limit-rps", "", CLUSTER_WIDE_LIMIT_NOTE),
+    ("limit-rpm", "", CLUSTER_WIDE_LIMIT_NOTE),
     ("load-balance", "ewma", "chooses the pod with the fewest open requests, not the fastest"),
     ("upstream-hash-by", "", "uses another hash, so keys change their pod at the migration"),
     ("service-upstream", "true", "changes nothing: requests go to the pods, not to the cluster IP"),
@@ -58,66 +59,80 @@ const NOTES: [(&str, &str, &str); 12] = [
 ];
 
 /// Annotations that work differently with Skiff's own defaults.
-const BY_DIALECT: [(&str, &str, &str); 2] = [
+const NOTES_FOR_SKIFF_DEFAULTS: [(&str, &str, &str); 2] = [
     ("enable-cors", "true", "answers only preflights, not every OPTIONS request"),
     ("proxy-send-timeout", "", "and proxy-read-timeout both get the longer of their values"),
 ];
 
-pub(super) fn with_alternatives(warning: &str) -> String {
+pub(super) fn append_alternatives(warning: &str) -> String {
     let fitting = ALTERNATIVES.iter().filter(|(word, _)| warning.contains(word));
     Vec::from_iter([warning].into_iter().chain(fitting.map(|(_, advice)| *advice))).join("; ")
 }
 
-pub(super) fn review(
-    cluster: &Cluster<'_>,
+pub(super) fn report_known_differences(
+    cluster: &SimulatedCluster<'_>,
     settings: &Settings,
     key: &Key,
     ingress: &Value,
     report: &mut Report,
 ) {
-    let has =
-        |name: &str, part: &str| annotation(ingress, name).is_some_and(|it| it.contains(part));
-    let has_own_defaults = settings.dialect(class(ingress)) == Dialect::Skiff;
+    let has_annotation = |name: &str, part: &str| {
+        nginx_annotation(ingress, name).is_some_and(|value| value.contains(part))
+    };
+    let has_own_defaults =
+        settings.defaults_for_class(ingress_class_name(ingress)) == Dialect::Skiff;
     report.with_own_defaults += usize::from(has_own_defaults);
     if has_own_defaults
         && !ingress["spec"]["tls"].list().is_empty()
         && settings.flag("hsts").is_none()
     {
-        let message =
-            format!("responses have no HSTS header (Strict-Transport-Security); {USE_DEFAULTS}");
-        report.add(key, Effect::Differs, "OtherDefaults", &message);
+        let message = format!(
+            "responses have no HSTS header (Strict-Transport-Security); {USE_NGINX_DEFAULTS_ADVICE}"
+        );
+        report.add_finding(key, Effect::Differs, "OtherDefaults", &message);
     }
-    let mut add = |effect, message: &str| report.add(key, effect, "KnownDifference", message);
-    for (name, _, text) in NOTES.iter().filter(|it| has(it.0, it.1)) {
+    let mut add =
+        |effect, message: &str| report.add_finding(key, effect, "KnownDifference", message);
+    for (name, _, text) in
+        ANNOTATION_NOTES.iter().filter(|(name, part, _)| has_annotation(name, part))
+    {
         add(Effect::Note, &format!("{name} {text}"));
     }
-    for (name, _, text) in BY_DIALECT.iter().filter(|it| has_own_defaults && has(it.0, it.1)) {
-        add(Effect::Note, &format!("{name} {text}; {USE_DEFAULTS}"));
+    for (name, part, text) in NOTES_FOR_SKIFF_DEFAULTS {
+        if has_own_defaults && has_annotation(name, part) {
+            add(Effect::Note, &format!("{name} {text}; {USE_NGINX_DEFAULTS_ADVICE}"));
+        }
     }
-    if has_own_defaults && has("proxy-body-size", "") && !has("proxy-request-buffering", "") {
+    if has_own_defaults
+        && has_annotation("proxy-body-size", "")
+        && !has_annotation("proxy-request-buffering", "")
+    {
         add(
             Effect::Note,
             "a large or slow upload in chunks gets no length, which PHP needs; set proxy-request-buffering: \"on\"",
         );
     }
-    if has("custom-http-errors", "") && !has("default-backend", "") {
+    if has_annotation("custom-http-errors", "") && !has_annotation("default-backend", "") {
         add(
             Effect::Differs,
             "custom-http-errors gives the gateway's plain pages; name a Service in default-backend",
         );
     }
-    let all = &ingress["metadata"]["annotations"];
-    for (name, _) in all.entries() {
-        if name.starts_with("ingress.kubernetes.io/") && all[format!("nginx.{name}")].is_null() {
+    let annotations = &ingress["metadata"]["annotations"];
+    for (name, _) in annotations.entries() {
+        if name.starts_with("ingress.kubernetes.io/")
+            && annotations[format!("nginx.{name}")].is_null()
+        {
             add(
                 Effect::Note,
                 &format!("Skiff reads {name}, which ingress-nginx ignores by default"),
             );
         }
     }
-    for (service, _) in services(key, ingress) {
-        let is_hand_made = |it: &Value| !has_selector(it) && it["spec"]["type"] != "ExternalName";
-        if cluster.objects.get(&service).is_some_and(is_hand_made) {
+    for (service, _) in backend_services(key, ingress) {
+        let has_manual_endpoints =
+            |object: &Value| !has_selector(object) && object["spec"]["type"] != "ExternalName";
+        if cluster.objects.get(&service).is_some_and(has_manual_endpoints) {
             add(
                 Effect::Note,
                 &format!(
@@ -126,19 +141,25 @@ pub(super) fn review(
             );
         }
     }
-    for (host, path) in paths(ingress) {
-        if let Some((effect, text)) = review_path(cluster, host, path) {
+    for (host, path) in paths_with_hosts(ingress) {
+        if let Some((effect, text)) = describe_path_difference(cluster, host, path) {
             add(effect, &format!("{host}{} {text}", path["path"].text()));
         }
     }
 }
 
-fn review_path(cluster: &Cluster<'_>, host: &str, path: &Value) -> Option<(Effect, &'static str)> {
+fn describe_path_difference(
+    cluster: &SimulatedCluster<'_>,
+    host: &str,
+    path: &Value,
+) -> Option<(Effect, &'static str)> {
+    // In ingress-nginx, one Ingress with these annotations turns all paths of its host into
+    // regular expressions.
     let has_expressions = || {
-        cluster.list(Kind::Ingress).any(|(_, it)| {
-            paths(it).any(|(other, _)| other == host)
-                && (annotation(it, "use-regex").and_then(flag) == Some(true)
-                    || annotation(it, "rewrite-target").is_some())
+        cluster.list(Kind::Ingress).any(|(_, ingress)| {
+            paths_with_hosts(ingress).any(|(other, _)| other == host)
+                && (nginx_annotation(ingress, "use-regex").and_then(parse_flag) == Some(true)
+                    || nginx_annotation(ingress, "rewrite-target").is_some())
         })
     };
     let text = path["path"].text();

@@ -16,16 +16,16 @@ use super::{Effect, Input, Name, Report, policies};
 use crate::ingress::Ingresses;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Missing, Pass};
+use crate::memo::{Memos, MissingReferences, Pass};
 use crate::objects::Objects;
 use crate::policies::Policies;
 use crate::services::Services;
 use crate::settings::Settings;
 
-pub(super) const DUPLICATE: &str =
+pub(super) const DUPLICATE_MESSAGE: &str =
     "it has several definitions, and only the last is checked; check them separately";
 
-const KINDS: [Kind; 7] = [
+const CHECKED_KINDS: [Kind; 7] = [
     Kind::Ingress,
     Kind::IngressClass,
     Kind::Service,
@@ -35,7 +35,7 @@ const KINDS: [Kind; 7] = [
     Kind::TrafficPolicy,
 ];
 
-pub(super) struct Cluster<'a> {
+pub(super) struct SimulatedCluster<'a> {
     pub(super) input: &'a Input,
     pub(super) objects: BTreeMap<Key, Value>,
 }
@@ -46,33 +46,35 @@ pub(super) struct Translation {
     pub(super) routes: Option<Arc<Routes>>,
     /// By TrafficPolicy.
     pub(super) refusals: Memos<Vec<ConfigError>>,
-    missing: Missing,
+    missing: MissingReferences,
 }
 
-impl<'a> Cluster<'a> {
-    pub(super) fn read(input: &'a Input, report: &mut Report) -> Self {
-        let mark = json!({NGINX_DEFAULTS: (!input.is_upgraded).to_string()});
-        let system = json!({"metadata": {"annotations": mark}});
+impl<'a> SimulatedCluster<'a> {
+    pub(super) fn from_input(input: &'a Input, report: &mut Report) -> Self {
+        let annotations = json!({NGINX_DEFAULTS: (!input.is_upgraded).to_string()});
+        let system_namespace = json!({"metadata": {"annotations": annotations}});
         let mut objects = BTreeMap::new();
-        objects.insert(Key::new(Kind::Namespace, "", NAMESPACE), system);
+        objects.insert(Key::new(Kind::Namespace, "", NAMESPACE), system_namespace);
         for (created, object) in (input.now..).zip(&input.objects) {
             let name = Name::of(object);
             let group = meta::split_api_version(object["apiVersion"].text()).0;
-            let is_it = |kind: &Kind| {
+            let is_kind_of_object = |kind: &Kind| {
                 kind.name().eq_ignore_ascii_case(&name.kind)
                     && [kind.group(), "extensions"].contains(&group)
             };
-            let Some(kind) = KINDS.into_iter().find(is_it) else { continue };
+            let Some(kind) = CHECKED_KINDS.into_iter().find(is_kind_of_object) else { continue };
             let key = Key::new(kind, &name.namespace, &name.name);
-            match (stored(object.clone(), created), kind) {
+            match (convert_to_stored_form(object.clone(), created), kind) {
                 (Ok((new, mistakes)), Kind::Ingress) => {
                     for mistake in mistakes {
                         let message = format!("it is invalid in any cluster: {mistake}");
-                        report.add(&key, Effect::Note, "InvalidObject", &message);
+                        report.add_finding(&key, Effect::Note, "InvalidObject", &message);
                     }
-                    let content = |it: &Value| json!([it["spec"], it["metadata"]["annotations"]]);
+                    let content = |ingress: &Value| {
+                        json!([ingress["spec"], ingress["metadata"]["annotations"]])
+                    };
                     if objects.get(&key).is_some_and(|old| content(old) != content(&new)) {
-                        report.add(name, Effect::Ignored, "Duplicate", DUPLICATE);
+                        report.add_finding(name, Effect::Ignored, "Duplicate", DUPLICATE_MESSAGE);
                     }
                     objects.insert(key, new);
                 }
@@ -81,7 +83,7 @@ impl<'a> Cluster<'a> {
                 (Err(_), Kind::Secret) => {}
                 (Err(error), _) => {
                     let message = format!("the API server refuses it: {error}");
-                    report.add(name, Effect::Ignored, "InvalidObject", &message);
+                    report.add_finding(name, Effect::Ignored, "InvalidObject", &message);
                 }
             }
         }
@@ -92,56 +94,65 @@ impl<'a> Cluster<'a> {
         self.objects.range(Key::new(kind, "", "")..).take_while(move |(key, _)| key.kind == kind)
     }
 
-    pub(super) fn set(&mut self, setting: &str, value: impl Into<Value>) {
+    pub(super) fn override_setting(&mut self, setting: &str, value: impl Into<Value>) {
         self.objects.entry(Settings::key()).or_default().put(&["data", setting], value);
     }
 
     /// Whether an object is not in the input, but may exist.
-    pub(super) fn is_absent(&self, key: &Key) -> bool {
+    pub(super) fn is_absent_from_input(&self, key: &Key) -> bool {
         !self.objects.contains_key(key) && !self.input.nonexistent.contains(&Name::from(key))
     }
 
     /// Translates with stand-ins for absent Services and ConfigMaps, so that they hide no
     /// other finding.
-    pub(super) fn complete(&mut self, report: &mut Report) -> Translation {
-        self.qualify_names();
-        self.add_services(report);
+    pub(super) fn translate_with_placeholders(&mut self, report: &mut Report) -> Translation {
+        self.qualify_service_hosts();
+        self.add_placeholder_services(report);
         loop {
-            let translation = self.translate();
-            let before = self.objects.len();
-            for (user, keys) in &translation.missing {
-                let is_shown = user.kind != Kind::Ingress || self.input.shows(&user.namespace);
-                for key in Vec::from_iter(keys.iter().filter(|key| is_shown && self.is_absent(key)))
-                {
+            let translation = self.translate_ingresses();
+            let old_count = self.objects.len();
+            for (referrer, keys) in &translation.missing {
+                let is_shown = referrer.kind != Kind::Ingress
+                    || self.input.includes_namespace(&referrer.namespace);
+                for key in Vec::from_iter(
+                    keys.iter().filter(|key| is_shown && self.is_absent_from_input(key)),
+                ) {
                     report.absent.insert(key.into());
-                    self.objects
-                        .extend((key.kind == Kind::ConfigMap).then(|| (key.clone(), json!({}))));
+                    if key.kind == Kind::ConfigMap {
+                        self.objects.insert(key.clone(), json!({}));
+                    }
                 }
             }
-            if self.objects.len() == before {
+            if self.objects.len() == old_count {
                 return translation;
             }
         }
     }
 
     /// Translates the Ingresses alone: `Model` would link the Gateway API into `skiffctl`.
-    pub(super) fn translate(&self) -> Translation {
+    pub(super) fn translate_ingresses(&self) -> Translation {
         let mut objects = Objects::default();
         for (key, mut object) in self.objects.clone() {
             object.put(&["metadata", "namespace"], &*key.namespace);
             object.put(&["metadata", "name"], &*key.name);
-            objects.apply(key.kind, Change::Put(object));
+            objects.apply_event(key.kind, Change::Put(object));
         }
         let mut ingresses = Ingresses::default();
-        let mut missing = Missing::new();
+        let mut missing = MissingReferences::new();
         let mut pass = Pass::new(&objects, &objects.changes, &mut missing);
-        ingresses.update(&mut pass, &Services::default(), &Policies::default(), self.input.now);
+        ingresses.translate_changes(
+            &mut pass,
+            &Services::default(),
+            &Policies::default(),
+            self.input.now,
+        );
         let mut refusals = Memos::default();
         refusals.update(&mut pass, &[Kind::TrafficPolicy], &|reader, _, policy| {
-            Some(policies::refusals(reader, policy))
+            Some(policies::forbidden_server_errors(reader, policy))
         });
-        let routes =
-            ingresses.assemble(&mut crate::ports::Holders::default()).and_then(|frontend| {
+        let routes = ingresses
+            .assemble_frontend(&mut crate::ports::PortAndHostHolders::default())
+            .and_then(|frontend| {
                 let Protocol::Http(listeners) = &frontend.ports.first()?.protocol else {
                     return None;
                 };
@@ -151,10 +162,12 @@ impl<'a> Cluster<'a> {
         Translation { ingresses, settings: objects.settings, routes, refusals, missing }
     }
 
-    fn add_services(&mut self, report: &mut Report) {
+    fn add_placeholder_services(&mut self, report: &mut Report) {
         let mut absent = BTreeMap::<Key, Vec<Value>>::new();
         for (key, ingress) in self.list(Kind::Ingress) {
-            for (service, port) in services(key, ingress).filter(|(it, _)| self.is_absent(it)) {
+            for (service, port) in backend_services(key, ingress)
+                .filter(|(service, _)| self.is_absent_from_input(service))
+            {
                 let number = port["number"].as_u64().unwrap_or(80);
                 absent
                     .entry(service)
@@ -163,18 +176,21 @@ impl<'a> Cluster<'a> {
             }
         }
         for (key, ports) in absent {
-            report.absent.extend(self.input.shows(&key.namespace).then(|| Name::from(&key)));
+            report
+                .absent
+                .extend(self.input.includes_namespace(&key.namespace).then(|| Name::from(&key)));
             self.objects.insert(key, json!({"spec": {"selector": {"any": "pod"}, "ports": ports}}));
         }
     }
 
     /// Writes names within the cluster as `NAME.NAMESPACE.svc`. The translation judges that
     /// form, and leaves the others to the moment of connecting.
-    fn qualify_names(&mut self) {
+    fn qualify_service_hosts(&mut self) {
         const AUTH_URL: &str = "/metadata/annotations/nginx.ingress.kubernetes.io~1auth-url";
-        for field in ["/spec/externalName", AUTH_URL].into_iter().chain(policies::URLS) {
+        for field in ["/spec/externalName", AUTH_URL].into_iter().chain(policies::SERVER_URL_FIELDS)
+        {
             let qualified = Vec::from_iter(self.objects.iter().filter_map(|(key, object)| {
-                Some((key.clone(), self.qualified(object.pointer(field)?.text())?))
+                Some((key.clone(), self.with_qualified_host(object.pointer(field)?.text())?))
             }));
             for (key, text) in qualified {
                 if let Some(place) = self.objects.entry(key).or_default().pointer_mut(field) {
@@ -185,12 +201,12 @@ impl<'a> Cluster<'a> {
     }
 
     /// Takes a host or a URL.
-    fn qualified(&self, text: &str) -> Option<String> {
+    fn with_qualified_host(&self, text: &str) -> Option<String> {
         let host = text.split("://").nth(1).unwrap_or(text).split([':', '/']).next()?;
         let labels = host.trim_end_matches('.').trim_end_matches(".cluster.local").split('.');
         // A URL at `example.dev` is seldom meant for the namespace `dev`.
         let is_known = |name: &str, namespace: &str| match host == text {
-            true => self.objects.keys().any(|it| &*it.namespace == namespace),
+            true => self.objects.keys().any(|key| &*key.namespace == namespace),
             false => self.objects.contains_key(&Key::new(Kind::Service, namespace, name)),
         };
         let name = match Vec::from_iter(labels)[..] {
@@ -202,30 +218,32 @@ impl<'a> Cluster<'a> {
     }
 }
 
-pub(super) fn annotation<'a>(ingress: &'a Value, name: &str) -> Option<&'a str> {
+pub(super) fn nginx_annotation<'a>(ingress: &'a Value, name: &str) -> Option<&'a str> {
     let get = |prefix| meta::annotation(ingress, &format!("{prefix}ingress.kubernetes.io/{name}"));
     get("nginx.").or_else(|| get("")).map(str::trim).filter(|text| !text.is_empty())
 }
 
 /// The paths of all rules, each with its host.
-pub(super) fn paths(ingress: &Value) -> impl Iterator<Item = (&str, &Value)> {
+pub(super) fn paths_with_hosts(ingress: &Value) -> impl Iterator<Item = (&str, &Value)> {
     ingress["spec"]["rules"].list().iter().flat_map(|rule| {
         rule["http"]["paths"].list().iter().map(move |path| (rule["host"].text(), path))
     })
 }
 
 /// The Services of an Ingress, each with its port.
-pub(super) fn services(key: &Key, ingress: &Value) -> impl Iterator<Item = (Key, Value)> {
-    let backends = paths(ingress).map(|(_, path)| &path["backend"]);
-    let named =
-        backends.chain([&ingress["spec"]["defaultBackend"]]).map(|it| it["service"].clone());
-    named.chain([json!({"name": annotation(ingress, "default-backend")})]).filter_map(move |it| {
-        Some((Key::new(Kind::Service, &key.namespace, it["name"].as_str()?), it["port"].clone()))
+pub(super) fn backend_services(key: &Key, ingress: &Value) -> impl Iterator<Item = (Key, Value)> {
+    let backends = paths_with_hosts(ingress).map(|(_, path)| &path["backend"]);
+    let backends = backends.chain([&ingress["spec"]["defaultBackend"]]);
+    let services = backends.map(|backend| backend["service"].clone());
+    let annotated_service = json!({"name": nginx_annotation(ingress, "default-backend")});
+    services.chain([annotated_service]).filter_map(move |service| {
+        let name = service["name"].as_str()?;
+        Some((Key::new(Kind::Service, &key.namespace, name), service["port"].clone()))
     })
 }
 
 /// Converts a manifest to its stored version, and lists its invalid and unknown fields.
-fn stored(mut object: Value, created: i64) -> ConfigResult<(Value, Vec<String>)> {
+fn convert_to_stored_form(mut object: Value, created: i64) -> ConfigResult<(Value, Vec<String>)> {
     if object.get("sops").is_some() {
         return Err("it is encrypted".into());
     }
@@ -237,7 +255,9 @@ fn stored(mut object: Value, created: i64) -> ConfigResult<(Value, Vec<String>)>
             let errors = resource.validate_ingress(&object);
             mistakes.extend(unknown.iter().map(|path| format!("unknown field {path}")));
             mistakes.extend(
-                errors.iter().map(|it| format!("{} ({:?}) {}", it.field, it.reason, it.detail)),
+                errors
+                    .iter()
+                    .map(|error| format!("{} ({:?}) {}", error.field, error.reason, error.detail)),
             );
         }
         Some(resource) => _ = resource.decode_for_ingress(&mut object)?,

@@ -7,30 +7,32 @@ use skiff_api::gateway::{CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 
-use super::cluster::{Cluster, DUPLICATE};
+use super::cluster::{DUPLICATE_MESSAGE, SimulatedCluster};
 use super::{Effect, Name, Report};
-use crate::ingress::class;
+use crate::ingress::ingress_class_name;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::settings::Settings;
 
 /// Endings of the ConfigMaps' names in common installations.
-const SETTINGS: &str = "ingress-nginx-controller nginx-ingress-controller nginx-configuration \
+const SETTINGS_NAME_SUFFIXES: &str = "ingress-nginx-controller nginx-ingress-controller nginx-configuration \
     nginx-load-balancer-conf nginx-load-balancer-microk8s-conf";
-const STREAMS: &str = "tcp-services udp-services ingress-nginx-tcp ingress-nginx-udp";
+const STREAM_NAME_SUFFIXES: &str = "tcp-services udp-services ingress-nginx-tcp ingress-nginx-udp";
 
-pub(super) fn adopt_classes(cluster: &mut Cluster<'_>, report: &mut Report) {
-    let is_nginx = |it: &Value| {
-        let controller = it["spec"]["controller"].text();
+pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &mut Report) {
+    let is_nginx = |ingress_class: &Value| {
+        let controller = ingress_class["spec"]["controller"].text();
         controller.starts_with("k8s.io/") && controller.contains("nginx")
     };
-    let defined = cluster.list(Kind::IngressClass).filter(|(_, it)| is_nginx(it));
+    let defined =
+        cluster.list(Kind::IngressClass).filter(|(_, ingress_class)| is_nginx(ingress_class));
     let mut classes = BTreeSet::from_iter(defined.map(|(key, _)| key.clone()));
     classes.extend(cluster.list(Kind::Ingress).filter_map(|(_, ingress)| {
-        let name = class(ingress).filter(|name| !["nginx", CLASS].contains(name))?;
+        let name = ingress_class_name(ingress).filter(|name| !["nginx", CLASS].contains(name))?;
         let key = Key::new(Kind::IngressClass, "", name);
-        let is_meant = format!("{name}{}", ingress["metadata"]["annotations"]).contains("nginx");
-        (is_meant && !cluster.objects.contains_key(&key)).then_some(key)
+        let mentions_nginx =
+            format!("{name}{}", ingress["metadata"]["annotations"]).contains("nginx");
+        (mentions_nginx && !cluster.objects.contains_key(&key)).then_some(key)
     }));
     for key in classes {
         let (effect, more) = match &*key.name {
@@ -43,62 +45,71 @@ pub(super) fn adopt_classes(cluster: &mut Cluster<'_>, report: &mut Report) {
         let message = format!(
             "Skiff serves its Ingresses once it is created with the controller {CONTROLLER}{more}"
         );
-        report.add(&key, effect, "OtherClass", &message);
+        report.add_finding(&key, effect, "OtherClass", &message);
         cluster.objects.entry(key).or_default().put(&["spec", "controller"], CONTROLLER);
     }
     // The API server gives the default class to new Ingresses.
-    let is_default = |it: &Value| meta::annotation(it, DEFAULT_CLASS_ANNOTATION) == Some("true");
-    let default = cluster.list(Kind::IngressClass).find(|(_, it)| is_default(it));
+    let is_default = |ingress_class: &Value| {
+        meta::annotation(ingress_class, DEFAULT_CLASS_ANNOTATION) == Some("true")
+    };
+    let default =
+        cluster.list(Kind::IngressClass).find(|(_, ingress_class)| is_default(ingress_class));
     let Some(default) = default.map(|(key, _)| key.name.clone()) else { return };
     for (key, object) in &mut cluster.objects {
-        if key.kind == Kind::Ingress && class(object).is_none() && meta::uid(object).is_empty() {
+        if key.kind == Kind::Ingress
+            && ingress_class_name(object).is_none()
+            && meta::uid(object).is_empty()
+        {
             object.put(&["spec", "ingressClassName"], &*default);
         }
     }
 }
 
 /// Without settings of Skiff's own, the first ConfigMap of ingress-nginx stands for them.
-pub(super) fn adopt_settings(cluster: &mut Cluster<'_>, report: &mut Report) {
-    let own = Settings::key();
+pub(super) fn adopt_nginx_settings(cluster: &mut SimulatedCluster<'_>, report: &mut Report) {
+    let skiff_key = Settings::key();
     let given = cluster.input.config_map.as_ref();
-    let maps = match given.map(|it| Key::new(Kind::ConfigMap, &it.namespace, &it.name)) {
+    let maps = match given.map(|name| Key::new(Kind::ConfigMap, &name.namespace, &name.name)) {
         Some(given) => BTreeSet::from([given]),
-        None => config_maps(cluster, SETTINGS, &["configmap"], report),
+        None => find_nginx_config_maps(cluster, SETTINGS_NAME_SUFFIXES, &["configmap"], report),
     };
-    for key in [&own].into_iter().chain(&maps) {
+    for key in [&skiff_key].into_iter().chain(&maps) {
         let Some(map) = cluster.objects.get(key).cloned() else { continue };
-        let mut all = cluster.input.objects.iter().filter(|it| Name::of(it) == Name::from(key));
-        if all.next().is_some_and(|first| all.any(|it| it["data"] != first["data"])) {
-            report.add(key, Effect::Ignored, "Duplicate", DUPLICATE);
+        let mut copies =
+            cluster.input.objects.iter().filter(|object| Name::of(object) == Name::from(key));
+        if copies.next().is_some_and(|first| copies.any(|copy| copy["data"] != first["data"])) {
+            report.add_finding(key, Effect::Ignored, "Duplicate", DUPLICATE_MESSAGE);
         }
         let settings = Settings::new(&map, &Value::Null);
         for warning in &settings.warnings {
             report.add_warning(key, warning);
         }
-        let current = cluster.objects.get(&own);
+        let current = cluster.objects.get(&skiff_key);
         let is_copied =
-            |name: &str| current.is_some_and(|it| it["data"][name] == map["data"][name]);
-        let left = entries(&map, |name| settings.raw(name).is_some() && !is_copied(name));
-        if !left.is_empty() {
+            |name: &str| current.is_some_and(|current| current["data"][name] == map["data"][name]);
+        let uncopied = join_config_map_keys(&map, |name| {
+            settings.text_or_empty(name).is_some() && !is_copied(name)
+        });
+        if !uncopied.is_empty() {
             let effect = if current.is_some() { Effect::Differs } else { Effect::Note };
-            report.add(
+            report.add_finding(
                 key,
                 effect,
                 "SettingsNotCopied",
-                &format!("Skiff reads only {own}; copy these there: {left}"),
+                &format!("Skiff reads only {skiff_key}; copy these there: {uncopied}"),
             );
         }
-        cluster.objects.entry(own.clone()).or_insert(json!({"data": map["data"]}));
+        cluster.objects.entry(skiff_key.clone()).or_insert(json!({"data": map["data"]}));
     }
     if let Some(is_on) = cluster.input.nginx_defaults {
-        cluster.set("ingress-nginx-defaults", is_on.to_string());
+        cluster.override_setting("ingress-nginx-defaults", is_on.to_string());
     }
-    review_flags(cluster, report);
-    review_services(cluster, report);
+    report_ignored_flags(cluster, report);
+    report_restricted_services(cluster, report);
 }
 
 /// A Service of ingress-nginx can be the only guard of all its hosts.
-fn review_services(cluster: &Cluster<'_>, report: &mut Report) {
+fn report_restricted_services(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     for (key, service) in cluster.list(Kind::Service) {
         let selector = service["spec"]["selector"].to_string();
         let mut annotations = service["metadata"]["annotations"].entries();
@@ -111,24 +122,28 @@ fn review_services(cluster: &Cluster<'_>, report: &mut Report) {
         if is_restricted && selector.contains("nginx") && selector.contains("ingress") {
             let message = "it is internal or has loadBalancerSourceRanges, but the gateway admits \
                 every client on all nodes; use the setting or annotation allowlist-source-range";
-            report.add(key, Effect::Ignored, "SourceRangesIgnored", message);
+            report.add_finding(key, Effect::Ignored, "SourceRangesIgnored", message);
         }
     }
 }
 
-fn review_flags(cluster: &Cluster<'_>, report: &mut Report) {
+fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     let streams = ["tcp-services-configmap", "udp-services-configmap"];
-    for key in config_maps(cluster, STREAMS, &streams, report) {
-        let ports = cluster.objects.get(&key).map(|map| entries(map, |_| true)).unwrap_or_default();
+    for key in find_nginx_config_maps(cluster, STREAM_NAME_SUFFIXES, &streams, report) {
+        let ports = cluster
+            .objects
+            .get(&key)
+            .map(|map| join_config_map_keys(map, |_| true))
+            .unwrap_or_default();
         if !ports.is_empty() {
             let message = format!(
                 "these ports are not opened: {ports}; use a TCPRoute, a UDPRoute or a LoadBalancer Service"
             );
-            report.add(&key, Effect::Ignored, "SettingIgnored", &message);
+            report.add_finding(&key, Effect::Ignored, "SettingIgnored", &message);
         }
     }
     let settings = cluster.objects.get(&Settings::key()).unwrap_or(&Value::Null);
-    for (workload, flag, value) in flags(cluster) {
+    for (workload, flag, value) in nginx_controller_flags(cluster) {
         let advice = match flag {
             "default-ssl-certificate" if settings["data"][flag].is_null() => {
                 "use the setting of that name"
@@ -148,32 +163,36 @@ fn review_flags(cluster: &Cluster<'_>, report: &mut Report) {
             _ => continue,
         };
         let message = format!("--{flag}={value} has no effect; {advice}");
-        report.add(Name::of(workload), Effect::Ignored, "FlagIgnored", &message);
+        report.add_finding(Name::of(workload), Effect::Ignored, "FlagIgnored", &message);
     }
 }
 
-/// The ConfigMaps whose name has one of `endings`, or that one of the flags `naming` names.
-fn config_maps(
-    cluster: &Cluster<'_>,
-    endings: &str,
-    naming: &[&str],
+/// The ConfigMaps whose name has one of `suffixes`, or that one of the flags `flag_names` names.
+fn find_nginx_config_maps(
+    cluster: &SimulatedCluster<'_>,
+    suffixes: &str,
+    flag_names: &[&str],
     report: &mut Report,
 ) -> BTreeSet<Key> {
     let all = cluster.list(Kind::ConfigMap).map(|(key, _)| key.clone());
     let mut keys = BTreeSet::from_iter(
-        all.filter(|key| endings.split(' ').any(|end| key.name.ends_with(end))),
+        all.filter(|key| suffixes.split(' ').any(|end| key.name.ends_with(end))),
     );
-    for (workload, flag, value) in flags(cluster) {
+    for (workload, flag, value) in nginx_controller_flags(cluster) {
         let value = value.replace("$(POD_NAMESPACE)", meta::namespace(workload));
-        let named = value.split_once('/').filter(|_| naming.contains(&flag));
+        let named = value.split_once('/').filter(|_| flag_names.contains(&flag));
         keys.extend(named.map(|(namespace, name)| Key::new(Kind::ConfigMap, namespace, name)));
     }
-    report.absent.extend(keys.iter().filter(|key| cluster.is_absent(key)).map(Name::from));
+    report
+        .absent
+        .extend(keys.iter().filter(|key| cluster.is_absent_from_input(key)).map(Name::from));
     keys
 }
 
 /// The flags of ingress-nginx's containers, as workload, name and value.
-fn flags<'a>(cluster: &Cluster<'a>) -> Vec<(&'a Value, &'a str, &'a str)> {
+fn nginx_controller_flags<'a>(
+    cluster: &SimulatedCluster<'a>,
+) -> Vec<(&'a Value, &'a str, &'a str)> {
     let mut flags = Vec::new();
     for workload in &cluster.input.objects {
         for container in workload["spec"]["template"]["spec"]["containers"].list() {
@@ -185,7 +204,7 @@ fn flags<'a>(cluster: &Cluster<'a>) -> Vec<(&'a Value, &'a str, &'a str)> {
             flags.extend(
                 words
                     .windows(2)
-                    .filter_map(|two| Some((workload, two[0].strip_prefix("--")?, two[1]))),
+                    .filter_map(|pair| Some((workload, pair[0].strip_prefix("--")?, pair[1]))),
             );
         }
     }
@@ -193,7 +212,7 @@ fn flags<'a>(cluster: &Cluster<'a>) -> Vec<(&'a Value, &'a str, &'a str)> {
 }
 
 /// Lists some keys of a ConfigMap.
-fn entries(map: &Value, is_wanted: impl Fn(&str) -> bool) -> String {
+fn join_config_map_keys(map: &Value, is_wanted: impl Fn(&str) -> bool) -> String {
     let names = map["data"].entries().map(|(name, _)| name.as_str());
     Vec::from_iter(names.filter(|name| is_wanted(name))).join(", ")
 }

@@ -20,13 +20,14 @@ use skiff_api::gateway::unknown_class;
 use skiff_api::meta;
 use skiff_api::reasons;
 
-use self::cluster::Cluster;
+use self::cluster::SimulatedCluster;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 pub use crate::problem::Effect;
 use crate::problem::Problem;
 
-const OTHER_CLASS: &str = "its class belongs to another controller, so Skiff does not serve it";
+const OTHER_CLASS_MESSAGE: &str =
+    "its class belongs to another controller, so Skiff does not serve it";
 
 /// The objects to check, and facts about the cluster that will serve them.
 #[derive(Debug, Default)]
@@ -95,45 +96,62 @@ pub struct Name {
 /// Checks the Ingresses and ingress-nginx's configuration among the objects.
 pub fn check(input: &Input) -> Report {
     let mut report = Report::default();
-    let mut cluster = Cluster::read(input, &mut report);
-    controller::adopt_classes(&mut cluster, &mut report);
-    controller::adopt_settings(&mut cluster, &mut report);
-    let translation = cluster.complete(&mut report);
-    for (key, ingress) in cluster.list(Kind::Ingress).filter(|(key, _)| input.shows(&key.namespace))
+    let mut cluster = SimulatedCluster::from_input(input, &mut report);
+    controller::adopt_nginx_classes(&mut cluster, &mut report);
+    controller::adopt_nginx_settings(&mut cluster, &mut report);
+    let translation = cluster.translate_with_placeholders(&mut report);
+    for (key, ingress) in
+        cluster.list(Kind::Ingress).filter(|(key, _)| input.includes_namespace(&key.namespace))
     {
         let Some(warnings) = translation.ingresses.warnings(key) else {
-            match crate::ingress::class(ingress).filter(|name| lacks_class(&cluster, name)) {
-                Some(name) => report.add(key, Effect::Closed, "UnknownClass", &unknown_class(name)),
-                None => report.add(key, Effect::Note, "OtherClass", OTHER_CLASS),
+            match crate::ingress::ingress_class_name(ingress)
+                .filter(|name| will_lack_ingress_class(&cluster, name))
+            {
+                Some(name) => {
+                    report.add_finding(key, Effect::Closed, "UnknownClass", &unknown_class(name))
+                }
+                None => report.add_finding(key, Effect::Note, "OtherClass", OTHER_CLASS_MESSAGE),
             }
             continue;
         };
         report.ingresses += 1;
         for warning in warnings {
             // An object that is only absent from the input counts as valid.
-            let missing =
-                warning.missing.as_ref().map(|it| Name::new(it.kind, &it.namespace, &it.name));
-            let is_mock = warning.reason == "BackendNotFound" && policies::is_mocked(&cluster, key);
+            let missing = warning
+                .missing
+                .as_ref()
+                .map(|source| Name::new(source.kind, &source.namespace, &source.name));
+            let is_mock =
+                warning.reason == "BackendNotFound" && policies::has_fixed_response(&cluster, key);
             if !is_mock && !missing.is_some_and(|name| report.absent.contains(&name)) {
                 report.add_warning(key, &warning);
             }
         }
-        advice::review(&cluster, &translation.settings, key, ingress, &mut report);
+        advice::report_known_differences(
+            &cluster,
+            &translation.settings,
+            key,
+            ingress,
+            &mut report,
+        );
     }
-    for (key, _) in cluster.list(Kind::TrafficPolicy).filter(|(it, _)| input.shows(&it.namespace)) {
+    for (key, _) in cluster
+        .list(Kind::TrafficPolicy)
+        .filter(|(key, _)| input.includes_namespace(&key.namespace))
+    {
         for refusal in translation.refusals.get(key).into_iter().flatten() {
-            report.add(key, Effect::Closed, reasons::REF_NOT_PERMITTED, &refusal.message);
+            report.add_finding(key, Effect::Closed, reasons::REF_NOT_PERMITTED, &refusal.message);
         }
     }
-    routing::compare(cluster, &translation, &mut report);
-    report
-        .findings
-        .retain(|one| one.object.kind != "Ingress" || input.shows(&one.object.namespace));
+    routing::report_routing_differences(cluster, &translation, &mut report);
+    report.findings.retain(|finding| {
+        finding.object.kind != "Ingress" || input.includes_namespace(&finding.object.namespace)
+    });
     report
 }
 
 /// Whether the cluster that serves the objects will have no IngressClass of this name.
-fn lacks_class(cluster: &Cluster<'_>, name: &str) -> bool {
+fn will_lack_ingress_class(cluster: &SimulatedCluster<'_>, name: &str) -> bool {
     match cluster.objects.get(&Key::new(Kind::IngressClass, "", name)) {
         // Traefik is part of k3s, and stays behind.
         Some(class) => {
@@ -144,15 +162,21 @@ fn lacks_class(cluster: &Cluster<'_>, name: &str) -> bool {
 }
 
 impl Input {
-    fn shows(&self, namespace: &str) -> bool {
+    fn includes_namespace(&self, namespace: &str) -> bool {
         self.namespace.as_ref().is_none_or(|only| only == namespace)
     }
 }
 
 impl Report {
-    fn add(&mut self, of: impl Into<Name>, effect: Effect, reason: &'static str, message: &str) {
+    fn add_finding(
+        &mut self,
+        object: impl Into<Name>,
+        effect: Effect,
+        reason: &'static str,
+        message: &str,
+    ) {
         self.findings.insert(Finding {
-            object: of.into(),
+            object: object.into(),
             effect,
             reason,
             message: message.into(),
@@ -160,8 +184,13 @@ impl Report {
     }
 
     /// Adds a warning that the gateway would publish as an Event.
-    fn add_warning(&mut self, of: &Key, warning: &Problem) {
-        self.add(of, warning.effect, warning.reason, &advice::with_alternatives(&warning.message));
+    fn add_warning(&mut self, key: &Key, warning: &Problem) {
+        self.add_finding(
+            key,
+            warning.effect,
+            warning.reason,
+            &advice::append_alternatives(&warning.message),
+        );
     }
 }
 

@@ -4,29 +4,30 @@
 use serde_json::Value;
 use skiff_gateway::table::{ConfigError, Upstream};
 
-use super::cluster::Cluster;
-use crate::isolation::Isolation;
+use super::cluster::SimulatedCluster;
+use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 
 /// The fields that name a server.
-pub(super) const URLS: [&str; 2] = ["/spec/jwt/jwksURL", "/spec/externalAuth/url"];
+pub(super) const SERVER_URL_FIELDS: [&str; 2] = ["/spec/jwt/jwksURL", "/spec/externalAuth/url"];
 
 /// The reasons for which a policy may not reach its servers.
-pub(super) fn refusals(reader: &Reader<'_>, policy: &Value) -> Vec<ConfigError> {
-    Vec::from_iter(URLS.into_iter().filter_map(|field| {
+pub(super) fn forbidden_server_errors(reader: &Reader<'_>, policy: &Value) -> Vec<ConfigError> {
+    Vec::from_iter(SERVER_URL_FIELDS.into_iter().filter_map(|field| {
         let (server, _) = Upstream::from_url(policy.pointer(field)?.text()).ok()?;
-        Isolation::default().restrict(reader, &server, None).err()
+        NamespaceIsolation::default().add_address_check(reader, &server, None).err()
     }))
 }
 
 /// Whether an Ingress needs no Service.
-pub(super) fn is_mocked(cluster: &Cluster<'_>, ingress: &Key) -> bool {
-    let is_it = |target: &Value| target["kind"] == "Ingress" && target["name"] == *ingress.name;
+pub(super) fn has_fixed_response(cluster: &SimulatedCluster<'_>, ingress: &Key) -> bool {
+    let is_this_ingress =
+        |target: &Value| target["kind"] == "Ingress" && target["name"] == *ingress.name;
     cluster.list(Kind::TrafficPolicy).any(|(key, policy)| {
         key.namespace == ingress.namespace
             && policy["spec"]["fixedResponse"].is_object()
-            && policy["spec"]["targetRefs"].list().iter().any(is_it)
+            && policy["spec"]["targetRefs"].list().iter().any(is_this_ingress)
     })
 }

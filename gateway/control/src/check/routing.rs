@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use http::StatusCode;
 use skiff_gateway::table::{Filter, Route};
 
-use super::advice::USE_DEFAULTS;
-use super::cluster::{Cluster, Translation, paths};
+use super::advice::USE_NGINX_DEFAULTS_ADVICE;
+use super::cluster::{SimulatedCluster, Translation, paths_with_hosts};
 use super::{Effect, Name, Report};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -17,78 +17,94 @@ use crate::kind::{Key, Kind};
 const UNKNOWN_HOST: &str = "unknown.invalid";
 const OTHER_PATH: &str = "/other-path";
 /// The common namespace. No real one has this name.
-const MERGED: &str = "*";
+const MERGED_NAMESPACE: &str = "*";
 
-pub(super) fn compare(mut cluster: Cluster<'_>, actual: &Translation, report: &mut Report) {
-    let requests = requests(&cluster);
-    cluster.set("ingress-nginx-defaults", "true");
-    let with_defaults = cluster.translate();
+pub(super) fn report_routing_differences(
+    mut cluster: SimulatedCluster<'_>,
+    actual: &Translation,
+    report: &mut Report,
+) {
+    let requests = sample_requests(&cluster);
+    cluster.override_setting("ingress-nginx-defaults", "true");
+    let with_defaults = cluster.translate_ingresses();
     let merge = |key: Key| match key.kind {
-        Kind::Ingress => Key::new(key.kind, MERGED, &format!("{}/{}", key.namespace, key.name)),
+        Kind::Ingress => {
+            Key::new(key.kind, MERGED_NAMESPACE, &format!("{}/{}", key.namespace, key.name))
+        }
         _ => key,
     };
-    cluster.objects = cluster.objects.into_iter().map(|(key, it)| (merge(key), it)).collect();
-    let original = cluster.translate();
+    cluster.objects =
+        cluster.objects.into_iter().map(|(key, object)| (merge(key), object)).collect();
+    let like_nginx = cluster.translate_ingresses();
 
     let head = http::Request::new(()).into_parts().0;
     let mut reported = HashSet::new();
     for (host, path) in requests {
-        let routes = [&original, actual, &with_defaults].map(|translation| {
+        let routes = [&like_nginx, actual, &with_defaults].map(|translation| {
             let route: &Route = translation.routes.as_ref()?.find(&host, &path, &head)?.route;
-            let is_404 = |it: &Filter| matches!(it, Filter::Refuse(StatusCode::NOT_FOUND, _));
+            let is_404 =
+                |filter: &Filter| matches!(filter, Filter::Refuse(StatusCode::NOT_FOUND, _));
             (!route.filters.iter().any(is_404)).then_some(route)
         });
-        let [there, here, cured] = routes.map(describe);
-        let Some(route) = routes[0].or(routes[1]).filter(|_| here != there) else { continue };
-        let (reason, advice) = match cured == there {
-            true => ("OtherDefaults", USE_DEFAULTS),
+        let [in_nginx, in_skiff, with_nginx_defaults] = routes.map(describe_outcome);
+        let Some(route) = routes[0].or(routes[1]).filter(|_| in_skiff != in_nginx) else {
+            continue;
+        };
+        // If the defaults of ingress-nginx do not remove the difference, its cause is that a
+        // namespace owns the host.
+        let (reason, advice) = match with_nginx_defaults == in_nginx {
+            true => ("OtherDefaults", USE_NGINX_DEFAULTS_ADVICE),
             false => ("HostOwned", "move the Ingresses of this host into one namespace"),
         };
         // One example for each rule is enough.
-        if reported.insert((source(route), route.rule.clone())) {
-            let field = field(&cluster, route);
+        if reported.insert((source_ingress(route), route.rule.clone())) {
+            let field = describe_source_field(&cluster, route);
             let message = format!(
-                "{field}: http://{host}{path} {here}, but under ingress-nginx it {there}; {advice}"
+                "{field}: http://{host}{path} {in_skiff}, but under ingress-nginx it {in_nginx}; {advice}"
             );
-            report.add(source(route), Effect::Differs, reason, &message);
+            report.add_finding(source_ingress(route), Effect::Differs, reason, &message);
         }
     }
 }
 
 /// Hosts and paths that a rule just matches, or just misses.
-fn requests(cluster: &Cluster<'_>) -> Vec<(String, String)> {
-    let example = |host: &str| {
+fn sample_requests(cluster: &SimulatedCluster<'_>) -> Vec<(String, String)> {
+    let example_host = |host: &str| {
         if host.is_empty() { UNKNOWN_HOST.to_owned() } else { host.replace('*', "any") }
     };
-    let mut requests = vec![(example(""), OTHER_PATH.to_owned())];
+    let mut requests = vec![(example_host(""), OTHER_PATH.to_owned())];
     for (_, ingress) in cluster.list(Kind::Ingress) {
-        for (host, path) in paths(ingress) {
-            let is_literal = |it: &char| it.is_ascii_alphanumeric() || "/-_.~".contains(*it);
+        for (host, path) in paths_with_hosts(ingress) {
+            let is_literal = |character: &char| {
+                character.is_ascii_alphanumeric() || "/-_.~".contains(*character)
+            };
             let start = String::from_iter(path["path"].text().chars().take_while(is_literal));
             let start = start.trim_end_matches(['.', '/']);
             let near = ["", "/", "/x", "-x"].map(|end| format!("{start}{end}"));
-            let all = near.into_iter().chain([start.to_uppercase()]);
-            requests.extend(all.filter(|it| it.starts_with('/')).map(|it| (example(host), it)));
+            let samples = near.into_iter().chain([start.to_uppercase()]);
+            let samples = samples.filter(|sample| sample.starts_with('/'));
+            requests.extend(samples.map(|sample| (example_host(host), sample)));
         }
         let rules = ingress["spec"]["rules"].list().iter();
-        requests.extend(rules.map(|rule| (example(rule["host"].text()), OTHER_PATH.to_owned())));
+        requests
+            .extend(rules.map(|rule| (example_host(rule["host"].text()), OTHER_PATH.to_owned())));
     }
     requests
 }
 
-fn describe(route: Option<&Route>) -> String {
+fn describe_outcome(route: Option<&Route>) -> String {
     let Some(route) = route else { return "gets a 404".to_owned() };
     let is_secure = route.filters.iter().any(|filter| matches!(filter, Filter::RequireHttps));
-    let first = if is_secure { "is redirected to HTTPS and " } else { "" };
+    let redirect = if is_secure { "is redirected to HTTPS and " } else { "" };
     let verb = match route.filters.last().filter(|_| route.backends.is_empty()) {
         Some(Filter::Refuse(..)) => "is refused by",
         Some(_) => "is redirected by",
         None => "goes to",
     };
-    format!("{first}{verb} the rule {} of {}", route.rule, source(route))
+    format!("{redirect}{verb} the rule {} of {}", route.rule, source_ingress(route))
 }
 
-fn source(route: &Route) -> Name {
+fn source_ingress(route: &Route) -> Name {
     let namespace = &*route.source.namespace;
     let name = &*route.source.name;
     let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
@@ -96,12 +112,15 @@ fn source(route: &Route) -> Name {
 }
 
 /// The field of the manifest that a route comes from.
-fn field(cluster: &Cluster<'_>, route: &Route) -> String {
-    let Name { namespace, name, .. } = source(route);
-    let ingress =
-        cluster.objects.get(&Key::new(Kind::Ingress, MERGED, &format!("{namespace}/{name}")));
+fn describe_source_field(cluster: &SimulatedCluster<'_>, route: &Route) -> String {
+    let Name { namespace, name, .. } = source_ingress(route);
+    let ingress = cluster.objects.get(&Key::new(
+        Kind::Ingress,
+        MERGED_NAMESPACE,
+        &format!("{namespace}/{name}"),
+    ));
     let rule = route.rule.trim_start_matches('*').trim_end_matches('/');
-    let path = ingress.into_iter().flat_map(paths).find(|(host, path)| {
+    let path = ingress.into_iter().flat_map(paths_with_hosts).find(|(host, path)| {
         format!("{host}{}", path["path"].text()).trim_start_matches('*').trim_end_matches('/')
             == rule
     });

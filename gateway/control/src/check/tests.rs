@@ -5,10 +5,10 @@ use serde_json::json;
 use super::*;
 
 /// Reads `NAMESPACE/NAME CLASS WORDS` as an Ingress, and `KIND NAMESPACE/NAME YAML` as any object.
-fn object(age: usize, text: &str) -> Value {
+fn parse_object(age: usize, text: &str) -> Value {
     let [first, second, rest] = Vec::from_iter(text.splitn(3, ' '))[..] else { panic!("{text}") };
     let (kind, path, mut object) = if first.contains('/') {
-        let mut ingress = crate::ingress::tests::ingress(age, rest);
+        let mut ingress = crate::ingress::tests::ingress_from_words(age, rest);
         ingress["spec"]["ingressClassName"] = json!(second);
         ("Ingress", first, ingress)
     } else {
@@ -19,19 +19,21 @@ fn object(age: usize, text: &str) -> Value {
     object["metadata"]["namespace"] = json!(namespace);
     object["metadata"]["name"] = json!(name);
     if object["apiVersion"].is_null() {
-        object["apiVersion"] =
-            json!(Kind::ALL.iter().find(|it| it.name() == kind).map(|it| it.api_version()));
+        let known_kind = Kind::ALL.iter().find(|known| known.name() == kind);
+        object["apiVersion"] = json!(known_kind.map(|known| known.api_version()));
     }
     object
 }
 
 /// Expects one finding for each of the texts between `|`, in order.
 #[track_caller]
-fn expect(input: Input, objects: &str, expected: &str) {
-    let all = objects.split("; ").enumerate().map(|(age, text)| object(age, text)).collect();
+fn assert_findings(input: Input, objects: &str, expected: &str) {
+    let all = objects.split("; ").enumerate().map(|(age, text)| parse_object(age, text)).collect();
     let findings = check(&Input { objects: all, ..input }).findings;
     let found = Vec::from_iter(
-        findings.iter().map(|it| format!("{} {} {}", it.object, it.effect, it.message)),
+        findings
+            .iter()
+            .map(|finding| format!("{} {} {}", finding.object, finding.effect, finding.message)),
     );
     let expected = Vec::from_iter(expected.split_terminator('|'));
     let fits = found.iter().zip(&expected).all(|(line, part)| line.contains(part));
@@ -80,7 +82,7 @@ fn differences_are_found_and_absent_objects_are_not() {
           [/nginx-ingress-controller, '--tcp-services-configmap=$(POD_NAMESPACE)/m', --annotations-prefix, p]}]}}}", "TCPRoute|guards are lost"),
     ];
     for (objects, expected) in cases {
-        expect(Input::default(), objects, expected);
+        assert_findings(Input::default(), objects, expected);
     }
 }
 
@@ -98,32 +100,48 @@ fn a_warning_has_its_effect_whatever_it_quotes() {
         ("ConfigMap n/nginx-configuration data: {hsts: get a 503}", "ignored hsts"),
     ];
     for (objects, expected) in cases {
-        expect(Input::default(), objects, expected);
+        assert_findings(Input::default(), objects, expected);
     }
 }
 
 #[test]
 fn facts_about_the_cluster_count() {
-    expect(
+    assert_findings(
         Input { is_upgraded: true, ..Input::default() },
         "a/1 nginx h.x/a",
         "ingress-nginx-defaults",
     );
-    expect(Input { nginx_defaults: Some(true), ..Input::default() }, "a/1 skiff h.x/a", "");
+    assert_findings(
+        Input { nginx_defaults: Some(true), ..Input::default() },
+        "a/1 skiff h.x/a",
+        "",
+    );
     let k3s =
         "a/1 traefik h.x/; IngressClass /traefik spec: {controller: traefik.io/ingress-controller}";
-    expect(Input { is_foreign: true, ..Input::default() }, k3s, "a/1 closed");
-    expect(Input { hides_classes: true, ..Input::default() }, "a/1 traefik h.x/", "a/1 note");
+    assert_findings(Input { is_foreign: true, ..Input::default() }, k3s, "a/1 closed");
+    assert_findings(
+        Input { hides_classes: true, ..Input::default() },
+        "a/1 traefik h.x/",
+        "a/1 note",
+    );
     let namespace = Some("b".to_owned());
-    expect(
+    assert_findings(
         Input { namespace, ..Input::default() },
         "a/1 nginx h.x/; b/2 nginx h.x/b",
         "b/2 differs",
     );
     let nonexistent = [Name::new("Service", "a", "web")].into();
-    expect(Input { nonexistent, ..Input::default() }, "a/1 nginx h.x/", "closed Service a/web");
+    assert_findings(
+        Input { nonexistent, ..Input::default() },
+        "a/1 nginx h.x/",
+        "closed Service a/web",
+    );
     let nonexistent = [Name::new("Service", "a", "web")].into();
     let mock =
         "TrafficPolicy a/p spec: {targetRefs: [{kind: Ingress, name: i}], fixedResponse: {}}";
-    expect(Input { nonexistent, ..Input::default() }, &format!("a/i nginx h.x/; {mock}"), "");
+    assert_findings(
+        Input { nonexistent, ..Input::default() },
+        &format!("a/i nginx h.x/; {mock}"),
+        "",
+    );
 }

@@ -12,16 +12,16 @@ use skiff_gateway::table::{
     invalid,
 };
 
-use super::backends::Builder;
+use super::backends::RulesBuilder;
 use crate::json::Json as _;
 use crate::problem::Problem;
 
-impl Builder<'_> {
-    pub(super) fn filters(&mut self, specs: &Value) -> Vec<Filter> {
+impl RulesBuilder<'_> {
+    pub(super) fn translate_filters(&mut self, specs: &Value) -> Vec<Filter> {
         let mut filters = Vec::with_capacity(specs.list().len());
         for spec in specs.list() {
             if let Err(error) = self.add_filter(spec, &mut filters) {
-                self.invalid(&format!("filter {}: {error}", spec["type"].text()));
+                self.record_invalid_rule(&format!("filter {}: {error}", spec["type"].text()));
                 return vec![Filter::Refuse(StatusCode::INTERNAL_SERVER_ERROR, error.message)];
             }
         }
@@ -30,24 +30,28 @@ impl Builder<'_> {
 
     fn add_filter(&mut self, spec: &Value, filters: &mut Vec<Filter>) -> ConfigResult<()> {
         match spec["type"].text() {
-            "RequestHeaderModifier" => {
-                filters.push(Filter::RequestHeaders(header_edits(&spec["requestHeaderModifier"])?))
-            }
-            "ResponseHeaderModifier" => filters
-                .push(Filter::ResponseHeaders(header_edits(&spec["responseHeaderModifier"])?)),
-            "RequestRedirect" => filters.push(redirect(&spec["requestRedirect"])),
+            "RequestHeaderModifier" => filters
+                .push(Filter::RequestHeaders(parse_header_edits(&spec["requestHeaderModifier"])?)),
+            "ResponseHeaderModifier" => filters.push(Filter::ResponseHeaders(parse_header_edits(
+                &spec["responseHeaderModifier"],
+            )?)),
+            "RequestRedirect" => filters.push(redirect_filter(&spec["requestRedirect"])),
             "URLRewrite" => {
                 let spec = &spec["urlRewrite"];
-                filters
-                    .extend(spec.get("hostname").map(parse).transpose()?.map(Filter::RewriteHost));
-                filters.extend(spec.get("path").map(path_rewrite).map(Filter::RewritePath));
+                filters.extend(
+                    spec.get("hostname")
+                        .map(parse_json_string)
+                        .transpose()?
+                        .map(Filter::RewriteHost),
+                );
+                filters.extend(spec.get("path").map(parse_path_rewrite).map(Filter::RewritePath));
             }
-            "RequestMirror" => filters.extend(self.mirror(&spec["requestMirror"])),
-            "CORS" => filters.push(cors(&spec["cors"])),
-            "ExternalAuth" => filters.push(self.external_auth(&spec["externalAuth"])?),
+            "RequestMirror" => filters.extend(self.mirror_filter(&spec["requestMirror"])),
+            "CORS" => filters.push(cors_filter(&spec["cors"])),
+            "ExternalAuth" => filters.push(self.external_auth_filter(&spec["externalAuth"])?),
             "ExtensionRef" => {
                 let message = "Skiff has no extension filters; attach a TrafficPolicy instead";
-                return Err(self.unresolved(Problem::new("InvalidKind", message)));
+                return Err(self.record_unresolved_ref(Problem::new("InvalidKind", message)));
             }
             _ => return Err("the type is not supported".into()),
         }
@@ -55,64 +59,68 @@ impl Builder<'_> {
     }
 
     /// A mirror without a backend is left out, and does not affect the request.
-    fn mirror(&mut self, spec: &Value) -> Option<Filter> {
-        let part =
+    fn mirror_filter(&mut self, spec: &Value) -> Option<Filter> {
+        let numerator =
             spec["percent"].as_f64().or(spec["fraction"]["numerator"].as_f64()).unwrap_or(100.0);
-        let whole = spec["fraction"]["denominator"].as_f64().unwrap_or(100.0).max(1.0);
-        Some(Filter::Mirror(
-            self.upstream(&spec["backendRef"]).ok()?,
-            (part / whole).clamp(0.0, 1.0),
-        ))
+        let denominator = spec["fraction"]["denominator"].as_f64().unwrap_or(100.0).max(1.0);
+        let upstream = self.resolve_upstream(&spec["backendRef"]).ok()?;
+        let mirrored_fraction = (numerator / denominator).clamp(0.0, 1.0);
+        Some(Filter::Mirror(upstream, mirrored_fraction))
     }
 
-    fn external_auth(&mut self, spec: &Value) -> ConfigResult<Filter> {
+    fn external_auth_filter(&mut self, spec: &Value) -> ConfigResult<Filter> {
         if spec["protocol"] != "HTTP" || spec["forwardBody"]["maxSize"].as_u64() > Some(0) {
             return Err("only the protocol HTTP without forwardBody is supported".into());
         }
-        let names =
-            |field: &str| spec["http"][field].list().iter().map(parse).collect::<Result<_, _>>();
+        let header_names = |field: &str| {
+            spec["http"][field].list().iter().map(parse_json_string).collect::<Result<_, _>>()
+        };
         Ok(Filter::ExternalAuth(Box::new(ExternalAuth {
-            upstream: self.upstream(&spec["backendRef"])?,
+            upstream: self.resolve_upstream(&spec["backendRef"])?,
             target: AuthTarget::Prefix(spec["http"]["path"].text().to_owned()),
-            request_headers: Some(names("allowedHeaders")?),
-            response_headers: names("allowedResponseHeaders")?,
+            request_headers: Some(header_names("allowedHeaders")?),
+            response_headers: header_names("allowedResponseHeaders")?,
             signin: None,
         })))
     }
 }
 
-pub(super) fn parse<T: FromStr<Err: Display>>(value: &Value) -> ConfigResult<T> {
+pub(super) fn parse_json_string<T: FromStr<Err: Display>>(value: &Value) -> ConfigResult<T> {
     value.text().parse().map_err(|error| invalid!("{value}: {error}"))
 }
 
-fn header_edits(spec: &Value) -> ConfigResult<HeaderEdits> {
+fn parse_header_edits(spec: &Value) -> ConfigResult<HeaderEdits> {
     let pairs = |field: &str| -> ConfigResult<_> {
         let headers = spec[field].list().iter();
-        headers.map(|header| Ok((parse(&header["name"])?, parse(&header["value"])?))).collect()
+        headers
+            .map(|header| {
+                Ok((parse_json_string(&header["name"])?, parse_json_string(&header["value"])?))
+            })
+            .collect()
     };
-    let remove = spec["remove"].list().iter().map(parse).collect::<Result<_, _>>()?;
+    let remove = spec["remove"].list().iter().map(parse_json_string).collect::<Result<_, _>>()?;
     Ok(HeaderEdits { set: pairs("set")?, add: pairs("add")?, remove })
 }
 
-fn redirect(spec: &Value) -> Filter {
+fn redirect_filter(spec: &Value) -> Filter {
     let status = spec["statusCode"].number().and_then(|code| StatusCode::from_u16(code).ok());
     Filter::Redirect(Redirect {
         status: status.unwrap_or(StatusCode::FOUND),
         scheme: spec["scheme"].as_str().map(str::to_owned),
         hostname: spec["hostname"].as_str().map(str::to_owned),
         port: spec["port"].number(),
-        path: spec.get("path").map(path_rewrite),
+        path: spec.get("path").map(parse_path_rewrite),
     })
 }
 
-fn path_rewrite(spec: &Value) -> PathRewrite {
+fn parse_path_rewrite(spec: &Value) -> PathRewrite {
     match spec["type"].text() {
         "ReplaceFullPath" => PathRewrite::Full(spec["replaceFullPath"].text().to_owned()),
         _ => PathRewrite::Prefix(spec["replacePrefixMatch"].text().to_owned()),
     }
 }
 
-fn cors(spec: &Value) -> Filter {
+fn cors_filter(spec: &Value) -> Filter {
     Filter::Cors(Box::new(Cors {
         origins: spec["allowOrigins"].texts(),
         methods: spec["allowMethods"].texts(),

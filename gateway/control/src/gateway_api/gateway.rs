@@ -6,7 +6,7 @@ use serde_json::Value;
 use skiff_api::gateway::CONTROLLER;
 use skiff_gateway::table::Certificate;
 
-use super::listener::{self, Listener, Namespaces};
+use super::listener::{self, AllowedNamespaces, Listener};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::problem::Problem;
@@ -20,11 +20,11 @@ pub(crate) struct Gateway {
     /// Its own listeners, then those of the allowed ListenerSets by age.
     pub(crate) listeners: Vec<Listener>,
     /// The certificate for connections to backends.
-    pub(crate) client: Result<Option<Certificate>, Problem>,
+    pub(crate) client_certificate: Result<Option<Certificate>, Problem>,
 }
 
 /// Translates a Gateway, unless it belongs to another controller.
-pub(super) fn plan(scope: Scope<'_>, object: &Value) -> Option<Gateway> {
+pub(super) fn plan_gateway(scope: Scope<'_>, object: &Value) -> Option<Gateway> {
     let Scope { key, reader, .. } = scope;
     let spec = &object["spec"];
     let class = reader.get(&Key::new(Kind::GatewayClass, "", spec["gatewayClassName"].text()))?;
@@ -32,31 +32,38 @@ pub(super) fn plan(scope: Scope<'_>, object: &Value) -> Option<Gateway> {
         return None;
     }
     let mut listeners = Vec::new();
-    listener::add_all(scope, spec, key, &spec["listeners"], &mut listeners);
-    let allowed = Namespaces::of(&spec["allowedListeners"]["namespaces"], "None");
-    if !matches!(allowed, Namespaces::None) {
-        for set in reader.list(Kind::ListenerSet, "") {
-            let owner = Key::of(Kind::ListenerSet, &set);
-            if parent_of(&owner, &set).as_ref() == Some(key) && allowed.admits(reader, key, &owner)
+    listener::add_listeners(scope, spec, key, &spec["listeners"], &mut listeners);
+    let allowed = AllowedNamespaces::from_spec(&spec["allowedListeners"]["namespaces"], "None");
+    if !matches!(allowed, AllowedNamespaces::None) {
+        for listener_set in reader.list(Kind::ListenerSet, "") {
+            let owner = Key::from_object(Kind::ListenerSet, &listener_set);
+            if parent_gateway_of(&owner, &listener_set).as_ref() == Some(key)
+                && allowed.allows_attachment(reader, key, &owner)
             {
-                listener::add_all(scope, spec, &owner, &set["spec"]["listeners"], &mut listeners);
+                listener::add_listeners(
+                    scope,
+                    spec,
+                    &owner,
+                    &listener_set["spec"]["listeners"],
+                    &mut listeners,
+                );
             }
         }
     }
     let addresses = spec["addresses"].list();
-    let refused = if class["spec"]["parametersRef"].is_object()
-        || spec["infrastructure"]["parametersRef"].is_object()
-    {
+    let has_parameters = class["spec"]["parametersRef"].is_object()
+        || spec["infrastructure"]["parametersRef"].is_object();
+    let has_unsupported_type = |address: &Value| {
+        address["type"].as_str().is_some_and(|address_type| address_type != "IPAddress")
+    };
+    let refused = if has_parameters {
         Some(Problem::new(
             "InvalidParameters",
             "Skiff takes no parameters; remove parametersRef from the Gateway and its class",
         ))
-    } else if addresses
-        .iter()
-        .any(|address| address["type"].as_str().is_some_and(|of| of != "IPAddress"))
-    {
+    } else if addresses.iter().any(has_unsupported_type) {
         Some(Problem::new("UnsupportedAddress", "only addresses of type IPAddress are supported"))
-    } else if listeners.iter().all(|listener| listener.problem().is_some()) {
+    } else if listeners.iter().all(|listener| listener.blocking_problem().is_some()) {
         Some(Problem::new("ListenersNotValid", "no listener is valid; see their conditions"))
     } else {
         None
@@ -69,18 +76,18 @@ pub(super) fn plan(scope: Scope<'_>, object: &Value) -> Option<Gateway> {
         addresses.iter().map(|address| address["value"].text()).filter(|text| !text.is_empty());
     Some(Gateway {
         refused,
-        addresses: addresses.map(usable).collect(),
+        addresses: addresses.map(parse_routable_address).collect(),
         listeners,
-        client: client.transpose(),
+        client_certificate: client.transpose(),
     })
 }
 
 /// The Gateway of a ListenerSet.
-pub(crate) fn parent_of(key: &Key, set: &Value) -> Option<Key> {
-    key.target(&set["spec"]["parentRef"], &[Kind::Gateway])
+pub(crate) fn parent_gateway_of(key: &Key, listener_set: &Value) -> Option<Key> {
+    key.resolve_reference(&listener_set["spec"]["parentRef"], &[Kind::Gateway])
 }
 
-fn usable(text: &str) -> Result<IpAddr, Problem> {
+fn parse_routable_address(text: &str) -> Result<IpAddr, Problem> {
     let is_special = |ip: &IpAddr| {
         let is_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),

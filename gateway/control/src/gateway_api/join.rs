@@ -9,55 +9,60 @@ use std::sync::Arc;
 use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves};
 
 use super::gateway::Gateway;
-use super::listener::{Family, Listener};
-use super::route::{Rules, covers};
+use super::listener::{Listener, ProtocolFamily};
+use super::route::{RouteRules, pattern_covers_host};
 use crate::kind::{Key, Kind};
 use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
 /// A route on a listener.
-pub(super) struct Attached<'a> {
+pub(super) struct AttachedRoute<'a> {
     pub(super) key: &'a Key,
-    pub(super) rules: &'a Rules,
+    pub(super) rules: &'a RouteRules,
     /// The route's host names that fit the listener.
     pub(super) hosts: &'a [String],
 }
 
 /// The oldest route of each namespace on a host, oldest first.
-type Tenants<'a> = BTreeMap<&'a str, Vec<&'a Key>>;
+type NamespacesByHost<'a> = BTreeMap<&'a str, Vec<&'a Key>>;
 
 /// Returns the ports with a valid listener, and those without one.
-pub(super) fn ports(
+pub(super) fn build_ports(
     gateway: &Gateway,
-    routes: &[Vec<Attached<'_>>],
+    routes: &[Vec<AttachedRoute<'_>>],
     warnings: &mut Warnings,
 ) -> [Vec<Arc<Port>>; 2] {
     let mut protocols = BTreeMap::new();
-    let mut open = HashSet::new();
-    let mut all = Vec::from_iter(gateway.listeners.iter().zip(routes));
+    let mut ports_with_valid_listener = HashSet::new();
+    let mut listeners_with_routes = Vec::from_iter(gateway.listeners.iter().zip(routes));
     // Of listeners with the same host name the first counts.
-    all.sort_by_key(|(listener, _)| listener.problem().is_some());
-    for (listener, routes) in all {
-        let Some(family) = listener.family.or_else(|| likely_family(gateway, listener.port)) else {
+    listeners_with_routes.sort_by_key(|(listener, _)| listener.blocking_problem().is_some());
+    for (listener, routes) in listeners_with_routes {
+        let Some(family) =
+            listener.family.or_else(|| guess_protocol_family(gateway, listener.port))
+        else {
             continue;
         };
-        let problem =
-            listener.problem().or(gateway.refused.as_ref()).or(gateway.addresses.as_ref().err());
+        let problem = listener
+            .blocking_problem()
+            .or(gateway.refused.as_ref())
+            .or(gateway.addresses.as_ref().err());
         if problem.is_none() {
-            open.insert((listener.port, family));
+            ports_with_valid_listener.insert((listener.port, family));
         }
-        let tenants = tenants(listener, routes, warnings);
+        let namespaces_by_host = find_namespaces_by_host(listener, routes, warnings);
         // Nothing tells the connections of two routes apart, so the oldest gets them all.
-        let oldest = || routes.iter().find_map(|it| it.rules.stream.clone()).unwrap_or_default();
+        let oldest_route =
+            || routes.iter().find_map(|route| route.rules.stream.clone()).unwrap_or_default();
         let protocol = protocols.entry((listener.port, family)).or_insert_with(|| match family {
-            Family::Http => Protocol::Http(Vec::new()),
-            Family::Tls => Protocol::Tls(Vec::new()),
-            Family::Tcp => Protocol::Tcp(oldest().guarded(&listener.policies)),
-            Family::Udp => Protocol::Udp(oldest().guarded(&listener.policies)),
+            ProtocolFamily::Http => Protocol::Http(Vec::new()),
+            ProtocolFamily::Tls => Protocol::Tls(Vec::new()),
+            ProtocolFamily::Tcp => Protocol::Tcp(oldest_route().guarded(&listener.policies)),
+            ProtocolFamily::Udp => Protocol::Udp(oldest_route().guarded(&listener.policies)),
         });
         let (Protocol::Http(listeners) | Protocol::Tls(listeners)) = protocol else { continue };
         let name = format!("{}, listener {}", listener.owner, listener.name);
-        let closing = problem.map(|problem| {
+        let rejecting_policies = problem.map(|problem| {
             let invalid = Some(problem.message.clone());
             vec![Arc::new(Policy { name: name.clone(), invalid, ..Policy::default() })]
         });
@@ -65,61 +70,78 @@ pub(super) fn ports(
             name,
             hostname: listener.hostname.clone(),
             tls: listener.tls.clone().filter(|_| problem.is_none()),
-            serves: serves(listener, routes, &tenants),
-            policies: closing.unwrap_or_else(|| listener.policies.clone()),
+            serves: build_listener_routes(listener, routes, &namespaces_by_host),
+            policies: rejecting_policies.unwrap_or_else(|| listener.policies.clone()),
         });
     }
-    let mut ports = [Vec::new(), Vec::new()];
+    let mut open_ports = Vec::new();
+    let mut closed_ports = Vec::new();
     for (key @ (number, _), protocol) in protocols {
-        ports[usize::from(!open.contains(&key))].push(Arc::new(Port { number, protocol }));
+        let port = Arc::new(Port { number, protocol });
+        if ports_with_valid_listener.contains(&key) {
+            open_ports.push(port);
+        } else {
+            closed_ports.push(port);
+        }
     }
-    ports
+    [open_ports, closed_ports]
 }
 
 /// The family in which a listener with an unknown protocol closes its hosts.
-fn likely_family(gateway: &Gateway, port: u16) -> Option<Family> {
-    let neighbour = gateway.listeners.iter().filter(|it| it.port == port).find_map(|it| it.family);
-    neighbour.or(match port {
-        80 => Some(Family::Http),
-        443 => Some(Family::Tls),
+fn guess_protocol_family(gateway: &Gateway, port: u16) -> Option<ProtocolFamily> {
+    let mut on_same_port = gateway.listeners.iter().filter(|listener| listener.port == port);
+    let known_family = on_same_port.find_map(|listener| listener.family);
+    known_family.or(match port {
+        80 => Some(ProtocolFamily::Http),
+        443 => Some(ProtocolFamily::Tls),
         _ => None,
     })
 }
 
-fn serves(listener: &Listener, routes: &[Attached<'_>], tenants: &Tenants<'_>) -> Serves {
-    let by_host = routes.iter().flat_map(|it| it.hosts.iter().map(|host| (host, it.rules)));
+fn build_listener_routes(
+    listener: &Listener,
+    routes: &[AttachedRoute<'_>],
+    namespaces_by_host: &NamespacesByHost<'_>,
+) -> Serves {
+    let by_host =
+        routes.iter().flat_map(|route| route.hosts.iter().map(|host| (host, route.rules)));
     if listener.kinds.contains(&Kind::TlsRoute) {
-        let all = by_host.filter_map(|(host, rules)| Some((host.clone(), rules.stream.clone()?)));
-        return Serves::Streams(all.collect());
+        let streams =
+            by_host.filter_map(|(host, rules)| Some((host.clone(), rules.stream.clone()?)));
+        return Serves::Streams(streams.collect());
     }
-    let all = by_host.flat_map(|(host, rules)| {
+    let http_routes = by_host.flat_map(|(host, rules)| {
         // The requests of a dropped rule may go to its neighbours, but not to another namespace.
         let dropped = rules.dropped.iter().filter(move |_| {
-            tenants.get(narrowed(host, listener)).is_some_and(|all| all.len() > 1)
-                || routes.iter().any(|it| it.rules.has_foreign_backend && it.hosts.contains(host))
+            namespaces_by_host
+                .get(more_specific_host(host, listener))
+                .is_some_and(|namespaces| namespaces.len() > 1)
+                || routes
+                    .iter()
+                    .any(|route| route.rules.has_foreign_backend && route.hosts.contains(host))
         });
         dropped.chain(&rules.http).map(move |route| (host.as_str(), route))
     });
     // Every route for the listener's own host name has it by right, not as a fallback.
-    let owned = tenants.iter().filter(|(host, _)| **host != listener.hostname);
-    let owned =
-        owned.map(|(host, all)| (*host, all.iter().map(|it| it.namespace.clone()).collect()));
-    Serves::Http(Arc::new(Routes::new(all).owned(owned)))
+    let owned_hosts = namespaces_by_host.iter().filter(|(host, _)| **host != listener.hostname);
+    let owners = owned_hosts
+        .map(|(host, keys)| (*host, keys.iter().map(|key| key.namespace.clone()).collect()));
+    Serves::Http(Arc::new(Routes::new(http_routes).owned(owners)))
 }
 
 /// Finds the namespaces on each host, and tells those that meet.
-fn tenants<'a>(
+fn find_namespaces_by_host<'a>(
     listener: &'a Listener,
-    routes: &[Attached<'a>],
+    routes: &[AttachedRoute<'a>],
     warnings: &mut Warnings,
-) -> Tenants<'a> {
-    let mut tenants = Tenants::new();
+) -> NamespacesByHost<'a> {
+    let mut namespaces_by_host = NamespacesByHost::new();
     if routes.iter().all(|route| route.key.namespace == routes[0].key.namespace) {
-        return tenants;
+        return namespaces_by_host;
     }
     for route in routes {
-        for host in route.hosts.iter().map(|host| narrowed(host, listener)) {
-            let known = tenants.entry(host).or_default();
+        for host in route.hosts.iter().map(|host| more_specific_host(host, listener)) {
+            let known = namespaces_by_host.entry(host).or_default();
             if known.iter().any(|key| key.namespace == route.key.namespace) {
                 continue;
             }
@@ -138,9 +160,9 @@ fn tenants<'a>(
             known.push(route.key);
         }
     }
-    tenants
+    namespaces_by_host
 }
 
-fn narrowed<'a>(host: &'a str, listener: &'a Listener) -> &'a str {
-    if covers(host, &listener.hostname) { &listener.hostname } else { host }
+fn more_specific_host<'a>(host: &'a str, listener: &'a Listener) -> &'a str {
+    if pattern_covers_host(host, &listener.hostname) { &listener.hostname } else { host }
 }

@@ -12,7 +12,7 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
 use crate::problem::Problem;
-use crate::references::{ca_bundle, referenced_certificate};
+use crate::references::{load_ca_bundle, referenced_certificate};
 use crate::translation::Scope;
 
 pub(crate) struct Listener {
@@ -30,15 +30,15 @@ pub(crate) struct Listener {
     pub(super) port: u16,
     pub(super) hostname: String,
     /// `None` for an unknown protocol.
-    pub(super) family: Option<Family>,
-    pub(super) namespaces: Namespaces,
+    pub(super) family: Option<ProtocolFamily>,
+    pub(super) namespaces: AllowedNamespaces,
     pub(super) tls: Option<Arc<ServerTls>>,
     pub(super) policies: Vec<Arc<Policy>>,
 }
 
 /// Protocols that can share a port.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Family {
+pub(super) enum ProtocolFamily {
     Http,
     Tls,
     Tcp,
@@ -46,7 +46,7 @@ pub(super) enum Family {
 }
 
 /// The namespaces from which routes or ListenerSets may attach.
-pub(super) enum Namespaces {
+pub(super) enum AllowedNamespaces {
     None,
     Same,
     All,
@@ -55,36 +55,37 @@ pub(super) enum Namespaces {
 
 /// Adds the listeners of `owner` to those of the Gateway with the spec `gateway`. In a
 /// conflict the earlier owner wins; within one owner, none does.
-pub(super) fn add_all(
+pub(super) fn add_listeners(
     scope: Scope<'_>,
     gateway: &Value,
     owner: &Key,
     specs: &Value,
-    all: &mut Vec<Listener>,
+    listeners: &mut Vec<Listener>,
 ) {
-    let first = all.len();
-    let mut remaining = Vec::new();
+    let earlier_count = listeners.len();
+    let mut conflict_free_indexes = Vec::new();
     for spec in specs.list() {
         let mut new = Listener::new(scope, gateway, owner, spec);
         // A listener with a conflict still keeps its host name from later owners.
-        let mut earlier = all[..first]
+        let mut earlier = listeners[..earlier_count]
             .iter()
             .filter(|other| other.conflict.is_none() || other.family == new.family);
         new.conflict = earlier.find_map(|other| new.conflict_with(other));
         if new.conflict.is_none() {
-            remaining.push(all.len());
+            conflict_free_indexes.push(listeners.len());
         }
-        all.push(new);
+        listeners.push(new);
     }
-    for &index in &remaining {
-        let mut others = remaining.iter().filter(|other| **other != index);
-        all[index].conflict = others.find_map(|other| all[index].conflict_with(&all[*other]));
+    for &index in &conflict_free_indexes {
+        let mut others = conflict_free_indexes.iter().filter(|other| **other != index);
+        listeners[index].conflict =
+            others.find_map(|other| listeners[index].conflict_with(&listeners[*other]));
     }
 }
 
 impl Listener {
     /// The reason why it does not serve.
-    pub(crate) fn problem(&self) -> Option<&Problem> {
+    pub(crate) fn blocking_problem(&self) -> Option<&Problem> {
         self.conflict
             .as_ref()
             .or(self.refused.as_ref())
@@ -95,26 +96,26 @@ impl Listener {
         let name = spec["name"].text();
         let protocol = spec["protocol"].text();
         let (family, kinds): (_, &[Kind]) = match protocol {
-            "HTTP" => (Some(Family::Http), &[Kind::HttpRoute, Kind::GrpcRoute]),
-            "HTTPS" => (Some(Family::Tls), &[Kind::HttpRoute, Kind::GrpcRoute]),
-            "TLS" => (Some(Family::Tls), &[Kind::TlsRoute]),
-            "TCP" => (Some(Family::Tcp), &[Kind::TcpRoute]),
-            "UDP" => (Some(Family::Udp), &[Kind::UdpRoute]),
+            "HTTP" => (Some(ProtocolFamily::Http), &[Kind::HttpRoute, Kind::GrpcRoute]),
+            "HTTPS" => (Some(ProtocolFamily::Tls), &[Kind::HttpRoute, Kind::GrpcRoute]),
+            "TLS" => (Some(ProtocolFamily::Tls), &[Kind::TlsRoute]),
+            "TCP" => (Some(ProtocolFamily::Tcp), &[Kind::TcpRoute]),
+            "UDP" => (Some(ProtocolFamily::Udp), &[Kind::UdpRoute]),
             _ => (None, &[]),
         };
-        let unknown = || {
+        let unsupported_protocol = || {
             let message = format!("protocol {protocol} is not HTTP, HTTPS, TLS, TCP or UDP");
             Problem::new("UnsupportedProtocol", message)
         };
         let section = if owner == scope.key { name } else { "" };
-        let mut policies = scope.policies.covering(scope.reader, scope.key, section);
+        let mut policies = scope.policies.traffic_plans_for(scope.reader, scope.key, section);
         // A mistake in a policy for HTTP must not close a database's port.
-        policies.retain(|it| it.lists_addresses || !matches!(protocol, "TCP" | "UDP"));
+        policies.retain(|plan| plan.lists_addresses || !matches!(protocol, "TCP" | "UDP"));
         let mut listener = Self {
             owner: owner.clone(),
             name: name.to_owned(),
             kinds: kinds.to_vec(),
-            refused: family.is_none().then(unknown),
+            refused: family.is_none().then(unsupported_protocol),
             conflict: None,
             unresolved: None,
             is_insecure: false,
@@ -122,18 +123,18 @@ impl Listener {
             port: spec["port"].number().unwrap_or_default(),
             hostname: spec["hostname"].text().to_owned(),
             family,
-            namespaces: Namespaces::of(&spec["allowedRoutes"]["namespaces"], "Same"),
+            namespaces: AllowedNamespaces::from_spec(&spec["allowedRoutes"]["namespaces"], "Same"),
             tls: None,
-            policies: policies.iter().map(|it| it.policy.clone()).collect(),
+            policies: policies.iter().map(|plan| plan.policy.clone()).collect(),
         };
-        listener.restrict_kinds(spec["allowedRoutes"]["kinds"].list());
+        listener.restrict_route_kinds(spec["allowedRoutes"]["kinds"].list());
         if protocol == "HTTPS" || (protocol == "TLS" && spec["tls"]["mode"] != "Passthrough") {
-            let validation = listener.client_validation(scope, &gateway["tls"]["frontend"]);
+            let validation = listener.read_client_validation(scope, &gateway["tls"]["frontend"]);
             let tls = match authority::listener_hosts(spec) {
                 Some(hosts) if spec["tls"]["certificateRefs"].list().is_empty() => {
-                    issued_tls(scope.reader, &hosts, validation)
+                    tls_from_ingress_ca(scope.reader, &hosts, validation)
                 }
-                _ => listener.server_tls(scope.reader, &spec["tls"], validation),
+                _ => listener.build_server_tls(scope.reader, &spec["tls"], validation),
             };
             match tls {
                 Ok(tls) => listener.tls = Some(tls),
@@ -148,8 +149,8 @@ impl Listener {
         listener
     }
 
-    fn restrict_kinds(&mut self, allowed: &[Value]) {
-        let kind_of = |entry| Some(self.owner.target(entry, &self.kinds)?.kind);
+    fn restrict_route_kinds(&mut self, allowed: &[Value]) {
+        let kind_of = |entry| Some(self.owner.resolve_reference(entry, &self.kinds)?.kind);
         if let Some(unfit) = allowed.iter().find(|entry| kind_of(entry).is_none()) {
             let message = format!("kind {} does not fit the listener's protocol", unfit["kind"]);
             self.unresolved = Some(Problem::new("InvalidRouteKinds", message));
@@ -160,14 +161,15 @@ impl Listener {
         }
     }
 
-    fn client_validation(
+    fn read_client_validation(
         &mut self,
         scope: Scope<'_>,
         frontend: &Value,
     ) -> Option<ClientValidation> {
-        let own = frontend["perPort"].list().iter().find(|entry| entry["port"] == self.port);
-        let validation = own.map_or(&frontend["default"], |own| &own["tls"]).get("validation")?;
-        let (ca_pem, problem) = ca_bundle(
+        let port_entry = frontend["perPort"].list().iter().find(|entry| entry["port"] == self.port);
+        let tls = port_entry.map_or(&frontend["default"], |entry| &entry["tls"]);
+        let validation = tls.get("validation")?;
+        let (ca_pem, problem) = load_ca_bundle(
             scope.reader,
             scope.key,
             &validation["caCertificateRefs"],
@@ -183,7 +185,7 @@ impl Listener {
     }
 
     /// Serves the valid certificates. The others only make the listener `unresolved`.
-    fn server_tls(
+    fn build_server_tls(
         &mut self,
         reader: &Reader<'_>,
         tls: &Value,
@@ -208,14 +210,16 @@ impl Listener {
     }
 
     fn conflict_with(&self, other: &Self) -> Option<Problem> {
-        let own = self.family?;
-        let theirs = other.family?;
-        if self.port != other.port || (own == Family::Udp) != (theirs == Family::Udp) {
+        let family = self.family?;
+        let other_family = other.family?;
+        if self.port != other.port
+            || (family == ProtocolFamily::Udp) != (other_family == ProtocolFamily::Udp)
+        {
             return None;
         }
-        let (reason, how) = match own {
-            _ if own != theirs => ("ProtocolConflict", " with another protocol"),
-            Family::Tcp | Family::Udp => ("ProtocolConflict", ""),
+        let (reason, detail) = match family {
+            _ if family != other_family => ("ProtocolConflict", " with another protocol"),
+            ProtocolFamily::Tcp | ProtocolFamily::Udp => ("ProtocolConflict", ""),
             _ if self.hostname == other.hostname => {
                 ("HostnameConflict", " with the same host name")
             }
@@ -223,13 +227,13 @@ impl Listener {
         };
         Some(Problem::new(
             reason,
-            format!("listener {} of {} uses port {}{how}", other.name, other.owner, self.port),
+            format!("listener {} of {} uses port {}{detail}", other.name, other.owner, self.port),
         ))
     }
 }
 
 /// TLS with the certificates of the ingress CA.
-fn issued_tls(
+fn tls_from_ingress_ca(
     reader: &Reader<'_>,
     hosts: &[&str],
     validation: Option<ClientValidation>,
@@ -237,11 +241,14 @@ fn issued_tls(
     if hosts.is_empty() {
         return Err(invalid!("the ingress CA needs a hostname, or the option {HOSTS_OPTION}"));
     }
-    Ok(ServerTls::new(vec![(String::new(), reader.issued().certificate()?)], validation)?)
+    Ok(ServerTls::new(
+        vec![(String::new(), reader.issued_certificates().listener_certificate()?)],
+        validation,
+    )?)
 }
 
-impl Namespaces {
-    pub(super) fn of(spec: &Value, default: &str) -> Self {
+impl AllowedNamespaces {
+    pub(super) fn from_spec(spec: &Value, default: &str) -> Self {
         match spec["from"].as_str().unwrap_or(default) {
             "Same" => Self::Same,
             "All" => Self::All,
@@ -252,7 +259,7 @@ impl Namespaces {
         }
     }
 
-    pub(super) fn admits(&self, reader: &Reader<'_>, parent: &Key, child: &Key) -> bool {
+    pub(super) fn allows_attachment(&self, reader: &Reader<'_>, parent: &Key, child: &Key) -> bool {
         match self {
             Self::None => false,
             Self::Same => parent.namespace == child.namespace,

@@ -6,8 +6,8 @@ use serde_json::Value;
 use skiff_api::reasons;
 use skiff_gateway::table::{Route, StreamRoute};
 
-use super::backends::Caller;
-use super::gateway::{Gateway, parent_of};
+use super::backends::BackendClient;
+use super::gateway::{Gateway, parent_gateway_of};
 use super::rules;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -16,11 +16,11 @@ use crate::problem::Problem;
 use crate::translation::Scope;
 
 /// A route under one of its parents.
-pub(crate) struct Parent {
+pub(crate) struct ParentAttachment {
     /// The position in `parentRefs`.
     pub(crate) index: usize,
     pub(crate) refused: Option<Problem>,
-    pub(crate) rules: Arc<Rules>,
+    pub(crate) rules: Arc<RouteRules>,
     pub(super) gateway: Key,
     /// Indexes of the Gateway's listeners, each with the route's host names that fit it.
     pub(super) listeners: Vec<(usize, Vec<String>)>,
@@ -28,7 +28,7 @@ pub(crate) struct Parent {
 
 /// The rules of a route. They depend on the Gateway's client certificate.
 #[derive(Default)]
-pub(crate) struct Rules {
+pub(crate) struct RouteRules {
     pub(crate) unresolved: Option<Problem>,
     /// The problem of the first rule that is dropped or refuses its requests.
     pub(crate) invalid: Option<Problem>,
@@ -41,58 +41,74 @@ pub(crate) struct Rules {
     pub(super) tls_policies: Vec<Key>,
 }
 
-impl Rules {
+impl RouteRules {
     /// The problem of a route without a valid rule. It is not accepted, but keeps its hosts.
-    pub(crate) fn refusal(&self) -> Option<&Problem> {
+    pub(crate) fn rejection_reason(&self) -> Option<&Problem> {
         self.invalid.as_ref().filter(|_| !self.has_valid_rule)
     }
 }
 
 /// Translates a route for each parent that Skiff serves.
-pub(super) fn plan(scope: Scope<'_>, gateways: &Memos<Gateway>, route: &Value) -> Vec<Parent> {
+pub(super) fn plan_attachments(
+    scope: Scope<'_>,
+    gateways: &Memos<Gateway>,
+    route: &Value,
+) -> Vec<ParentAttachment> {
     let spec = &route["spec"];
     let references = route["spec"]["parentRefs"].list();
-    let mut parents: Vec<Parent> = Vec::with_capacity(references.len());
+    let mut parents: Vec<ParentAttachment> = Vec::with_capacity(references.len());
     for (index, reference) in references.iter().enumerate() {
-        let Some(owner) = scope.key.target(reference, &[Kind::Gateway, Kind::ListenerSet]) else {
+        let Some(owner) =
+            scope.key.resolve_reference(reference, &[Kind::Gateway, Kind::ListenerSet])
+        else {
             continue;
         };
         let key = match owner.kind {
-            Kind::ListenerSet => scope.reader.get(&owner).and_then(|set| parent_of(&owner, &set)),
+            Kind::ListenerSet => {
+                scope.reader.get(&owner).and_then(|set| parent_gateway_of(&owner, &set))
+            }
             _ => Some(owner.clone()),
         };
         let Some(key) = key else { continue };
-        let Some(gateway) = gateways.read(scope.reader, &key) else { continue };
-        let earlier = || parents.iter().filter(|parent| parent.gateway == key);
-        let rules = earlier().next().map_or_else(
-            || Arc::new(rules::plan(scope, Caller::Gateway(gateway), spec)),
-            |same| same.rules.clone(),
-        );
-        let select = |takes: &dyn Fn(&[Kind]) -> bool| {
-            attach(scope, gateway, &owner, reference, spec["hostnames"].texts(), takes)
+        let Some(gateway) = gateways.get_and_record(scope.reader, &key) else { continue };
+        let earlier_parents = || parents.iter().filter(|parent| parent.gateway == key);
+        // Parents that lead to the same Gateway share the translated rules.
+        let rules = match earlier_parents().next() {
+            Some(parent) => parent.rules.clone(),
+            None => Arc::new(rules::plan_rules(scope, BackendClient::Gateway(gateway), spec)),
+        };
+        let select = |accepts_kinds: &dyn Fn(&[Kind]) -> bool| {
+            select_listeners(
+                scope,
+                gateway,
+                &owner,
+                reference,
+                spec["hostnames"].texts(),
+                accepts_kinds,
+            )
         };
         let refused = select(&|kinds| kinds.contains(&scope.key.kind)).err();
-        let refused = refused.or_else(|| rules.refusal().cloned());
+        let refused = refused.or_else(|| rules.rejection_reason().cloned());
         // A listener without a valid kind serves nothing, but keeps the hosts of its routes.
         let mut listeners = select(&|kinds| kinds.is_empty() || kinds.contains(&scope.key.kind))
             .unwrap_or_default();
         // Two references may select the same listener.
         listeners.retain(|(new, _)| {
-            earlier().flat_map(|parent| &parent.listeners).all(|(old, _)| old != new)
+            earlier_parents().flat_map(|parent| &parent.listeners).all(|(old, _)| old != new)
         });
         listeners.shrink_to_fit();
-        parents.push(Parent { index, refused, rules, gateway: key, listeners });
+        parents.push(ParentAttachment { index, refused, rules, gateway: key, listeners });
     }
     parents
 }
 
-fn attach(
+fn select_listeners(
     scope: Scope<'_>,
     gateway: &Gateway,
     owner: &Key,
     reference: &Value,
     mut hosts: Vec<String>,
-    takes: &dyn Fn(&[Kind]) -> bool,
+    accepts_kinds: &dyn Fn(&[Kind]) -> bool,
 ) -> Result<Vec<(usize, Vec<String>)>, Problem> {
     let mut listeners =
         Vec::from_iter(gateway.listeners.iter().enumerate().filter(|(_, listener)| {
@@ -105,7 +121,8 @@ fn attach(
         return Err(Problem::new(reasons::NO_MATCHING_PARENT, message));
     }
     listeners.retain(|(_, listener)| {
-        takes(&listener.kinds) && listener.namespaces.admits(scope.reader, owner, scope.key)
+        accepts_kinds(&listener.kinds)
+            && listener.namespaces.allows_attachment(scope.reader, owner, scope.key)
     });
     if listeners.is_empty() {
         return Err(Problem::new(
@@ -118,9 +135,12 @@ fn attach(
     }
     // A listener sees only its own hosts, so the route's names need no narrowing.
     let attached = Vec::from_iter(listeners.into_iter().filter_map(|(index, listener)| {
-        let mut shared = hosts.clone();
-        shared.retain(|host| covers(host, &listener.hostname) || covers(&listener.hostname, host));
-        (!shared.is_empty()).then_some((index, shared))
+        let mut matching_hosts = hosts.clone();
+        matching_hosts.retain(|host| {
+            pattern_covers_host(host, &listener.hostname)
+                || pattern_covers_host(&listener.hostname, host)
+        });
+        (!matching_hosts.is_empty()).then_some((index, matching_hosts))
     }));
     if attached.is_empty() {
         let message = format!("no listener of {owner} serves any of the route's host names");
@@ -129,7 +149,7 @@ fn attach(
     Ok(attached)
 }
 
-pub(super) fn covers(pattern: &str, host: &str) -> bool {
+pub(super) fn pattern_covers_host(pattern: &str, host: &str) -> bool {
     pattern.is_empty()
         || pattern == host
         || pattern.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix))

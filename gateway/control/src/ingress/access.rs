@@ -21,25 +21,31 @@ use crate::problem::Problem;
 use crate::translation::Scope;
 
 /// Adds the limits, the address lists and the authentication to `route`.
-pub(super) fn read(annotations: &mut Annotations<'_>, route: &mut Route) -> Option<Authentication> {
+pub(super) fn read_access_annotations(
+    annotations: &mut Annotations<'_>,
+    route: &mut Route,
+) -> Option<Authentication> {
     let scope = annotations.scope;
-    let mut policy = limits(annotations);
+    let mut policy = read_limits(annotations);
     let mut authentication = None;
     // A policy has one status for both kinds of limit.
-    let key = if policy.rate_limits.is_empty() {
+    let status_setting = if policy.rate_limits.is_empty() {
         "limit-conn-status-code"
     } else {
         "limit-req-status-code"
     };
-    let status = scope.settings.parsed::<StatusCode>(key).filter(|code| code.as_u16() >= 400);
+    let status =
+        scope.settings.parsed::<StatusCode>(status_setting).filter(|code| code.as_u16() >= 400);
     policy.limit_status = status.or(policy.limit_status);
     let results = [
-        allowed_ranges(annotations).map(|ranges| policy.allow = ranges),
-        ranges(annotations, ["denylist-source-range"]).map(|ranges| policy.deny = ranges),
-        Authentication::read(annotations, &mut policy, route).map(|read| authentication = read),
+        read_allowed_ranges(annotations).map(|ranges| policy.allow = ranges),
+        read_address_ranges(annotations, ["denylist-source-range"])
+            .map(|ranges| policy.deny = ranges),
+        Authentication::from_annotations(annotations, &mut policy, route)
+            .map(|configured| authentication = configured),
     ];
     for error in results.into_iter().filter_map(Result::err) {
-        annotations.warnings.push(refuse(route, error));
+        annotations.warnings.push(reject_all_requests(route, error));
     }
     let has_lists =
         !(policy.allow.is_empty() && policy.deny.is_empty() && policy.rate_limits.is_empty());
@@ -52,12 +58,15 @@ pub(super) fn read(annotations: &mut Annotations<'_>, route: &mut Route) -> Opti
 }
 
 /// Makes `route` refuse every request, and returns the warning about that.
-pub(super) fn refuse(route: &mut Route, error: ConfigError) -> Problem {
+pub(super) fn reject_all_requests(route: &mut Route, error: ConfigError) -> Problem {
     route.filters.insert(0, Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string()));
-    Problem::closed(reasons::INVALID_ANNOTATION, error.followed_by("requests get a 503"))
+    Problem::for_rejected_requests(
+        reasons::INVALID_ANNOTATION,
+        error.followed_by("requests get a 503"),
+    )
 }
 
-fn limits(annotations: &mut Annotations<'_>) -> Policy {
+fn read_limits(annotations: &mut Annotations<'_>) -> Policy {
     let mut count = |name| annotations.parsed::<u32>(name).filter(|count| *count > 0);
     let multiplier = count("limit-burst-multiplier").unwrap_or(5);
     let rates = [("limit-rps", 1), ("limit-rpm", 60)].into_iter().filter_map(|(name, seconds)| {
@@ -73,17 +82,19 @@ fn limits(annotations: &mut Annotations<'_>) -> Policy {
     Policy {
         rate_limits: rates.collect(),
         max_concurrent_per_client: count("limit-connections"),
-        unlimited: ranges(annotations, ["limit-allowlist", "limit-whitelist"])
-            .map_err(|error| annotations.ignore_invalid(error))
+        unlimited: read_address_ranges(annotations, ["limit-allowlist", "limit-whitelist"])
+            .map_err(|error| annotations.ignore_invalid_value(error))
             .unwrap_or_default(),
         limit_status: Some(StatusCode::SERVICE_UNAVAILABLE),
-        max_body_bytes: annotations.with("proxy-body-size", size_bytes).filter(|bytes| *bytes > 0),
+        max_body_bytes: annotations
+            .with("proxy-body-size", parse_size_bytes)
+            .filter(|bytes| *bytes > 0),
         ..Policy::default()
     }
 }
 
 /// Parses a size such as `8m`.
-fn size_bytes(text: &str) -> ConfigResult<u64> {
+fn parse_size_bytes(text: &str) -> ConfigResult<u64> {
     let digits = text.trim_end_matches(char::is_alphabetic);
     let unit =
         ["", "k", "m", "g"].iter().position(|unit| text[digits.len()..].eq_ignore_ascii_case(unit));
@@ -92,16 +103,16 @@ fn size_bytes(text: &str) -> ConfigResult<u64> {
 }
 
 /// The allow-list. As in ingress-nginx, an empty one is invalid only under its newer name.
-fn allowed_ranges(annotations: &mut Annotations<'_>) -> ConfigResult<Vec<IpNet>> {
-    let [name, older] = ["allowlist-source-range", "whitelist-source-range"];
-    if annotations.is_blank(name) && annotations.peek(older).is_none() {
+fn read_allowed_ranges(annotations: &mut Annotations<'_>) -> ConfigResult<Vec<IpNet>> {
+    let [name, older_name] = ["allowlist-source-range", "whitelist-source-range"];
+    if annotations.is_blank(name) && annotations.peek(older_name).is_none() {
         return Err(invalid!("annotation {name} is empty; list the clients, or remove it"));
     }
-    ranges(annotations, [name, older])
+    read_address_ranges(annotations, [name, older_name])
 }
 
 /// The address ranges in the first of the annotations that is set.
-fn ranges<const N: usize>(
+fn read_address_ranges<const N: usize>(
     annotations: &mut Annotations<'_>,
     names: [&str; N],
 ) -> ConfigResult<Vec<IpNet>> {
@@ -117,11 +128,15 @@ fn ranges<const N: usize>(
 }
 
 /// A Secret, as `NAME` or `NAMESPACE/NAME`, in the namespace of the Ingress.
-pub(super) fn own_secret(scope: Scope<'_>, text: &str) -> ConfigResult<Key> {
-    own_object(scope, Kind::Secret, text)
+pub(super) fn secret_in_same_namespace(scope: Scope<'_>, text: &str) -> ConfigResult<Key> {
+    object_in_same_namespace(scope, Kind::Secret, text)
 }
 
-pub(super) fn own_object(scope: Scope<'_>, kind: Kind, text: &str) -> ConfigResult<Key> {
+pub(super) fn object_in_same_namespace(
+    scope: Scope<'_>,
+    kind: Kind,
+    text: &str,
+) -> ConfigResult<Key> {
     let (namespace, name) = text.split_once('/').unwrap_or((&scope.key.namespace, text));
     if *namespace != *scope.key.namespace {
         return Err(invalid!(

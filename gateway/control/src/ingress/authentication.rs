@@ -10,93 +10,99 @@ use skiff_gateway::table::snippet::{Compiler, Context, Directive, Snippet};
 use skiff_gateway::table::traffic::{Access, Addresses};
 use skiff_gateway::table::{BasicAuth, ConfigResult, Filter, HeaderEdits, Policy, Route, invalid};
 
-use super::access::own_secret;
+use super::access::secret_in_same_namespace;
 use super::annotations::Annotations;
-use super::external_auth::{self, Server};
+use super::external_auth::{self, AuthServer};
 use crate::problem::Effect;
-use crate::settings::items;
+use crate::settings::comma_separated_items;
 use crate::translation::Scope;
 
 /// The authentication of an Ingress, which each of its paths completes.
 pub(super) struct Authentication {
     /// The policy in the route that all paths are copies of.
-    shared: Arc<Policy>,
+    shared_policy: Arc<Policy>,
     access: Access,
-    server: Option<Server>,
-    open_paths: Vec<String>,
+    server: Option<AuthServer>,
+    exempt_paths: Vec<String>,
 }
 
 impl Authentication {
     /// Adds the policy to `route`. With `satisfy: any` it takes the address lists out of `limits`.
-    pub(super) fn read(
+    pub(super) fn from_annotations(
         annotations: &mut Annotations<'_>,
         limits: &mut Policy,
         route: &mut Route,
     ) -> ConfigResult<Option<Self>> {
         let scope = annotations.scope;
-        let is_any = annotations.with("satisfy", |text| match text {
+        let satisfies_any = annotations.with("satisfy", |text| match text {
             "any" | "all" => Ok(text == "any"),
             _ => Err(invalid!("{text:?} is neither any nor all")),
         });
-        let external = external_auth::read(annotations);
-        let basic_auth = passwords(annotations)?;
+        let external = external_auth::read_external_auth(annotations);
+        let basic_auth = read_basic_auth(annotations)?;
         let (external, server) = external?.unzip();
         if basic_auth.is_none() && external.is_none() {
             return Ok(None);
         }
         let mut access = Access::default();
         access.external = external;
-        if is_any == Some(true) {
+        if satisfies_any == Some(true) {
             let addresses = access.satisfy_any.insert(Addresses::default());
             addresses.allow = std::mem::take(&mut limits.allow);
             addresses.deny = std::mem::take(&mut limits.deny);
         }
         let name = format!("authentication of {}", scope.key);
-        let shared = with_access(&Policy { name, basic_auth, ..Policy::default() }, access.clone());
+        let shared =
+            policy_with_access(&Policy { name, basic_auth, ..Policy::default() }, access.clone());
         route.policies.push(shared.clone());
-        let open = scope.settings.raw("no-auth-locations").unwrap_or("/.well-known/acme-challenge");
-        let open_paths = items(open).map(str::to_owned).collect();
-        Ok(Some(Self { shared, access, server, open_paths }))
+        let exempt_setting = scope
+            .settings
+            .text_or_empty("no-auth-locations")
+            .unwrap_or("/.well-known/acme-challenge");
+        let open_paths = comma_separated_items(exempt_setting).map(str::to_owned).collect();
+        Ok(Some(Self { shared_policy: shared, access, server, exempt_paths: open_paths }))
     }
 
     /// Tests whether it works only for rules with an exact host.
-    pub(super) fn needs_host(&self) -> bool {
-        self.server.as_ref().and_then(Server::around_host).is_some()
+    pub(super) fn needs_exact_host(&self) -> bool {
+        self.server.as_ref().and_then(AuthServer::split_at_host_variable).is_some()
     }
 
     /// Adapts `route` to the host and the path of its rule.
-    pub(super) fn complete(
+    pub(super) fn adapt_to_path(
         &self,
         scope: Scope<'_>,
         route: &mut Route,
         host: &str,
         path: &str,
     ) -> ConfigResult<()> {
-        let own = route.policies.iter_mut().find(|one| Arc::ptr_eq(one, &self.shared));
-        let Some(own) = own else { return Ok(()) };
+        let auth_policy =
+            route.policies.iter_mut().find(|policy| Arc::ptr_eq(policy, &self.shared_policy));
+        let Some(auth_policy) = auth_policy else { return Ok(()) };
         // The rule's path counts, not the request's: `/` never serves a part of itself openly.
-        if self.open_paths.iter().any(|open| path.starts_with(open)) {
+        if self.exempt_paths.iter().any(|exempt| path.starts_with(exempt)) {
             let Addresses { allow, deny, .. } = self.access.satisfy_any.clone().unwrap_or_default();
             let name = format!("no-auth-locations of {}", scope.key);
             let mut policy = Policy { name, allow, deny, ..Policy::default() };
             if let Some(external) = &self.access.external {
                 // The backend takes these headers for the service's.
-                let snippet = clearing(&external.service.response_headers);
+                let snippet = header_clearing_snippet(&external.service.response_headers);
                 policy.traffic_mut().edits.snippets.extend(snippet);
             }
-            *own = Arc::new(policy);
+            *auth_policy = Arc::new(policy);
             return Ok(());
         }
         let mut access = self.access.clone();
-        let mut keeps_password = self.shared.basic_auth.is_none();
+        let mut keeps_authorization_header = self.shared_policy.basic_auth.is_none();
         if let (Some(external), Some(server)) = (&mut access.external, &self.server) {
             // The service's header has replaced the password by then.
-            keeps_password |= external.service.response_headers.contains(&AUTHORIZATION);
-            if server.complete(scope, external, host)? {
-                *own = with_access(&self.shared, access);
+            keeps_authorization_header |=
+                external.service.response_headers.contains(&AUTHORIZATION);
+            if server.adapt_subrequest(scope, external, host)? {
+                *auth_policy = policy_with_access(&self.shared_policy, access);
             }
         }
-        if !keeps_password {
+        if !keeps_authorization_header {
             let edits = HeaderEdits { remove: vec![AUTHORIZATION], ..HeaderEdits::default() };
             route.filters.push(Filter::RequestHeaders(edits));
         }
@@ -105,14 +111,14 @@ impl Authentication {
 }
 
 /// Removes the client's headers in all spellings, before a TrafficPolicy adds its own.
-fn clearing(names: &[HeaderName]) -> Option<Arc<Snippet>> {
+fn header_clearing_snippet(names: &[HeaderName]) -> Option<Arc<Snippet>> {
     let line =
         |name: &HeaderName| Directive::new(&["more_clear_input_headers", &format!("{name}:")]);
     let lines = Vec::from_iter(names.iter().filter(|name| **name != AUTHORIZATION).map(line));
     (!lines.is_empty()).then(|| Arc::new(Compiler::default().compile(&lines, Context::Location)))
 }
 
-fn with_access(policy: &Policy, access: Access) -> Arc<Policy> {
+fn policy_with_access(policy: &Policy, access: Access) -> Arc<Policy> {
     let mut policy = Policy { traffic: None, ..policy.clone() };
     if access.external.is_some() || access.satisfy_any.is_some() {
         policy.traffic_mut().access = access;
@@ -120,7 +126,7 @@ fn with_access(policy: &Policy, access: Access) -> Arc<Policy> {
     Arc::new(policy)
 }
 
-fn passwords(annotations: &mut Annotations<'_>) -> ConfigResult<Option<BasicAuth>> {
+fn read_basic_auth(annotations: &mut Annotations<'_>) -> ConfigResult<Option<BasicAuth>> {
     let scope = annotations.scope;
     match annotations.text("auth-type") {
         None => return Ok(None),
@@ -130,20 +136,20 @@ fn passwords(annotations: &mut Annotations<'_>) -> ConfigResult<Option<BasicAuth
     let realm = annotations.text("auth-realm").unwrap_or("Authentication required");
     let is_map = annotations.text("auth-secret-type") == Some("auth-map");
     let auth = annotations.checked("auth-secret", |name| {
-        let secret = own_secret(scope, name)?;
+        let secret = secret_in_same_namespace(scope, name)?;
         let file = if is_map {
             let line =
                 |(user, hash): (String, Vec<u8>)| [user.as_bytes(), b":", &hash, b"\n"].concat();
-            scope.reader.data(&secret)?.into_iter().flat_map(line).collect()
+            scope.reader.decoded_data(&secret)?.into_iter().flat_map(line).collect()
         } else {
-            scope.reader.entry(&secret, "auth")?
+            scope.reader.decoded_entry(&secret, "auth")?
         };
         Ok(BasicAuth::with_skipped(realm, &String::from_utf8_lossy(&file))?)
     })?;
     let (auth, skipped) = auth.ok_or("annotation auth-type needs auth-secret")?;
     if let Some(problem) = skipped {
         let error = invalid!("annotation auth-secret: {problem}; the other users can log in");
-        annotations.warn(Effect::Differs, error);
+        annotations.warn_invalid(Effect::Differs, error);
     }
     Ok(Some(auth))
 }
@@ -156,7 +162,7 @@ mod tests {
     use crate::tests::Cluster;
 
     #[test]
-    fn a_path_gets_the_guards_that_apply_to_it() {
+    fn a_path_gets_the_access_rules_that_apply_to_it() {
         const CHALLENGE: &str = "/.well-known/acme-challenge/x";
         let basic = "auth-type=basic auth-secret=users";
         let any = &*format!("{basic} satisfy=any allowlist-source-range=10.0.0.0/8");
@@ -195,8 +201,8 @@ mod tests {
             );
             // `a:{PLAIN}b`
             cluster.put(Kind::Secret, "a/users", "data: {auth: YTp7UExBSU59Yg==}");
-            cluster.ingress("a/first", "", "/other");
-            cluster.ingress("a/second", annotations, path);
+            cluster.put_ingress("a/first", "", "/other");
+            cluster.put_ingress("a/second", annotations, path);
             let url = format!("http://shop.test{path}");
             let question = Question { method: "GET".into(), url, headers: Vec::new() };
             let steps = explain(&cluster.node_table(), &question).unwrap().remove(0).steps;

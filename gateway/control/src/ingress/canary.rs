@@ -5,69 +5,74 @@ use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch, inval
 
 use super::annotations::Annotations;
 use crate::problem::Effect;
-use crate::settings::{Dialect, flag, means_no};
+use crate::settings::{Dialect, means_no, parse_flag};
 
 /// Indexes of the backends in the joined route.
-const MAIN: usize = 0;
-const CANARY: usize = 1;
+const MAIN_BACKEND: usize = 0;
+const CANARY_BACKEND: usize = 1;
 
 pub(super) struct Canary {
     weight: u32,
-    total: u32,
+    total_weight: u32,
     /// The header goes before the cookie, and both before the weight.
     overrides: Vec<(Condition, usize)>,
 }
 
 impl Canary {
-    pub(super) fn read(annotations: &mut Annotations<'_>) -> Option<Self> {
+    pub(super) fn from_annotations(annotations: &mut Annotations<'_>) -> Option<Self> {
         // A canary has no guards of its own, so with an invalid value it must not serve by itself.
         let value = annotations.text("canary")?;
         if means_no(value) {
             return None;
         }
-        if flag(value).is_none() {
+        if parse_flag(value).is_none() {
             let error = invalid!(
                 "annotation canary: {value:?} is neither true nor false; it counts as true"
             );
-            annotations.warn(Effect::Ignored, error);
+            annotations.warn_invalid(Effect::Ignored, error);
         }
-        let switches = || {
-            [("always", CANARY), ("never", MAIN)]
-                .map(|(word, to)| (ValueMatch::Exact(word.to_owned()), to))
+        let always_and_never = || {
+            [("always", CANARY_BACKEND), ("never", MAIN_BACKEND)]
+                .map(|(word, backend)| (ValueMatch::Exact(word.to_owned()), backend))
         };
         let mut overrides = Vec::new();
         if let Some(header) = annotations.parsed::<HeaderName>("canary-by-header") {
             let value = annotations.parsed("canary-by-header-value").map(ValueMatch::Exact);
             let pattern = |text| Ok(ValueMatch::Regex(Pattern::anywhere(text)?));
             let value = value.or_else(|| annotations.with("canary-by-header-pattern", pattern));
-            let values = value.map_or_else(|| switches().to_vec(), |value| vec![(value, CANARY)]);
+            let values = value
+                .map_or_else(|| always_and_never().to_vec(), |value| vec![(value, CANARY_BACKEND)]);
             overrides.extend(
                 values
                     .into_iter()
-                    .map(|(value, to)| (Condition::Header(header.clone(), value), to)),
+                    .map(|(value, backend)| (Condition::Header(header.clone(), value), backend)),
             );
         }
         if let Some(cookie) = annotations.parsed::<String>("canary-by-cookie") {
             overrides.extend(
-                switches().map(|(value, to)| (Condition::Cookie(cookie.clone(), value), to)),
+                always_and_never()
+                    .map(|(value, backend)| (Condition::Cookie(cookie.clone(), value), backend)),
             );
         }
-        let least = if annotations.dialect == Dialect::Nginx { 100 } else { 1 };
-        let total = annotations.parsed::<u32>("canary-weight-total").unwrap_or(100).max(least);
+        let min_total = if annotations.dialect == Dialect::Nginx { 100 } else { 1 };
+        let total = annotations.parsed::<u32>("canary-weight-total").unwrap_or(100).max(min_total);
         let weight = annotations.parsed("canary-weight").unwrap_or(0).min(total);
-        Some(Self { weight, total, overrides })
+        Some(Self { weight, total_weight: total, overrides })
     }
 
     /// Adds the backend of `own` to a route with one backend.
-    pub(super) fn add_to(&self, main: &mut Route, own: &Route) {
-        let ([first], [second]) = (&mut main.backends[..], &own.backends[..]) else { return };
-        let mut second = Backend { weight: self.weight, ..second.clone() };
-        first.weight = self.total - self.weight;
-        if let (Ok(first), Ok(second)) = (&first.upstream, &mut second.upstream) {
-            second.http2 |= first.http2;
-            second.tls.clone_from(&first.tls);
+    pub(super) fn add_to_main_route(&self, main: &mut Route, canary: &Route) {
+        let [main_backend] = &mut main.backends[..] else { return };
+        let [canary_backend] = &canary.backends[..] else { return };
+        let mut canary_backend = Backend { weight: self.weight, ..canary_backend.clone() };
+        main_backend.weight = self.total_weight - self.weight;
+        if let (Ok(main_upstream), Ok(canary_upstream)) =
+            (&main_backend.upstream, &mut canary_backend.upstream)
+        {
+            canary_upstream.http2 |= main_upstream.http2;
+            canary_upstream.tls.clone_from(&main_upstream.tls);
         }
-        main.backends.push(second);
+        main.backends.push(canary_backend);
         main.falls_back = true;
         main.overrides.clone_from(&self.overrides);
     }

@@ -11,72 +11,80 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_gateway::table::{Certificate, ConfigResult, ServerTls, Within as _, invalid};
 
-use super::sites::{Conflicts, Site, Sites, is_wide, warn, wildcard_of};
-use super::translate::Plan;
+use super::sites::{
+    Conflicts, Site, SitesByHost, covering_wildcard, is_wildcard_or_empty, record_conflict,
+};
+use super::translate::IngressPlan;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass, Reader};
 use crate::problem::Problem;
-use crate::references::certificate;
+use crate::references::certificate_in_secret;
 use crate::settings::{Dialect, Settings};
 use crate::translation::Scope;
 
 /// A certificate with its source.
-pub(super) struct Loaded {
+pub(super) struct LoadedCertificate {
     secret: Key,
     certificate: Certificate,
 }
 
 /// An entry of `spec.tls`.
-struct Entry {
+struct TlsEntry {
     hosts: Vec<String>,
-    loaded: Option<Arc<Loaded>>,
+    loaded: Option<Arc<LoadedCertificate>>,
 }
 
 /// The TLS settings, kept while the certificates stay, so that clients can resume sessions.
 #[derive(Default)]
-pub(super) struct Tls {
+pub(super) struct IngressTls {
     /// The setting `default-ssl-certificate`.
-    default: Memos<ConfigResult<Arc<Loaded>>>,
-    served: Vec<(String, Arc<Loaded>)>,
+    default: Memos<ConfigResult<Arc<LoadedCertificate>>>,
+    served: Vec<(String, Arc<LoadedCertificate>)>,
     /// Hosts that get the default or the CA's certificate in place of a wider pattern's.
-    uncovered: Vec<String>,
+    uncovered_hosts: Vec<String>,
     /// Stands for the certificates of the ingress CA.
     issued: Option<Certificate>,
     server: Option<Arc<ServerTls>>,
 }
 
-type Chosen<'a> = BTreeMap<&'a str, &'a Arc<Loaded>>;
+type CertificatesByHost<'a> = BTreeMap<&'a str, &'a Arc<LoadedCertificate>>;
 
 /// Reads `spec.tls` into a plan that has its hosts.
-pub(super) fn read(scope: Scope<'_>, tls: &[Value], plan: &mut Plan, now: i64) {
+pub(super) fn read_tls_entries(scope: Scope<'_>, tls: &[Value], plan: &mut IngressPlan, now: i64) {
     let is_nginx = plan.dialect == Dialect::Nginx;
-    let mut entries =
-        Vec::from_iter(tls.iter().map(|tls| Entry::read(scope, tls, now, &mut plan.warnings)));
+    let mut entries = Vec::from_iter(
+        tls.iter().map(|tls| TlsEntry::from_spec(scope, tls, now, &mut plan.warnings)),
+    );
     for entry in entries.iter_mut().filter(|entry| entry.hosts.is_empty() && !is_nginx) {
         let has_rules = plan.hosts.iter().any(|host| host.has_rule);
         let hosts = plan.hosts.iter().filter(|host| host.has_rule || !has_rules);
         entry.hosts.extend(hosts.map(|host| host.name.clone()));
     }
     for host in &mut plan.hosts {
-        let named = entries.iter().filter(|entry| entry.hosts.contains(&host.name));
-        let all = named.clone().chain(&entries);
-        let covering = all.flat_map(|entry| &entry.loaded).find(|own| own.covers(&host.name));
-        let first = named.clone().find_map(|entry| entry.loaded.as_ref());
-        host.certificate = covering.or(first.filter(|_| !is_nginx)).cloned();
-        let lists = |name: String| entries.iter().any(|entry| entry.hosts.contains(&name));
+        let listing_host = entries.iter().filter(|entry| entry.hosts.contains(&host.name));
+        // Entries that list the host are tried before the other entries.
+        let candidates = listing_host.clone().chain(&entries);
+        let covering = candidates
+            .flat_map(|entry| &entry.loaded)
+            .find(|loaded| loaded.is_valid_for(&host.name));
+        let first_listed = listing_host.clone().find_map(|entry| entry.loaded.as_ref());
+        host.certificate = covering.or(first_listed.filter(|_| !is_nginx)).cloned();
+        let is_listed = |name: String| entries.iter().any(|entry| entry.hosts.contains(&name));
         host.has_tls = match is_nginx {
             true => !entries.is_empty() && host.has_rule && !host.name.is_empty(),
-            false => named.count() > 0 || wildcard_of(&host.name).is_some_and(lists),
+            false => {
+                listing_host.count() > 0 || covering_wildcard(&host.name).is_some_and(is_listed)
+            }
         };
     }
-    for Entry { hosts, loaded } in entries {
+    for TlsEntry { hosts, loaded } in entries {
         let Some(loaded) = loaded else { continue };
         for name in hosts {
             let is_alias = plan.hosts.iter().any(|host| host.aliases.contains(&name));
             let host = plan.hosts.iter().find(|host| host.name == name);
             let served = host.and_then(|host| host.certificate.as_ref()).unwrap_or(&loaded);
-            if !name.is_empty() && !served.covers(&name) {
+            if !name.is_empty() && !served.is_valid_for(&name) {
                 let outcome = if is_nginx { "get the default one" } else { "will refuse it" };
                 let message = format!(
                     "the certificate in {} is not valid for {name}; clients {outcome}",
@@ -91,53 +99,59 @@ pub(super) fn read(scope: Scope<'_>, tls: &[Value], plan: &mut Plan, now: i64) {
     }
 }
 
-impl Tls {
-    pub(super) fn update(&mut self, pass: &mut Pass<'_>) {
-        self.issued = pass.objects.issued.certificate().ok();
+impl IngressTls {
+    pub(super) fn reload_default_certificates(&mut self, pass: &mut Pass<'_>) {
+        self.issued = pass.objects.issued.listener_certificate().ok();
         self.default.update(pass, &[Kind::ConfigMap], &|reader, key, _| {
-            let secret = reader.settings().object("default-ssl-certificate", Kind::Secret);
-            let loaded = Loaded::read(reader, secret.filter(|_| *key == Settings::key())?);
+            let secret =
+                reader.settings().referenced_object("default-ssl-certificate", Kind::Secret);
+            let loaded =
+                LoadedCertificate::from_secret(reader, secret.filter(|_| *key == Settings::key())?);
             Some(loaded.within("the setting default-ssl-certificate has no effect"))
         });
     }
 
-    pub(super) fn assemble(
+    pub(super) fn assemble_server_tls(
         &mut self,
-        plans: &[(&Key, &Plan)],
-        sites: &Sites<'_>,
+        plans: &[(&Key, &IngressPlan)],
+        sites: &SitesByHost<'_>,
         conflicts: &mut Conflicts,
     ) -> Option<Arc<ServerTls>> {
-        let mut chosen = choose(plans, sites, conflicts);
-        let uncovered = uncovered(sites.iter().map(|(host, _)| host), &chosen);
+        let mut chosen = choose_certificates(plans, sites, conflicts);
+        let uncovered = find_uncovered_hosts(sites.iter().map(|(host, _)| host), &chosen);
         let mut fallback = self.issued.as_ref();
         match self.default.get(&Settings::key()) {
             Some(Ok(default)) => {
-                prefer_default(default, sites, &mut chosen);
+                restore_default_certificate(default, sites, &mut chosen);
                 chosen.insert("", default);
                 fallback = Some(&default.certificate);
             }
             Some(Err(error)) => {
-                let problem = Problem::ignored("InvalidCertificate", error.clone());
+                let problem = Problem::for_ignored_part("InvalidCertificate", error.clone());
                 let members = sites.iter().flat_map(|(_, site)| &site.members);
-                for member in
-                    members.filter(|one| one.host.has_tls && one.host.certificate.is_none())
+                for member in members
+                    .filter(|member| member.host.has_tls && member.host.certificate.is_none())
                 {
-                    warn(conflicts, member.key, problem.clone());
+                    record_conflict(conflicts, member.key, problem.clone());
                 }
             }
             None => {}
         }
-        let observed = self.served.iter().map(|(host, own)| (host.as_str(), Arc::as_ptr(own)));
-        let is_current = chosen.iter().map(|(&host, &own)| (host, Arc::as_ptr(own))).eq(observed);
-        if self.server.is_none() || !is_current || self.uncovered != uncovered {
-            self.uncovered = uncovered;
+        let observed =
+            self.served.iter().map(|(host, loaded)| (host.as_str(), Arc::as_ptr(loaded)));
+        let desired = chosen.iter().map(|(&host, &loaded)| (host, Arc::as_ptr(loaded)));
+        let is_current = desired.eq(observed);
+        if self.server.is_none() || !is_current || self.uncovered_hosts != uncovered {
+            self.uncovered_hosts = uncovered;
             self.served =
-                chosen.iter().map(|(&host, &own)| (host.to_owned(), own.clone())).collect();
-            let last = (!chosen.contains_key("")).then(String::new);
-            let rest = self.uncovered.iter().cloned().chain(last);
-            let rest = rest.filter_map(|host| Some((host, fallback?.clone())));
-            let all = self.served.iter().map(|(host, own)| (host.clone(), own.certificate.clone()));
-            let server = ServerTls::new(all.chain(rest).collect(), None);
+                chosen.iter().map(|(&host, &loaded)| (host.to_owned(), loaded.clone())).collect();
+            // The empty host stands for all other hosts.
+            let catch_all = (!chosen.contains_key("")).then(String::new);
+            let fallback_hosts = self.uncovered_hosts.iter().cloned().chain(catch_all);
+            let fallbacks = fallback_hosts.filter_map(|host| Some((host, fallback?.clone())));
+            let served =
+                self.served.iter().map(|(host, loaded)| (host.clone(), loaded.certificate.clone()));
+            let server = ServerTls::new(served.chain(fallbacks).collect(), None);
             self.server =
                 server.inspect_err(|error| tracing::error!(error, "cannot serve HTTPS")).ok();
         }
@@ -146,101 +160,120 @@ impl Tls {
 
     /// The hosts with the names of their Secrets.
     #[cfg(test)]
-    pub(super) fn describe(&self) -> String {
-        let served = self.served.iter().map(|(host, own)| format!("{host}={}", own.secret.name));
+    pub(super) fn describe_served_secrets(&self) -> String {
+        let served =
+            self.served.iter().map(|(host, loaded)| format!("{host}={}", loaded.secret.name));
         Vec::from_iter(served).join(" ")
     }
 }
 
-fn choose<'a>(
-    plans: &[(&'a Key, &'a Plan)],
-    sites: &Sites<'a>,
+fn choose_certificates<'a>(
+    plans: &[(&'a Key, &'a IngressPlan)],
+    sites: &SitesByHost<'a>,
     conflicts: &mut Conflicts,
-) -> Chosen<'a> {
+) -> CertificatesByHost<'a> {
     // Each offer has its host, and whether its Ingress has routes there.
-    let mut offers: Vec<(&'a str, &'a Key, &'a Arc<Loaded>, bool)> = Vec::new();
+    let mut offers: Vec<(&'a str, &'a Key, &'a Arc<LoadedCertificate>, bool)> = Vec::new();
     for (name, site) in sites.iter() {
         for member in &site.members {
-            let own = member.host.certificate.as_ref();
-            let own = own.filter(|own| member.host.name == name || own.covers(name));
-            offers.extend(own.map(|own| (name, member.key, own, true)));
+            let certificate = member.host.certificate.as_ref();
+            let usable =
+                certificate.filter(|loaded| member.host.name == name || loaded.is_valid_for(name));
+            offers.extend(usable.map(|loaded| (name, member.key, loaded, true)));
         }
     }
     for &(key, plan) in plans {
         offers.extend(
-            plan.spare_certificates.iter().map(|(name, own)| (name.as_str(), key, own, false)),
+            plan.spare_certificates
+                .iter()
+                .map(|(name, loaded)| (name.as_str(), key, loaded, false)),
         );
     }
-    let site_of = |name: &str| sites.get(name).or_else(|| sites.wildcard(name));
+    let site_of = |name: &str| sites.get(name).or_else(|| sites.wildcard_site_for(name));
     let is_guest = |name: &str, key: &Key| {
         !name.is_empty() && site_of(name).is_some_and(|site| !site.is_owned_by(key))
     };
-    offers.sort_by_cached_key(|&(name, key, own, _)| {
-        (!name.starts_with('*'), is_guest(name, key), !own.covers(name))
+    offers.sort_by_cached_key(|&(name, key, loaded, _)| {
+        (!name.starts_with('*'), is_guest(name, key), !loaded.is_valid_for(name))
     });
-    let mut chosen = Chosen::new();
-    for (name, key, own, has_routes) in offers {
-        let owner = site_of(name).map(Site::owner);
+    let mut chosen = CertificatesByHost::new();
+    for (name, key, offered, has_routes) in offers {
+        let owner = site_of(name).map(Site::owner_ingress);
         // Only a host's owner can put a certificate before another namespace's wildcard.
-        let wider = (owner.is_none() || is_guest(name, key)).then_some(name).and_then(wildcard_of);
+        let wider =
+            (owner.is_none() || is_guest(name, key)).then_some(name).and_then(covering_wildcard);
         let wider = wider.and_then(|wider| chosen.get(wider.as_str()).copied());
         let wider = wider.filter(|wider| wider.secret.namespace != key.namespace);
         let cause = match (chosen.get(name).copied().or(wider), owner) {
-            (Some(first), _) if first.secret == own.secret => continue,
+            (Some(first), _) if first.secret == offered.secret => continue,
             (Some(first), _) => format!("{} was named first", first.secret),
             (None, Some(owner)) if is_guest(name, key) && !has_routes => {
                 format!("it belongs to the namespace of {owner}")
             }
             (None, _) => {
-                chosen.insert(name, own);
+                chosen.insert(name, offered);
                 continue;
             }
         };
-        let message = format!("{} is not used for host {name:?}: {cause}", own.secret);
-        warn(conflicts, key, Problem::new("CertificateConflict", message));
+        let message = format!("{} is not used for host {name:?}: {cause}", offered.secret);
+        record_conflict(conflicts, key, Problem::new("CertificateConflict", message));
     }
     chosen
 }
 
 /// Keeps other namespaces from replacing the default certificate on a host that it covers.
-fn prefer_default<'a>(default: &'a Arc<Loaded>, sites: &Sites<'a>, chosen: &mut Chosen<'a>) {
+fn restore_default_certificate<'a>(
+    default: &'a Arc<LoadedCertificate>,
+    sites: &SitesByHost<'a>,
+    chosen: &mut CertificatesByHost<'a>,
+) {
     let is_foreign = |host: &str, site: &Site<'_>| {
-        let found = chosen.get(host).or_else(|| chosen.get(wildcard_of(host)?.as_str()));
-        found.is_some_and(|own| !site.is_owned_by(&own.secret))
+        let certificate =
+            chosen.get(host).or_else(|| chosen.get(covering_wildcard(host)?.as_str()));
+        certificate.is_some_and(|loaded| !site.is_owned_by(&loaded.secret))
     };
-    let taken = sites.iter().filter(|&(host, site)| default.covers(host) && is_foreign(host, site));
+    let taken =
+        sites.iter().filter(|&(host, site)| default.is_valid_for(host) && is_foreign(host, site));
     let restored = Vec::from_iter(taken.map(|(host, _)| (host, default)));
     chosen.extend(restored);
 }
 
 /// The hosts without a certificate that would fall to one which is not valid for them: that of a
 /// wildcard several labels above, or of an Ingress without a host.
-fn uncovered<'a>(hosts: impl Iterator<Item = &'a str>, chosen: &Chosen<'_>) -> Vec<String> {
-    let wide = chosen.iter().filter(|(name, _)| is_wide(name));
-    let wide: Chosen<'_> = wide.map(|(&name, &own)| (name.trim_start_matches('*'), own)).collect();
+fn find_uncovered_hosts<'a>(
+    hosts: impl Iterator<Item = &'a str>,
+    chosen: &CertificatesByHost<'_>,
+) -> Vec<String> {
+    let wide = chosen.iter().filter(|(name, _)| is_wildcard_or_empty(name));
+    let wide: CertificatesByHost<'_> =
+        wide.map(|(&name, &loaded)| (name.trim_start_matches('*'), loaded)).collect();
     if wide.is_empty() {
         return Vec::new();
     }
     let is_uncovered = |host: &&str| {
+        // The certificates of the host's parent domains, from the nearest domain to the farthest.
         let mut wider = host.match_indices('.').map(|(dot, _)| wide.get(&host[dot..]));
-        wider.next().flatten().is_none()
-            && !chosen.contains_key(*host)
-            && wider.flatten().next().or(wide.get("")).is_some_and(|own| !own.covers(host))
+        let has_direct_wildcard = wider.next().flatten().is_some();
+        if has_direct_wildcard || chosen.contains_key(*host) {
+            return false;
+        }
+        let inherited = wider.flatten().next().or(wide.get(""));
+        inherited.is_some_and(|loaded| !loaded.is_valid_for(host))
     };
     hosts.filter(is_uncovered).map(str::to_owned).collect()
 }
 
-impl Entry {
-    fn read(scope: Scope<'_>, tls: &Value, now: i64, warnings: &mut Vec<Problem>) -> Self {
+impl TlsEntry {
+    fn from_spec(scope: Scope<'_>, tls: &Value, now: i64, warnings: &mut Vec<Problem>) -> Self {
         let name = tls["secretName"].as_str().filter(|name| !name.is_empty());
         let secret = name.map(|name| Key::new(Kind::Secret, &scope.key.namespace, name));
-        let loaded = secret.map(|secret| Loaded::read(scope.reader, secret));
+        let loaded = secret.map(|secret| LoadedCertificate::from_secret(scope.reader, secret));
         let problem = match &loaded {
             Some(Err(error)) => {
                 Some(error.clone().followed_by("clients get the default certificate"))
             }
-            Some(Ok(own)) if own.certificate.not_after < now => {
-                Some(invalid!("the certificate in {} has expired; renew it", own.secret))
+            Some(Ok(loaded)) if loaded.certificate.not_after < now => {
+                Some(invalid!("the certificate in {} has expired; renew it", loaded.secret))
             }
             _ => None,
         };
@@ -249,12 +282,12 @@ impl Entry {
     }
 }
 
-impl Loaded {
-    fn read(reader: &Reader<'_>, secret: Key) -> ConfigResult<Arc<Self>> {
-        Ok(Arc::new(Self { certificate: certificate(reader, &secret)?, secret }))
+impl LoadedCertificate {
+    fn from_secret(reader: &Reader<'_>, secret: Key) -> ConfigResult<Arc<Self>> {
+        Ok(Arc::new(Self { certificate: certificate_in_secret(reader, &secret)?, secret }))
     }
 
-    fn covers(&self, host: &str) -> bool {
+    fn is_valid_for(&self, host: &str) -> bool {
         self.certificate.covers(host)
     }
 }
@@ -266,13 +299,18 @@ mod tests {
     #[test]
     fn a_wider_pattern_does_not_keep_a_host_from_the_ca() {
         let certificate = Certificate::self_signed().unwrap();
-        let own = Arc::new(Loaded { secret: Settings::key(), certificate });
+        let loaded = Arc::new(LoadedCertificate { secret: Settings::key(), certificate });
         let hosts = ["", "a.test", "b.a.test", "c.b.a.test", "skiff-gateway.invalid"];
         for (patterns, expected) in
             [("a.test", ""), ("*.a.test", "c.b.a.test"), (",b.a.test", "a.test c.b.a.test")]
         {
-            let chosen = Chosen::from_iter(patterns.split(',').map(|name| (name, &own)));
-            assert_eq!(uncovered(hosts.into_iter(), &chosen).join(" "), expected, "{patterns}");
+            let chosen =
+                CertificatesByHost::from_iter(patterns.split(',').map(|name| (name, &loaded)));
+            assert_eq!(
+                find_uncovered_hosts(hosts.into_iter(), &chosen).join(" "),
+                expected,
+                "{patterns}"
+            );
         }
     }
 }

@@ -5,26 +5,26 @@ use skiff_gateway::table::snippet::Directive;
 
 use super::annotations::Annotations;
 use crate::problem::Effect;
-use crate::settings::items;
+use crate::settings::comma_separated_items;
 
-const METHODS: &str = "GET,PUT,POST,DELETE,PATCH,OPTIONS";
-const HEADERS: &str = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
+const DEFAULT_METHODS: &str = "GET,PUT,POST,DELETE,PATCH,OPTIONS";
+const DEFAULT_HEADERS: &str = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
 
-pub(super) fn read(annotations: &mut Annotations<'_>) -> Option<Cors> {
+pub(super) fn read_cors_annotations(annotations: &mut Annotations<'_>) -> Option<Cors> {
     if !annotations.flag("enable-cors")? {
         return None;
     }
     let mut list = |name, default| {
         let text = annotations.checked(name, Ok).unwrap_or_else(|error| {
-            annotations.warn(Effect::Differs, error.followed_by("it allows nothing"));
+            annotations.warn_invalid(Effect::Differs, error.followed_by("it allows nothing"));
             Some("")
         });
-        Vec::from_iter(items(text.unwrap_or(default)).map(str::to_owned))
+        Vec::from_iter(comma_separated_items(text.unwrap_or(default)).map(str::to_owned))
     };
     let origins = list("cors-allow-origin", "*");
     Some(Cors {
-        methods: list("cors-allow-methods", METHODS),
-        headers: list("cors-allow-headers", HEADERS),
+        methods: list("cors-allow-methods", DEFAULT_METHODS),
+        headers: list("cors-allow-headers", DEFAULT_HEADERS),
         expose: list("cors-expose-headers", ""),
         // nginx answers `*`, with which browsers refuse credentials. With credentials the
         // filter would name the origin instead, and let every site read private responses.
@@ -37,15 +37,16 @@ pub(super) fn read(annotations: &mut Annotations<'_>) -> Option<Cors> {
 
 /// ingress-nginx sends all headers with each response to an allowed origin, answers each of
 /// its OPTIONS requests, and leaves other origins to the backend.
-pub(super) fn directives(cors: &Cors) -> Vec<Directive> {
-    let set = |name: &str, value: &str| {
+pub(super) fn to_nginx_directives(cors: &Cors) -> Vec<Directive> {
+    let set_cors_header = |name: &str, value: &str| {
         Directive::new(&["more_set_headers", &format!("Access-Control-{name}: {value}")])
     };
-    let when = |[value, test, other]: [&str; 3], then: Vec<Directive>| {
+    let if_block = |[value, test, other]: [&str; 3], then: Vec<Directive>| {
         Directive::new(&["if", "(", value, test, other, ")"]).with(then)
     };
     let allows_all = cors.origins.iter().any(|origin| origin == "*");
-    let mut allowed = vec![set("Allow-Origin", if allows_all { "*" } else { "$http_origin" })];
+    let mut allowed =
+        vec![set_cors_header("Allow-Origin", if allows_all { "*" } else { "$http_origin" })];
     for (name, value) in [
         ("Allow-Credentials", if cors.credentials { "true" } else { "" }.to_owned()),
         ("Allow-Methods", cors.methods.join(", ")),
@@ -53,28 +54,35 @@ pub(super) fn directives(cors: &Cors) -> Vec<Directive> {
         ("Expose-Headers", cors.expose.join(", ")),
         ("Max-Age", cors.max_age_seconds.to_string()),
     ] {
-        allowed.extend((!value.is_empty()).then(|| set(name, &value.replace('$', "$$"))));
+        allowed
+            .extend((!value.is_empty()).then(|| set_cors_header(name, &value.replace('$', "$$"))));
     }
-    allowed
-        .push(when(["$request_method", "=", "OPTIONS"], vec![Directive::new(&["return", "204"])]));
+    allowed.push(if_block(
+        ["$request_method", "=", "OPTIONS"],
+        vec![Directive::new(&["return", "204"])],
+    ));
     if allows_all {
         return allowed;
     }
-    let mut all = vec![Directive::new(&["more_set_headers", "-a", "Vary: Origin"])];
-    all.extend(cors.origins.iter().map(|origin| {
+    let mut directives = vec![Directive::new(&["more_set_headers", "-a", "Vary: Origin"])];
+    directives.extend(cors.origins.iter().map(|origin| {
         let test = if origin.contains(|c: char| c == '*' || c.is_ascii_uppercase()) {
-            ["~*".to_owned(), wildcard(origin)]
+            ["~*".to_owned(), origin_regex(origin)]
         } else {
             ["=".to_owned(), origin.replace('$', "$$")]
         };
-        when(["$http_origin", &test[0], &test[1]], vec![Directive::new(&["set", "$cors", "true"])])
+        if_block(
+            ["$http_origin", &test[0], &test[1]],
+            vec![Directive::new(&["set", "$cors", "true"])],
+        )
     }));
-    all.extend((!cors.origins.is_empty()).then(|| when(["$cors", "=", "true"], allowed)));
-    all
+    directives
+        .extend((!cors.origins.is_empty()).then(|| if_block(["$cors", "=", "true"], allowed)));
+    directives
 }
 
 /// The expression for an origin whose `*` stands for one label.
-fn wildcard(origin: &str) -> String {
+fn origin_regex(origin: &str) -> String {
     let part =
         |byte: u8| if byte == b'*' { "[a-z0-9-]+".to_owned() } else { format!(r"\x{byte:02x}") };
     format!("^{}$", String::from_iter(origin.bytes().map(part)))

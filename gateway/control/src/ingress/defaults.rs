@@ -3,7 +3,7 @@
 use crate::settings::{Dialect, Settings};
 
 /// Annotations for which the setting of the same name is the default.
-const SHARED: &str = "ssl-redirect force-ssl-redirect denylist-source-range load-balance \
+const DEFAULTED_BY_SETTING: &str = "ssl-redirect force-ssl-redirect denylist-source-range load-balance \
     custom-http-errors disable-proxy-intercept-errors proxy-connect-timeout proxy-read-timeout \
     proxy-send-timeout proxy-next-upstream proxy-next-upstream-tries proxy-next-upstream-timeout \
     proxy-request-buffering proxy-cookie-domain proxy-cookie-path proxy-redirect-from \
@@ -16,29 +16,29 @@ const EXTERNAL_AUTH: &str = "auth-url auth-method auth-signin auth-signin-redire
 
 /// The settings, and the facts about an Ingress that turn some of them off.
 #[derive(Clone, Copy)]
-pub(super) struct Defaults<'a> {
+pub(super) struct AnnotationDefaults<'a> {
     pub(super) settings: &'a Settings,
     pub(super) has_allowlist: bool,
     pub(super) uses_global_auth: bool,
     pub(super) passes_tls: bool,
 }
 
-impl<'a> Defaults<'a> {
-    pub(super) fn get(self, name: &str, dialect: Dialect) -> Option<&'a str> {
+impl<'a> AnnotationDefaults<'a> {
+    pub(super) fn default_value(self, name: &str, dialect: Dialect) -> Option<&'a str> {
         let value = self.settings.text(name);
         match name {
-            _ if self.overrides(name) => self.settings.text(&format!("global-{name}")),
+            _ if self.is_set_by_global_auth(name) => self.settings.text(&format!("global-{name}")),
             "allowlist-source-range" | "whitelist-source-range" if !self.has_allowlist => value,
             // A limit would rule out `ssl-passthrough`.
             "proxy-body-size" if !self.passes_tls => {
                 value.or((dialect == Dialect::Nginx).then_some("1m"))
             }
-            _ => value.filter(|_| SHARED.split(' ').any(|shared| shared == name)),
+            _ => value.filter(|_| DEFAULTED_BY_SETTING.split(' ').any(|listed| listed == name)),
         }
     }
 
     /// Global authentication comes whole from the settings; no annotation alters a part of it.
-    pub(super) fn overrides(self, name: &str) -> bool {
+    pub(super) fn is_set_by_global_auth(self, name: &str) -> bool {
         self.uses_global_auth && EXTERNAL_AUTH.split(' ').any(|global| global == name)
     }
 }

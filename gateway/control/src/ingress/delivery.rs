@@ -7,30 +7,30 @@ use std::time::Duration;
 use skiff_gateway::table::traffic::{Balance, Delivery, Failover};
 use skiff_gateway::table::{ConfigResult, Policy, Route, invalid};
 
-use super::annotations::{Annotations, parse};
+use super::annotations::{Annotations, parse_annotation_value};
 use crate::settings::Dialect;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sets the time-outs of `route`. Other settings become its last policy, so that a
 /// TrafficPolicy overrides them.
-pub(super) fn read(annotations: &mut Annotations<'_>, route: &mut Route) {
+pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route: &mut Route) {
     let is_nginx = annotations.dialect == Dialect::Nginx;
     let [connect, read, send] = ["connect", "read", "send"].map(|step| {
-        let seconds = |text: &str| parse::<NonZeroU32>(text.trim_end_matches('s'));
+        let seconds = |text: &str| parse_annotation_value::<NonZeroU32>(text.trim_end_matches('s'));
         let seconds = annotations.with(&format!("proxy-{step}-timeout"), seconds);
         seconds.map(|seconds| Duration::from_secs(seconds.get().into()))
     });
     route.timeouts.connect = connect;
     // In Skiff's dialect the longer limit applies to both directions.
-    route.timeouts.idle = read.or(Some(TIMEOUT)).max(send.filter(|_| !is_nginx));
+    route.timeouts.idle = read.or(Some(DEFAULT_TIMEOUT)).max(send.filter(|_| !is_nginx));
 
     let mut delivery = Delivery::default();
-    delivery.send_timeout = is_nginx.then(|| send.unwrap_or(TIMEOUT));
+    delivery.send_timeout = is_nginx.then(|| send.unwrap_or(DEFAULT_TIMEOUT));
     delivery.buffers_requests =
         annotations.flag("proxy-request-buffering").or(is_nginx.then_some(true));
-    delivery.balance = balance(annotations);
-    delivery.failover = failover(annotations, is_nginx);
+    delivery.balance = read_load_balancing(annotations);
+    delivery.failover = read_failover(annotations, is_nginx);
     if delivery.buffers_requests.is_some()
         || delivery.balance.is_some()
         || delivery.failover.is_some()
@@ -42,27 +42,28 @@ pub(super) fn read(annotations: &mut Annotations<'_>, route: &mut Route) {
     }
 }
 
-fn balance(annotations: &mut Annotations<'_>) -> Option<Balance> {
+fn read_load_balancing(annotations: &mut Annotations<'_>) -> Option<Balance> {
     let algorithm = annotations.with("load-balance", |text| match text {
         "round_robin" => Ok(None),
         "ewma" => Ok(Some(Balance::LeastRequest)),
         _ => Err(invalid!("{text:?} is neither round_robin nor ewma")),
     });
     let variables = annotations.variables.clone();
-    let key = |text: &str| variables.template(text);
+    let key = |text: &str| variables.parse_template(text);
     let Some(key) = annotations.with("upstream-hash-by", key) else { return algorithm? };
     let size = annotations.parsed::<usize>("upstream-hash-by-subset-size").filter(|size| *size > 0);
     let has_subsets = annotations.flag("upstream-hash-by-subset") == Some(true);
     Some(Balance::Hash(key, if has_subsets { size.unwrap_or(3) } else { 1 }))
 }
 
-fn failover(annotations: &mut Annotations<'_>, is_nginx: bool) -> Option<Failover> {
-    let given = annotations.with("proxy-next-upstream", conditions);
+fn read_failover(annotations: &mut Annotations<'_>, is_nginx: bool) -> Option<Failover> {
+    let configured = annotations.with("proxy-next-upstream", parse_failover_conditions);
     let tries = annotations.parsed::<u32>("proxy-next-upstream-tries");
     let seconds = annotations.parsed::<u64>("proxy-next-upstream-timeout");
     let any_method = annotations.scope.settings.flag("retry-non-idempotent") == Some(true);
     let is_wanted = is_nginx || any_method || tries.is_some() || seconds.is_some();
-    let mut failover = given.or_else(|| conditions("error timeout").ok().filter(|_| is_wanted))?;
+    let mut failover = configured
+        .or_else(|| parse_failover_conditions("error timeout").ok().filter(|_| is_wanted))?;
     failover.any_method |= any_method;
     // Zero turns either limit off.
     failover.tries = if tries == Some(0) { u32::MAX } else { tries.unwrap_or(3) };
@@ -70,7 +71,7 @@ fn failover(annotations: &mut Annotations<'_>, is_nginx: bool) -> Option<Failove
     Some(failover)
 }
 
-fn conditions(text: &str) -> ConfigResult<Failover> {
+fn parse_failover_conditions(text: &str) -> ConfigResult<Failover> {
     let mut failover = Failover::default();
     for word in text.split_whitespace() {
         match (word, word.strip_prefix("http_").map(str::parse::<u16>)) {
@@ -102,7 +103,7 @@ mod tests {
     use crate::translation::Scope;
 
     #[test]
-    fn annotations_and_dialect_set_the_way_to_the_backend() {
+    fn annotations_and_dialect_control_the_delivery_to_the_backend() {
         let key = key(Kind::Ingress, "a/i");
         let (objects, services, policies) = Default::default();
         let reader = Reader::new(&key, &objects);
@@ -125,16 +126,27 @@ mod tests {
             (Skiff, "load-balance=ewma,upstream-hash-by=$binary_remote_addr", "ClientAddress"),
             (Skiff, "upstream-hash-by=$uri,upstream-hash-by-subset=true", "}, 3))"),
         ] {
-            let all = pairs.split(',').filter_map(|pair| pair.split_once('='));
-            let all = all.map(|(name, is)| (format!("nginx.ingress.kubernetes.io/{name}"), is));
-            let ingress = json!({"metadata": {"annotations": Value::from_iter(all)}});
+            let annotations = pairs.split(',').filter_map(|pair| pair.split_once('='));
+            let annotations = annotations
+                .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value));
+            let ingress = json!({"metadata": {"annotations": Value::from_iter(annotations)}});
             let mut route = Route::default();
-            read(&mut Annotations::of(scope, &ingress, dialect), &mut route);
-            let to =
+            read_delivery_annotations(
+                &mut Annotations::from_ingress(scope, &ingress, dialect),
+                &mut route,
+            );
+            let delivery =
                 route.policies.first().map(|policy| &policy.traffic.as_ref().unwrap().delivery);
-            let to = to.map(|to| (to.send_timeout, to.buffers_requests, &to.balance, &to.failover));
-            let found = format!("{:?} {to:?}", route.timeouts.idle);
-            assert!(found.contains(expected), "{pairs}: {found}");
+            let settings = delivery.map(|delivery| {
+                (
+                    delivery.send_timeout,
+                    delivery.buffers_requests,
+                    &delivery.balance,
+                    &delivery.failover,
+                )
+            });
+            let actual = format!("{:?} {settings:?}", route.timeouts.idle);
+            assert!(actual.contains(expected), "{pairs}: {actual}");
         }
     }
 }

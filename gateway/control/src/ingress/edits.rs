@@ -14,36 +14,40 @@ use skiff_gateway::table::{ConfigError, ConfigResult, Upstream, Within as _, inv
 use super::annotations::{Annotations, Variables};
 use crate::kind::{Key, Kind};
 use crate::problem::Effect;
-use crate::references::permitted;
-use crate::settings::{Dialect, items};
+use crate::references::resolve_permitted_reference;
+use crate::settings::{Dialect, comma_separated_items};
 use crate::translation::Scope;
 
 /// The edits of an Ingress.
 #[derive(Default)]
-pub(super) struct Planned {
-    pub(super) own: Edits,
+pub(super) struct PlannedEdits {
+    pub(super) route_edits: Edits,
     /// The `server-snippet`, which applies to whole hosts, after its text.
-    pub(super) server: Option<(String, Arc<Snippet>)>,
+    pub(super) server_snippet: Option<(String, Arc<Snippet>)>,
     /// Guards that cannot be enforced.
     pub(super) errors: Vec<ConfigError>,
 }
 
-struct Builder<'a, 'b> {
+struct EditsBuilder<'a, 'b> {
     scope: Scope<'b>,
     annotations: &'a mut Annotations<'b>,
     compiler: Compiler,
-    planned: Planned,
+    planned: PlannedEdits,
 }
 
 /// Reads the edits. The directives of `cors` go before those of the user.
-pub(super) fn read(annotations: &mut Annotations<'_>, cors: &[Directive]) -> Planned {
+pub(super) fn plan_edits(annotations: &mut Annotations<'_>, cors: &[Directive]) -> PlannedEdits {
     let scope = annotations.scope;
-    let mut builder =
-        Builder { scope, annotations, compiler: Compiler::default(), planned: Planned::default() };
-    builder.read_settings();
+    let mut builder = EditsBuilder {
+        scope,
+        annotations,
+        compiler: Compiler::default(),
+        planned: PlannedEdits::default(),
+    };
+    builder.read_global_settings();
     builder.read_gzip();
-    builder.add("annotation enable-cors", cors);
-    builder.read_proxy_lines();
+    builder.add_location_directives("annotation enable-cors", cors);
+    builder.read_proxy_directives();
     builder.read_snippets();
     builder.read_custom_headers();
     builder.read_error_pages();
@@ -52,8 +56,8 @@ pub(super) fn read(annotations: &mut Annotations<'_>, cors: &[Directive]) -> Pla
     builder.planned
 }
 
-impl Builder<'_, '_> {
-    fn read_settings(&mut self) {
+impl EditsBuilder<'_, '_> {
+    fn read_global_settings(&mut self) {
         let settings = self.scope.settings;
         if settings.flag("hsts").unwrap_or(self.annotations.dialect == Dialect::Nginx) {
             let part =
@@ -64,39 +68,39 @@ impl Builder<'_, '_> {
                 part("hsts-include-subdomains", true, "; includeSubDomains"),
                 part("hsts-preload", false, "; preload"),
             ];
-            self.planned.own.hsts = HeaderValue::try_from(parts.concat()).ok();
+            self.planned.route_edits.hsts = HeaderValue::try_from(parts.concat()).ok();
         }
-        self.planned.own.refuses_trace = self.annotations.dialect == Dialect::Nginx;
-        self.planned.own.https_status =
+        self.planned.route_edits.refuses_trace = self.annotations.dialect == Dialect::Nginx;
+        self.planned.route_edits.https_status =
             settings.parsed("http-redirect-code").filter(StatusCode::is_redirection);
-        let hidden = items(settings.text("hide-headers").unwrap_or_default());
+        let hidden = comma_separated_items(settings.text("hide-headers").unwrap_or_default());
         let hidden =
             Vec::from_iter(hidden.map(|name| Directive::new(&["proxy_hide_header", name])));
-        self.add("setting hide-headers", &hidden);
+        self.add_location_directives("setting hide-headers", &hidden);
         for (name, context) in
             [("add-headers", Context::Http), ("proxy-set-headers", Context::Location)]
         {
-            let Some(key) = settings.object(name, Kind::ConfigMap) else { continue };
+            let Some(key) = settings.referenced_object(name, Kind::ConfigMap) else { continue };
             let line = |name: &str, value: &str| {
                 Ok(match context {
-                    Context::Http => response_header(name, value),
+                    Context::Http => response_header_directive(name, value),
                     _ => Directive::new(&["proxy_set_header", name, value]),
                 })
             };
             let origin = format!("setting {name}");
-            match self.headers(&key, &line).within(&origin) {
-                Ok(lines) => self.add_in(context, &origin, &lines),
-                Err(error) => self.annotations.ignore_invalid(error),
+            match self.header_directives(&key, &line).within(&origin) {
+                Ok(lines) => self.add_directives(context, &origin, &lines),
+                Err(error) => self.annotations.ignore_invalid_value(error),
             }
         }
     }
 
-    fn read_proxy_lines(&mut self) {
+    fn read_proxy_directives(&mut self) {
         for (name, header) in
             [("upstream-vhost", "Host"), ("x-forwarded-prefix", "X-Forwarded-Prefix")]
         {
             if let Some(value) = self.annotations.with(name, Ok) {
-                self.add(
+                self.add_location_directives(
                     &format!("annotation {name}"),
                     &[Directive::new(&["proxy_set_header", header, value])],
                 );
@@ -119,8 +123,10 @@ impl Builder<'_, '_> {
             let Some(arguments) = arguments else { continue };
             // Arguments may have quotes, but no further directive.
             match Directive::parse(&format!("{} {arguments}", name.replace('-', "_"))) {
-                Ok(one) if one.len() == 1 => self.add(&format!("annotation {name}"), &one),
-                _ => self.annotations.ignore_invalid(invalid!(
+                Ok(directives) if directives.len() == 1 => {
+                    self.add_location_directives(&format!("annotation {name}"), &directives)
+                }
+                _ => self.annotations.ignore_invalid_value(invalid!(
                     "annotation {name}: {arguments:?} is not a text and its replacement"
                 )),
             }
@@ -149,12 +155,12 @@ impl Builder<'_, '_> {
         ]
         .map(|(origin, text, context)| {
             let snippet = self.compiler.compile_text(text?, context);
-            self.report(origin);
+            self.report_compiler_notes(origin);
             Some(Arc::new(snippet))
         });
-        self.planned.server = server_text.map(str::to_owned).zip(server);
+        self.planned.server_snippet = server_text.map(str::to_owned).zip(server);
         self.planned
-            .own
+            .route_edits
             .snippets
             .extend([global_server, location, global_location].into_iter().flatten());
     }
@@ -167,47 +173,53 @@ impl Builder<'_, '_> {
         let reference = json!({"namespace": namespace, "name": name});
         let allowed = self.scope.settings.text("global-allowed-response-headers");
         let line = |name: &str, value: &str| {
-            if allowed.is_some_and(|all| !items(all).any(|one| one.eq_ignore_ascii_case(name))) {
+            if allowed.is_some_and(|allowed_names| {
+                !comma_separated_items(allowed_names)
+                    .any(|allowed_name| allowed_name.eq_ignore_ascii_case(name))
+            }) {
                 return Err(invalid!("the setting global-allowed-response-headers lacks {name}"));
             }
-            Ok(response_header(name, &value.replace('$', "$$")))
+            Ok(response_header_directive(name, &value.replace('$', "$$")))
         };
-        let lines = permitted(reader, key, &reference, &[Kind::ConfigMap], "")
+        let lines = resolve_permitted_reference(reader, key, &reference, &[Kind::ConfigMap], "")
             .map_err(|problem| problem.message.into())
-            .and_then(|key| self.headers(&key, &line));
+            .and_then(|key| self.header_directives(&key, &line));
         match lines.within("annotation custom-headers") {
-            Ok(lines) => self.add("annotation custom-headers", &lines),
+            Ok(lines) => self.add_location_directives("annotation custom-headers", &lines),
             Err(error) => self.planned.errors.push(error),
         }
     }
 
     /// One directive for each entry of a ConfigMap.
-    fn headers(
+    fn header_directives(
         &self,
         key: &Key,
-        line: &dyn Fn(&str, &str) -> ConfigResult<Directive>,
+        to_directive: &dyn Fn(&str, &str) -> ConfigResult<Directive>,
     ) -> ConfigResult<Vec<Directive>> {
-        let data = self.scope.reader.data(key)?;
+        let data = self.scope.reader.decoded_data(key)?;
         if data.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > 32 << 10 {
             return Err(invalid!("{key} has more than 32 KiB of headers"));
         }
-        data.iter().map(|(name, value)| line(name, String::from_utf8_lossy(value).trim())).collect()
+        data.iter()
+            .map(|(name, value)| to_directive(name, String::from_utf8_lossy(value).trim()))
+            .collect()
     }
 
     fn read_gzip(&mut self) {
         let settings = self.scope.settings;
-        self.planned.own.compression = (settings.flag("use-gzip") == Some(true)).then(|| {
-            // nginx compresses HTML whatever the list says.
-            let types = settings.text("gzip-types").map(|types| format!("text/html {types}"));
-            let level = settings.parsed("gzip-level");
-            let min_bytes = settings.parsed("gzip-min-length");
-            Arc::new(Compression::new(level, min_bytes, types.as_deref()))
-        });
+        self.planned.route_edits.compression =
+            (settings.flag("use-gzip") == Some(true)).then(|| {
+                // nginx compresses HTML whatever the list says.
+                let types = settings.text("gzip-types").map(|types| format!("text/html {types}"));
+                let level = settings.parsed("gzip-level");
+                let min_bytes = settings.parsed("gzip-min-length");
+                Arc::new(Compression::new(level, min_bytes, types.as_deref()))
+            });
     }
 
     fn read_error_pages(&mut self) {
         let Scope { key, reader, services, .. } = self.scope;
-        let edits = &mut self.planned.own;
+        let edits = &mut self.planned.route_edits;
         edits.default_backend = self.annotations.with("default-backend", |name| {
             let key = Key::new(Kind::Service, &key.namespace, name);
             let service = reader.get(&key).unwrap_or_default();
@@ -219,7 +231,7 @@ impl Builder<'_, '_> {
         };
         edits.error_statuses = self
             .annotations
-            .with("custom-http-errors", |codes| items(codes).map(status).collect())
+            .with("custom-http-errors", |codes| comma_separated_items(codes).map(status).collect())
             .unwrap_or_default();
         edits.keeps_backend_errors =
             self.annotations.flag("disable-proxy-intercept-errors") == Some(true);
@@ -228,30 +240,30 @@ impl Builder<'_, '_> {
     fn read_mirror(&mut self) {
         let Scope { reader, services, .. } = self.scope;
         let mirror = self.annotations.with("mirror-target", |url| {
-            let mirror = mirror(url, &self.compiler)?;
-            services.isolation.restrict(reader, &mirror.upstream, None).map(|()| mirror)
+            let mirror = parse_mirror_url(url, &self.compiler)?;
+            services.isolation.add_address_check(reader, &mirror.upstream, None).map(|()| mirror)
         });
         let Some(mut mirror) = mirror else { return };
         let host = self.annotations.with("mirror-host", |text| Ok(self.compiler.value(text)?));
         mirror.host = host.unwrap_or(mirror.host);
         mirror.omits_body = self.annotations.flag("mirror-request-body") == Some(false);
-        self.planned.own.mirror = Some(Box::new(mirror));
+        self.planned.route_edits.mirror = Some(Box::new(mirror));
     }
 
-    fn add(&mut self, origin: &str, directives: &[Directive]) {
-        self.add_in(Context::Location, origin, directives);
+    fn add_location_directives(&mut self, origin: &str, directives: &[Directive]) {
+        self.add_directives(Context::Location, origin, directives);
     }
 
-    fn add_in(&mut self, context: Context, origin: &str, directives: &[Directive]) {
+    fn add_directives(&mut self, context: Context, origin: &str, directives: &[Directive]) {
         if !directives.is_empty() {
             let snippet = self.compiler.compile(directives, context);
-            self.planned.own.snippets.push(Arc::new(snippet));
-            self.report(origin);
+            self.planned.route_edits.snippets.push(Arc::new(snippet));
+            self.report_compiler_notes(origin);
         }
     }
 
     /// Reports one warning for each outcome, since a snippet may have hundreds of lines.
-    fn report(&mut self, origin: &str) {
+    fn report_compiler_notes(&mut self, origin: &str) {
         let notes = std::mem::take(&mut self.compiler.notes);
         let [closing, ignored] = [true, false].map(|closes| {
             let lines = notes.iter().filter(|note| note.closes == closes).take(8);
@@ -261,23 +273,25 @@ impl Builder<'_, '_> {
             let error = invalid!(
                 "{origin}: {closing}; it may be a guard, so its block's requests get a 503; see docs/reference/ingress.md#snippets"
             );
-            self.annotations.warn(Effect::Closed, error);
+            self.annotations.warn_invalid(Effect::Closed, error);
         }
         if !ignored.is_empty() {
-            self.annotations.ignore(format!("a part of {origin} has no effect: {ignored}"));
+            self.annotations.warn_no_effect(format!("a part of {origin} has no effect: {ignored}"));
         }
     }
 }
 
-fn response_header(name: &str, value: &str) -> Directive {
+fn response_header_directive(name: &str, value: &str) -> Directive {
     Directive::new(&["more_set_headers", &format!("{name}: {value}")])
 }
 
 /// Parses a URL such as `https://test.example$request_uri`. No variable can choose the server.
-fn mirror(url: &str, compiler: &Compiler) -> ConfigResult<Mirror> {
-    let rest = url.split_once("://").map_or("", |(_, rest)| rest);
-    let target = rest.trim_start_matches(|c| c != '/' && c != '$');
-    if !(target.is_empty() || ["/", "$request_uri", "$uri"].iter().any(|s| target.starts_with(s))) {
+fn parse_mirror_url(url: &str, compiler: &Compiler) -> ConfigResult<Mirror> {
+    let after_scheme = url.split_once("://").map_or("", |(_, after_scheme)| after_scheme);
+    let target = after_scheme.trim_start_matches(|c| c != '/' && c != '$');
+    let starts_with_path =
+        ["/", "$request_uri", "$uri"].iter().any(|start| target.starts_with(start));
+    if !(target.is_empty() || starts_with_path) {
         return Err("the host cannot have variables".into());
     }
     let mut mirror = Mirror::default();
@@ -294,13 +308,13 @@ fn mirror(url: &str, compiler: &Compiler) -> ConfigResult<Mirror> {
 mod tests {
     use super::*;
     use crate::tests::Cluster;
-    use crate::tests::closed::{Answer, answer};
+    use crate::tests::closed::{RequestOutcome, simulate_request};
 
     #[test]
     fn the_gzip_settings_reach_an_existing_ingress() {
         let tuned = "use-gzip: 'true', gzip-level: '5', gzip-min-length: '9', gzip-types: a/b";
         let mut cluster = Cluster::default();
-        cluster.ingress("a/i", "", "/");
+        cluster.put_ingress("a/i", "", "/");
         for (settings, expected) in [
             ("use-gzip: 'true'", Some(Compression::new(None, None, None))),
             (tuned, Some(Compression::new(Some(5), Some(9), Some("text/html a/b")))),
@@ -311,8 +325,9 @@ mod tests {
             let listener = &cluster.model.frontends[0].ports[0].listeners()[0];
             let skiff_gateway::table::Serves::Http(routes) = &listener.serves else { panic!() };
             let mut policies = routes.iter().flat_map(|route| &route.policies);
-            let found = policies.find_map(|it| it.traffic.as_ref()?.edits.compression.as_ref());
-            assert_eq!(format!("{found:?}"), format!("{expected:?}"), "{settings}");
+            let compression =
+                policies.find_map(|policy| policy.traffic.as_ref()?.edits.compression.as_ref());
+            assert_eq!(format!("{compression:?}"), format!("{expected:?}"), "{settings}");
         }
     }
 
@@ -326,17 +341,17 @@ mod tests {
         ] {
             let mut cluster = Cluster::default();
             cluster.put(Kind::Service, "a/web", "spec: {ports: [{port: 80}]}");
-            assert_eq!(cluster.ingress("a/i", annotations, "/z"), "");
+            assert_eq!(cluster.put_ingress("a/i", annotations, "/z"), "");
             let url = "http://h.x/z".to_owned();
             let question = Question { method: "GET".into(), url, headers: Vec::new() };
             let explanation = explain(&cluster.node_table(), &question).unwrap().remove(0);
-            let found = format!("{:?} {}", explanation.steps, explanation.outcome);
-            assert!(found.contains(expected), "{found}");
+            let actual = format!("{:?} {}", explanation.steps, explanation.outcome);
+            assert!(actual.contains(expected), "{actual}");
         }
     }
 
     #[test]
-    fn guards_hold_or_close_and_the_rest_is_named() {
+    fn access_rules_are_enforced_or_reject_requests_and_other_mistakes_are_reported() {
         #[rustfmt::skip]
         let cases = [
             ("", "service-upstream=true proxy-buffer-size=8k enable-modsecurity=false", false, ""),
@@ -377,11 +392,14 @@ mod tests {
                 &format!("data: {{{settings}}}"),
             );
             cluster.put(Kind::Service, "a/web", "spec: {ports: [{port: 80}]}");
-            let found = cluster.ingress("a/i", annotations, "/z");
-            let case = format!("{settings} {annotations}: {found}");
-            assert!(found.contains(warning) && found.is_empty() == warning.is_empty(), "{case}");
-            let answer = answer(&cluster.node_table(), "http://h.x/z");
-            assert_eq!(matches!(answer, Answer::Status(_)), is_refused, "{case}");
+            let warnings = cluster.put_ingress("a/i", annotations, "/z");
+            let case = format!("{settings} {annotations}: {warnings}");
+            assert!(
+                warnings.contains(warning) && warnings.is_empty() == warning.is_empty(),
+                "{case}"
+            );
+            let answer = simulate_request(&cluster.node_table(), "http://h.x/z");
+            assert_eq!(matches!(answer, RequestOutcome::Status(_)), is_refused, "{case}");
         }
     }
 }

@@ -29,14 +29,14 @@ use std::sync::Arc;
 
 use skiff_gateway::table::{Listener, Port, Protocol, Serves};
 
-use self::certificates::Tls;
+use self::certificates::IngressTls;
 use self::sites::Conflicts;
-use self::translate::Plan;
-pub(crate) use self::translate::class;
+use self::translate::IngressPlan;
+pub(crate) use self::translate::ingress_class_name;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass};
 use crate::policies::Policies;
-use crate::ports::Holders;
+use crate::ports::PortAndHostHolders;
 use crate::problem::Problem;
 use crate::services::Services;
 use crate::translation::{Frontend, Scope};
@@ -44,32 +44,33 @@ use crate::translation::{Frontend, Scope};
 /// All Ingresses that Skiff serves.
 #[derive(Default)]
 pub(super) struct Ingresses {
-    plans: Memos<Plan>,
+    plans: Memos<IngressPlan>,
     pub(super) conflicts: Conflicts,
     /// Ingresses that have moved to another controller, with their revision at that time.
     pub(super) released: HashMap<Key, Box<str>>,
-    tls: Tls,
+    tls: IngressTls,
     /// Gateways use the frontend's address, so it exists even without an Ingress.
-    is_shared: bool,
+    is_address_shared: bool,
 }
 
 impl Ingresses {
-    pub(super) fn update(
+    pub(super) fn translate_changes(
         &mut self,
         pass: &mut Pass<'_>,
         services: &Services,
         policies: &Policies,
         now: i64,
     ) {
-        let served = Vec::from_iter(pass.edited.iter().filter(|key| self.plans.get(key).is_some()));
+        let previously_served =
+            Vec::from_iter(pass.edited.iter().filter(|key| self.plans.get(key).is_some()));
         self.plans.update(pass, &[Kind::Ingress], &|reader, _, ingress| {
-            translate::plan(Scope::new(reader, services, policies), ingress, now)
+            translate::plan_ingress(Scope::new(reader, services, policies), ingress, now)
         });
-        self.tls.update(pass);
-        self.is_shared = crate::ports::shares_address(pass.objects);
+        self.tls.reload_default_certificates(pass);
+        self.is_address_shared = crate::ports::is_ingress_address_shared(pass.objects);
         let revision = |key: &Key| Some(&pass.objects.get(key)?.revision);
-        self.released.retain(|key, at| revision(key) == Some(at));
-        let released = served.into_iter().filter(|key| self.plans.get(key).is_none());
+        self.released.retain(|key, released_revision| revision(key) == Some(released_revision));
+        let released = previously_served.into_iter().filter(|key| self.plans.get(key).is_none());
         self.released
             .extend(released.filter_map(|key| Some((key.clone(), revision(key)?.clone()))));
     }
@@ -80,18 +81,19 @@ impl Ingresses {
         Some(self.plans.get(key)?.warnings.iter().chain(conflicts).cloned().collect())
     }
 
-    pub(super) fn assemble(&mut self, holders: &mut Holders) -> Option<Frontend> {
+    pub(super) fn assemble_frontend(
+        &mut self,
+        holders: &mut PortAndHostHolders,
+    ) -> Option<Frontend> {
         self.conflicts.clear();
         let plans = self.plans.oldest_first();
         let oldest = plans.first().map(|plan| plan.0.clone());
-        let oldest = oldest.or_else(|| self.is_shared.then(Frontend::ingress_key))?;
-        let sites = sites::group(&plans, holders, &mut self.conflicts);
-        let routes = Arc::new(join::routes(&sites, &mut self.conflicts));
-        let passed = Vec::from_iter(
-            sites
-                .iter()
-                .filter_map(|(host, site)| join::passthrough(host, site, &mut self.conflicts)),
-        );
+        let oldest = oldest.or_else(|| self.is_address_shared.then(Frontend::ingress_key))?;
+        let sites = sites::group_by_host(&plans, holders, &mut self.conflicts);
+        let routes = Arc::new(join::build_routes(&sites, &mut self.conflicts));
+        let passthrough_listeners = Vec::from_iter(sites.iter().filter_map(|(host, site)| {
+            join::passthrough_listener(host, site, &mut self.conflicts)
+        }));
         let listeners = |tls| {
             let serves = Serves::Http(routes.clone());
             vec![Listener {
@@ -104,8 +106,11 @@ impl Ingresses {
         };
         let port = |number, protocol| Arc::new(Port { number, protocol });
         let mut ports = vec![port(80, Protocol::Http(listeners(None)))];
-        if let Some(tls) = self.tls.assemble(&plans, &sites, &mut self.conflicts) {
-            ports.push(port(443, Protocol::Tls([listeners(Some(tls)), passed].concat())));
+        if let Some(tls) = self.tls.assemble_server_tls(&plans, &sites, &mut self.conflicts) {
+            ports.push(port(
+                443,
+                Protocol::Tls([listeners(Some(tls)), passthrough_listeners].concat()),
+            ));
         }
         Some(Frontend { key: Frontend::ingress_key(), oldest, ports, addresses: Vec::new() })
     }

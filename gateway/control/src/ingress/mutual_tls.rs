@@ -8,21 +8,22 @@ use skiff_gateway::table::{
     Within as _, invalid,
 };
 
-use super::access::own_secret;
+use super::access::secret_in_same_namespace;
 use super::annotations::Annotations;
 use crate::problem::Effect;
-use crate::references::certificate;
+use crate::references::certificate_in_secret;
 use crate::settings::means_no;
 
 /// The policy for all paths of the Ingress's hosts. If it cannot be built, it refuses everyone.
-pub(super) fn clients(annotations: &mut Annotations<'_>) -> Option<Arc<Policy>> {
-    let check = client_certificate(annotations).transpose()?;
+pub(super) fn client_certificate_policy(annotations: &mut Annotations<'_>) -> Option<Arc<Policy>> {
+    let check = read_client_certificate_check(annotations).transpose()?;
     let name = format!("auth-tls of {}", annotations.scope.key);
     let mut policy = Policy { name, ..Policy::default() };
     let check = check.unwrap_or_else(|error| {
         policy.deny = vec![ipnet::Ipv4Net::default().into(), ipnet::Ipv6Net::default().into()];
         policy.name = format!("{} ({error})", policy.name);
-        annotations.warn(Effect::Closed, error.followed_by("requests for its hosts get a 403"));
+        annotations
+            .warn_invalid(Effect::Closed, error.followed_by("requests for its hosts get a 403"));
         ClientCertificate::new(Authorities::default())
     });
     policy.traffic_mut().access.client_certificate = Some(check);
@@ -30,17 +31,19 @@ pub(super) fn clients(annotations: &mut Annotations<'_>) -> Option<Arc<Policy>> 
 }
 
 /// Exempts a rule for ACME challenges, which come over plain HTTP.
-pub(super) fn open_challenge(path: &str, route: &mut Arc<Route>) {
+pub(super) fn exempt_acme_challenge(path: &str, route: &mut Arc<Route>) {
     // Only these annotations give a policy a check of client certificates.
-    let is_ours = |policy: &Arc<Policy>| {
-        policy.traffic.iter().any(|it| it.access.client_certificate.is_some())
+    let checks_certificate = |policy: &Arc<Policy>| {
+        policy.traffic.iter().any(|traffic| traffic.access.client_certificate.is_some())
     };
-    if path.starts_with("/.well-known/acme-challenge") && route.policies.iter().any(is_ours) {
-        Arc::make_mut(route).policies.retain(|policy| !is_ours(policy));
+    if path.starts_with("/.well-known/acme-challenge")
+        && route.policies.iter().any(checks_certificate)
+    {
+        Arc::make_mut(route).policies.retain(|policy| !checks_certificate(policy));
     }
 }
 
-fn client_certificate(
+fn read_client_certificate_check(
     annotations: &mut Annotations<'_>,
 ) -> ConfigResult<Option<ClientCertificate>> {
     let scope = annotations.scope;
@@ -59,9 +62,11 @@ fn client_certificate(
     if mode == Some("off") && subject.is_none() {
         return Ok(None);
     }
-    let authorities = own_secret(scope, secret).and_then(|secret| {
-        let lists = scope.reader.data(&secret)?.remove("ca.crl").unwrap_or_default();
-        Authorities::new(&scope.reader.entry(&secret, "ca.crt")?, &lists, depth).within(secret)
+    let authorities = secret_in_same_namespace(scope, secret).and_then(|secret| {
+        let revocation_lists =
+            scope.reader.decoded_data(&secret)?.remove("ca.crl").unwrap_or_default();
+        Authorities::new(&scope.reader.decoded_entry(&secret, "ca.crt")?, &revocation_lists, depth)
+            .within(secret)
     });
     let mut check = ClientCertificate::new(authorities.within("annotation auth-tls-secret")?);
     check.is_optional = matches!(mode, Some("optional" | "optional_no_ca"));
@@ -73,9 +78,10 @@ fn client_certificate(
 }
 
 /// TLS to backends. As in nginx, their certificates are verified only on request.
-pub(super) fn backend_tls(annotations: &mut Annotations<'_>) -> ConfigResult<Arc<ClientTls>> {
+pub(super) fn read_backend_tls(annotations: &mut Annotations<'_>) -> ConfigResult<Arc<ClientTls>> {
     let scope = annotations.scope;
-    let secret = annotations.checked("proxy-ssl-secret", |name| own_secret(scope, name))?;
+    let secret =
+        annotations.checked("proxy-ssl-secret", |name| secret_in_same_namespace(scope, name))?;
     let name = annotations.text("proxy-ssl-name");
     let sends_name = annotations.flag("proxy-ssl-server-name").unwrap_or(true);
     // A backend's chain may have any depth that its authorities allow.
@@ -87,7 +93,7 @@ pub(super) fn backend_tls(annotations: &mut Annotations<'_>) -> ConfigResult<Arc
     let verifies = annotations.text("proxy-ssl-verify").is_some_and(|value| !means_no(value));
     let trust = match (verifies, &secret, name) {
         (false, ..) => Trust::Any,
-        (true, Some(secret), Some(_)) => Trust::Pem(scope.reader.entry(secret, "ca.crt")?),
+        (true, Some(secret), Some(_)) => Trust::Pem(scope.reader.decoded_entry(secret, "ca.crt")?),
         _ => {
             return Err(
                 "annotation proxy-ssl-verify needs proxy-ssl-secret and proxy-ssl-name".into()
@@ -95,13 +101,14 @@ pub(super) fn backend_tls(annotations: &mut Annotations<'_>) -> ConfigResult<Arc
         }
     };
     let client = match secret {
-        Some(secret) if scope.reader.data(&secret)?.contains_key("tls.crt") => {
-            Some(certificate(scope.reader, &secret)?)
+        Some(secret) if scope.reader.decoded_data(&secret)?.contains_key("tls.crt") => {
+            Some(certificate_in_secret(scope.reader, &secret)?)
         }
         _ => None,
     };
     // An address as the name sends no SNI.
     let sni = name.filter(|_| sends_name).unwrap_or("0.0.0.0");
-    let unsent = name.filter(|_| !sends_name).map(|name| AltName::Dns(name.to_ascii_lowercase()));
-    Ok(ClientTls::new(sni, trust, Vec::from_iter(unsent), client)?)
+    let verified_name =
+        name.filter(|_| !sends_name).map(|name| AltName::Dns(name.to_ascii_lowercase()));
+    Ok(ClientTls::new(sni, trust, Vec::from_iter(verified_name), client)?)
 }

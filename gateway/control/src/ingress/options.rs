@@ -12,16 +12,16 @@ use skiff_gateway::table::{
 use super::annotations::Annotations;
 use super::authentication::Authentication;
 use super::{access, cors, edits, mutual_tls};
-use crate::foreign::OwnGuards;
+use crate::foreign::EnforcedAccessRules;
 use crate::problem::Effect;
 use crate::settings::Dialect;
 
 /// The settings that all paths of an Ingress share.
 #[derive(Default)]
-pub(super) struct Options {
+pub(super) struct IngressOptions {
     /// A route without matches and backends.
     pub(super) route: Route,
-    pub(super) own_guards: OwnGuards,
+    pub(super) enforced_rules: EnforcedAccessRules,
     pub(super) authentication: Option<Authentication>,
     /// As `Plan::host_policies`.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
@@ -30,47 +30,50 @@ pub(super) struct Options {
     pub(super) requires_https: Option<bool>,
     pub(super) app_root: Option<Template>,
     pub(super) redirects_www: bool,
-    pub(super) cookie: Option<Cookie>,
+    pub(super) cookie: Option<AffinityCookie>,
     pub(super) passes_tls: bool,
     pub(super) http2: bool,
     pub(super) backend_tls: Option<Arc<ClientTls>>,
 }
 
 /// The cookie of session affinity.
-pub(super) struct Cookie {
+pub(super) struct AffinityCookie {
     name: String,
     path: Option<String>,
     attributes: String,
 }
 
-impl Options {
-    pub(super) fn read(annotations: &mut Annotations<'_>, is_canary: bool) -> Self {
+impl IngressOptions {
+    pub(super) fn from_annotations(annotations: &mut Annotations<'_>, is_canary: bool) -> Self {
         let scope = annotations.scope;
         let mut options = Self::default();
-        options.route.source = scope.key.source();
-        let attached = scope.policies.traffic_of(scope.reader, scope.key, "");
+        options.route.source = scope.key.to_route_source();
+        let traffic_policies = scope.policies.traffic_policies_for(scope.reader, scope.key, "");
         if is_canary {
             // `join` compares them with those of the main Ingress.
-            options.own_guards = OwnGuards::default().with(&attached);
-            options.route.policies = attached;
+            options.enforced_rules =
+                EnforcedAccessRules::default().with_rules_of(&traffic_policies);
+            options.route.policies = traffic_policies;
             return options;
         }
-        options.own_guards = annotations.own_guards().with(&attached);
-        let cors = cors::read(annotations);
+        options.enforced_rules =
+            annotations.configured_access_rules().with_rules_of(&traffic_policies);
+        let cors = cors::read_cors_annotations(annotations);
         let mut cors_lines = Vec::new();
         match (cors, annotations.dialect) {
-            (Some(cors), Dialect::Nginx) => cors_lines = cors::directives(&cors),
+            (Some(cors), Dialect::Nginx) => cors_lines = cors::to_nginx_directives(&cors),
             (cors, _) => options.route.filters.extend(cors.map(Box::new).map(Filter::Cors)),
         }
         // First, since snippets declare variables for other annotations.
-        let planned = edits::read(annotations, &cors_lines);
-        options.authentication = access::read(annotations, &mut options.route);
-        if let Some(policy) = mutual_tls::clients(annotations) {
-            options.own_guards = options.own_guards.with(std::slice::from_ref(&policy));
+        let planned = edits::plan_edits(annotations, &cors_lines);
+        options.authentication = access::read_access_annotations(annotations, &mut options.route);
+        if let Some(policy) = mutual_tls::client_certificate_policy(annotations) {
+            options.enforced_rules =
+                options.enforced_rules.with_rules_of(std::slice::from_ref(&policy));
             options.route.policies.insert(0, policy.clone());
             options.host_policies.push(("auth-tls".to_owned(), policy));
         }
-        options.route.policies.extend(attached);
+        options.route.policies.extend(traffic_policies);
         let has_limits = !(options.route.policies.is_empty() && options.route.filters.is_empty());
         options.add_edits(annotations, planned);
         options.passes_tls = annotations.flag("ssl-passthrough") == Some(true);
@@ -79,17 +82,17 @@ impl Options {
             options.passes_tls = false;
             let error =
                 "ssl-passthrough is ignored: it would bypass access control, limits or CORS";
-            annotations.warn(Effect::Ignored, error.into());
+            annotations.warn_invalid(Effect::Ignored, error.into());
         }
         options.read_redirects(annotations);
         options.read_rewrites(annotations);
-        options.read_backend(annotations, expects_tls);
-        options.cookie = Cookie::read(annotations);
+        options.read_backend_protocol(annotations, expects_tls);
+        options.cookie = AffinityCookie::from_annotations(annotations);
         options
     }
 
     /// Adds the edits as policies, and closes the route for each guard that cannot be enforced.
-    fn add_edits(&mut self, annotations: &mut Annotations<'_>, planned: edits::Planned) {
+    fn add_edits(&mut self, annotations: &mut Annotations<'_>, planned: edits::PlannedEdits) {
         let scope = annotations.scope;
         let policy = |name: &str, edits: Edits| {
             // Routes whose policies have the same names count as equally strict.
@@ -102,26 +105,28 @@ impl Options {
             policy.traffic_mut().edits = edits;
             Arc::new(policy)
         };
-        if let Some((text, snippet)) = planned.server {
+        if let Some((text, snippet)) = planned.server_snippet {
             let mut edits = Edits::default();
             edits.snippets.push(snippet);
             let server = policy("server-snippet", edits);
             self.route.policies.insert(0, server.clone());
             self.host_policies.push((format!("server-snippet {text}"), server));
         }
-        if !planned.own.is_empty() {
-            self.route.policies.push(policy("edits", planned.own));
+        if !planned.route_edits.is_empty() {
+            self.route.policies.push(policy("edits", planned.route_edits));
         }
-        let unread = annotations.unenforced_guards(self.own_guards);
-        let global = scope.settings.closed().map(ConfigError::from);
-        for error in planned.errors.into_iter().chain(unread).chain(global) {
-            annotations.warnings.push(access::refuse(&mut self.route, error));
+        let unenforced = annotations.take_unenforced_access_rules(self.enforced_rules);
+        let settings_error = scope.settings.rejection_reason().map(ConfigError::from);
+        for error in planned.errors.into_iter().chain(unenforced).chain(settings_error) {
+            annotations.warnings.push(access::reject_all_requests(&mut self.route, error));
         }
     }
 
     fn read_redirects(&mut self, annotations: &mut Annotations<'_>) {
-        let never = annotations.flag("ssl-redirect").filter(|on| !on);
-        self.requires_https = annotations.flag("force-ssl-redirect").filter(|on| *on).or(never);
+        // `force-ssl-redirect: true` takes precedence over `ssl-redirect: false`.
+        let never = annotations.flag("ssl-redirect").filter(|is_on| !is_on);
+        let always = annotations.flag("force-ssl-redirect").filter(|is_on| *is_on);
+        self.requires_https = always.or(never);
         let is_absolute = annotations.flag("relative-redirects") != Some(true)
             && annotations.dialect == Dialect::Nginx;
         let variables = annotations.variables.clone();
@@ -131,7 +136,7 @@ impl Options {
             [origin, url].concat()
         };
         self.app_root = annotations.with("app-root", |url| Ok(Template::parse(&absolute(url))?));
-        let location = |url: &str| variables.template(&absolute(url));
+        let location = |url: &str| variables.parse_template(&absolute(url));
         self.redirects_www = annotations.flag("from-to-www-redirect") == Some(true);
         for (name, default) in [
             ("temporal-redirect", StatusCode::FOUND),
@@ -148,11 +153,11 @@ impl Options {
 
     fn read_rewrites(&mut self, annotations: &mut Annotations<'_>) {
         self.uses_regex = annotations.flag("use-regex") == Some(true);
-        let is_old = annotations.is_old("rewrite-target");
+        let has_old_prefix = annotations.has_only_old_prefix("rewrite-target");
         let variables = annotations.variables.clone();
         let rewrite = annotations.with("rewrite-target", |target| {
             // In the days of the old prefix, the target replaced only the matched part.
-            if is_old && !self.uses_regex && !target.contains('$') {
+            if has_old_prefix && !self.uses_regex && !target.contains('$') {
                 return Ok(Filter::RewritePath(PathRewrite::Prefix(target.to_owned())));
             }
             self.uses_regex = true;
@@ -161,18 +166,18 @@ impl Options {
             Ok(if is_url {
                 // The redirect keeps the query, unless the target decides about that.
                 let has_query =
-                    ["?", "$is_args", "$request_uri"].iter().any(|it| target.contains(it));
+                    ["?", "$is_args", "$request_uri"].iter().any(|marker| target.contains(marker));
                 let url =
                     [target.trim_end_matches('?'), if has_query { "" } else { "$is_args$args" }];
-                Filter::RedirectTo(StatusCode::FOUND, variables.template(&url.concat())?)
+                Filter::RedirectTo(StatusCode::FOUND, variables.parse_template(&url.concat())?)
             } else {
-                Filter::RewritePath(PathRewrite::Template(variables.template(target)?))
+                Filter::RewritePath(PathRewrite::Template(variables.parse_template(target)?))
             })
         });
         self.route.filters.extend(rewrite);
     }
 
-    fn read_backend(&mut self, annotations: &mut Annotations<'_>, expects_tls: bool) {
+    fn read_backend_protocol(&mut self, annotations: &mut Annotations<'_>, expects_tls: bool) {
         let protocol = annotations.with("backend-protocol", |text| match &*text.to_uppercase() {
             "HTTP" => Ok((false, false)),
             "HTTPS" => Ok((false, true)),
@@ -188,16 +193,18 @@ impl Options {
         });
         self.http2 = http2;
         if has_tls || expects_tls {
-            match mutual_tls::backend_tls(annotations) {
+            match mutual_tls::read_backend_tls(annotations) {
                 Ok(tls) => self.backend_tls = Some(tls),
-                Err(error) => annotations.warnings.push(access::refuse(&mut self.route, error)),
+                Err(error) => {
+                    annotations.warnings.push(access::reject_all_requests(&mut self.route, error))
+                }
             }
         }
     }
 }
 
-impl Cookie {
-    fn read(annotations: &mut Annotations<'_>) -> Option<Self> {
+impl AffinityCookie {
+    fn from_annotations(annotations: &mut Annotations<'_>) -> Option<Self> {
         let unsupported = || invalid!("only \"cookie\" is supported");
         annotations
             .with("affinity", |text| (text == "cookie").then_some(()).ok_or_else(unsupported))?;
@@ -212,21 +219,27 @@ impl Cookie {
             [("session-cookie-domain", "Domain"), ("session-cookie-samesite", "SameSite")]
         {
             attributes.extend(
-                annotations.with(name, cookie_word).map(|value| format!("; {attribute}={value}")),
+                annotations
+                    .with(name, validate_cookie_text)
+                    .map(|value| format!("; {attribute}={value}")),
             );
         }
         if annotations.flag("session-cookie-secure") == Some(true) {
             attributes += "; Secure";
         }
         let name = annotations
-            .with("session-cookie-name", cookie_word)
+            .with("session-cookie-name", validate_cookie_text)
             .unwrap_or_else(|| "INGRESSCOOKIE".to_owned());
-        Some(Self { name, path: annotations.with("session-cookie-path", cookie_word), attributes })
+        Some(Self {
+            name,
+            path: annotations.with("session-cookie-path", validate_cookie_text),
+            attributes,
+        })
     }
 
     /// The affinity of a route with the path `prefix`, which may be empty.
-    pub(super) fn affinity(&self, prefix: &str) -> Affinity {
-        let path = self.path.clone().or_else(|| cookie_word(prefix).ok());
+    pub(super) fn affinity_for_path(&self, prefix: &str) -> Affinity {
+        let path = self.path.clone().or_else(|| validate_cookie_text(prefix).ok());
         let attributes =
             format!("Path={}{}; HttpOnly", path.as_deref().unwrap_or("/"), self.attributes);
         Affinity::Cookie { name: self.name.clone(), attributes }
@@ -234,7 +247,7 @@ impl Cookie {
 }
 
 /// Checks that a text adds no attribute to a cookie.
-fn cookie_word(text: &str) -> ConfigResult<String> {
+fn validate_cookie_text(text: &str) -> ConfigResult<String> {
     let is_safe = !text.is_empty()
         && text.bytes().all(|byte| byte.is_ascii_graphic() && !b";,=\"".contains(&byte));
     is_safe.then(|| text.to_owned()).ok_or_else(|| invalid!("{text:?} cannot be part of a cookie"))

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use skiff_api::reasons;
 use skiff_gateway::table::{ConfigResult, invalid};
 
-use super::translate::{Host, Plan};
+use super::translate::{HostPlan, IngressPlan};
 use crate::kind::Key;
-use crate::ports::Holders;
+use crate::ports::PortAndHostHolders;
 use crate::problem::Problem;
 
 /// Problems that arise between Ingresses.
@@ -21,31 +21,31 @@ pub(super) type Conflicts = BTreeMap<Key, Vec<Problem>>;
 
 /// The sites by host: a name, `*.` and a domain, or empty.
 #[derive(Default)]
-pub(super) struct Sites<'a> {
+pub(super) struct SitesByHost<'a> {
     all: Vec<(&'a str, Site<'a>)>,
     /// By host, without the `*` of a wildcard.
     positions: HashMap<&'a str, usize, foldhash::fast::RandomState>,
     /// Whether any host [`is_wide`].
-    pub(super) has_wide: bool,
+    pub(super) has_wildcard_or_empty_host: bool,
 }
 
 /// The Ingresses of one host.
 #[derive(Clone, Default)]
 pub(super) struct Site<'a> {
     /// At least one. The owner's first, then the oldest; canaries and those without a rule last.
-    pub(super) members: Vec<Member<'a>>,
+    pub(super) members: Vec<IngressOnHost<'a>>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Member<'a> {
+pub(super) struct IngressOnHost<'a> {
     pub(super) key: &'a Key,
-    pub(super) plan: &'a Plan,
-    pub(super) host: &'a Host,
+    pub(super) plan: &'a IngressPlan,
+    pub(super) host: &'a HostPlan,
     /// The position among all Ingresses, oldest first.
-    pub(super) rank: usize,
+    pub(super) age_rank: usize,
 }
 
-impl<'a> Sites<'a> {
+impl<'a> SitesByHost<'a> {
     pub(super) fn iter(&self) -> impl Iterator<Item = (&'a str, &Site<'a>)> {
         self.all.iter().map(|(host, site)| (*host, site))
     }
@@ -55,16 +55,16 @@ impl<'a> Sites<'a> {
     }
 
     /// The site of the wildcard that covers a host.
-    pub(super) fn wildcard(&self, host: &str) -> Option<&Site<'a>> {
+    pub(super) fn wildcard_site_for(&self, host: &str) -> Option<&Site<'a>> {
         self.get(&host[host.find('.')?..])
     }
 
-    fn members_mut(&mut self, host: &'a str) -> &mut Vec<Member<'a>> {
+    fn members_mut(&mut self, host: &'a str) -> &mut Vec<IngressOnHost<'a>> {
         let position =
             *self.positions.entry(host.trim_start_matches('*')).or_insert(self.all.len());
         if position == self.all.len() {
             self.all.push((host, Site { members: Vec::with_capacity(1) }));
-            self.has_wide |= is_wide(host);
+            self.has_wildcard_or_empty_host |= is_wildcard_or_empty(host);
         }
         &mut self.all[position].1.members
     }
@@ -72,22 +72,22 @@ impl<'a> Sites<'a> {
 
 impl<'a> Site<'a> {
     /// The oldest Ingress of the namespace that owns the host.
-    pub(super) fn owner(&self) -> &'a Key {
+    pub(super) fn owner_ingress(&self) -> &'a Key {
         self.members[0].key
     }
 
     pub(super) fn is_owned_by(&self, key: &Key) -> bool {
-        self.owner().namespace == key.namespace
+        self.owner_ingress().namespace == key.namespace
     }
 
-    pub(super) fn has_guests(&self) -> bool {
+    pub(super) fn has_other_namespaces(&self) -> bool {
         self.members[1..].iter().any(|member| !self.is_owned_by(member.key))
     }
 
     /// The namespaces, the owner first.
     pub(super) fn namespaces(&self) -> Vec<Arc<str>> {
         let mut namespaces = Vec::with_capacity(1);
-        for Member { key, .. } in &self.members {
+        for IngressOnHost { key, .. } in &self.members {
             if !namespaces.contains(&key.namespace) {
                 namespaces.push(key.namespace.clone());
             }
@@ -97,18 +97,18 @@ impl<'a> Site<'a> {
 }
 
 /// Groups plans, which are sorted by age.
-pub(super) fn group<'a>(
-    plans: &[(&'a Key, &'a Plan)],
-    holders: &mut Holders,
+pub(super) fn group_by_host<'a>(
+    plans: &[(&'a Key, &'a IngressPlan)],
+    holders: &mut PortAndHostHolders,
     conflicts: &mut Conflicts,
-) -> Sites<'a> {
-    let mut sites = Sites::default();
+) -> SitesByHost<'a> {
+    let mut sites = SitesByHost::default();
     let mut with_aliases = Vec::new();
     sites.all.reserve(plans.len());
     sites.positions.reserve(plans.len());
     for (rank, &(key, plan)) in plans.iter().enumerate() {
         for host in &plan.hosts {
-            let member = Member { key, plan, host, rank };
+            let member = IngressOnHost { key, plan, host, age_rank: rank };
             sites.members_mut(&host.name).push(member);
             if !host.aliases.is_empty() {
                 with_aliases.push(member);
@@ -116,8 +116,8 @@ pub(super) fn group<'a>(
         }
     }
     for (_, site) in &mut sites.all {
-        let has_guests = site.has_guests();
-        site.members.sort_by_cached_key(|Member { key, plan, host, .. }| {
+        let has_guests = site.has_other_namespaces();
+        site.members.sort_by_cached_key(|IngressOnHost { key, plan, host, .. }| {
             let rank = has_guests.then(|| holders.rank_namespace(&host.name, &key.namespace));
             (plan.canary.is_some(), !host.has_rule, rank)
         });
@@ -128,25 +128,29 @@ pub(super) fn group<'a>(
             aliases.insert(alias.as_str());
             if let Err(cause) = add_alias(&mut sites, holders, member, alias) {
                 let message = format!("server-alias {alias} has no effect: {cause}");
-                warn(conflicts, member.key, Problem::ignored(reasons::ANNOTATION_IGNORED, message));
+                record_conflict(
+                    conflicts,
+                    member.key,
+                    Problem::for_ignored_part(reasons::ANNOTATION_IGNORED, message),
+                );
             }
         }
     }
     for (host, site) in &mut sites.all {
-        let may_be_contested = aliases.contains(host) || site.has_guests();
-        holders.grant_namespace(host, &site.owner().namespace, may_be_contested);
+        let may_be_contested = aliases.contains(host) || site.has_other_namespaces();
+        holders.grant_namespace(host, &site.owner_ingress().namespace, may_be_contested);
         if site.members[0].plan.is_exclusive && !host.is_empty() {
-            remove_guests(host, site, conflicts);
+            remove_other_namespaces(host, site, conflicts);
         }
-        warn_of_guests(host, site, conflicts);
+        warn_about_shared_host(host, site, conflicts);
     }
-    if sites.has_wide {
-        warn_of_wildcards(&sites, conflicts);
+    if sites.has_wildcard_or_empty_host {
+        warn_about_overridden_wildcards(&sites, conflicts);
     }
     sites
 }
 
-pub(super) fn warn(conflicts: &mut Conflicts, key: &Key, problem: Problem) {
+pub(super) fn record_conflict(conflicts: &mut Conflicts, key: &Key, problem: Problem) {
     // An Ingress with a wildcard could get one for each host of the cluster.
     const MAX_PER_REASON: usize = 20;
     let known = conflicts.entry(key.clone()).or_default();
@@ -157,36 +161,39 @@ pub(super) fn warn(conflicts: &mut Conflicts, key: &Key, problem: Problem) {
 }
 
 /// Whether a host is a wildcard or empty, so that requests for other hosts can fall to it.
-pub(super) fn is_wide(host: &str) -> bool {
+pub(super) fn is_wildcard_or_empty(host: &str) -> bool {
     host.is_empty() || host.starts_with('*')
 }
 
 /// The wildcard that covers an exact host.
-pub(super) fn wildcard_of(host: &str) -> Option<String> {
+pub(super) fn covering_wildcard(host: &str) -> Option<String> {
     host.split_once('.').filter(|(label, _)| *label != "*").map(|(_, domain)| format!("*.{domain}"))
 }
 
 /// Serves all Ingresses of a host under another name. With only some, a guard would be missing.
 fn add_alias<'a>(
-    sites: &mut Sites<'a>,
-    holders: &Holders,
-    by: Member<'a>,
+    sites: &mut SitesByHost<'a>,
+    holders: &PortAndHostHolders,
+    requester: IngressOnHost<'a>,
     alias: &'a str,
 ) -> ConfigResult<()> {
-    let Some(site) = sites.get(&by.host.name) else { return Ok(()) };
-    if !site.is_owned_by(by.key) {
-        return Err(invalid!("the host belongs to the namespace of {}", site.owner()));
+    let Some(site) = sites.get(&requester.host.name) else { return Ok(()) };
+    if !site.is_owned_by(requester.key) {
+        return Err(invalid!("the host belongs to the namespace of {}", site.owner_ingress()));
     }
     let others = sites.get(alias).map(|other| other.members.as_slice()).unwrap_or_default();
-    if others.first().is_some_and(|other| other.host.name == by.host.name) {
+    if others.first().is_some_and(|other| other.host.name == requester.host.name) {
         return Ok(());
     }
     // As in ingress-nginx a rule goes first, but not that of a newer namespace.
-    let rank = |one: &Member<'_>| (holders.rank_namespace(alias, &one.key.namespace), one.rank);
-    let goes_first = |other: &&Member<'_>| {
-        other.host.has_rule && (rank(other) < rank(&by) || other.key.namespace == by.key.namespace)
+    let rank = |member: &IngressOnHost<'_>| {
+        (holders.rank_namespace(alias, &member.key.namespace), member.age_rank)
     };
-    if let Some(other) = others.first().filter(goes_first) {
+    let takes_precedence = |other: &&IngressOnHost<'_>| {
+        other.host.has_rule
+            && (rank(other) < rank(&requester) || other.key.namespace == requester.key.namespace)
+    };
+    if let Some(other) = others.first().filter(takes_precedence) {
         return Err(invalid!("{} serves that host", other.key));
     }
     let members = [site.members.as_slice(), others].concat();
@@ -194,38 +201,40 @@ fn add_alias<'a>(
     Ok(())
 }
 
-fn remove_guests(host: &str, site: &mut Site<'_>, conflicts: &mut Conflicts) {
-    let owner = site.owner();
-    for guest in site.members.extract_if(.., |one| one.key.namespace != owner.namespace) {
+fn remove_other_namespaces(host: &str, site: &mut Site<'_>, conflicts: &mut Conflicts) {
+    let owner = site.owner_ingress();
+    for guest in site.members.extract_if(.., |member| member.key.namespace != owner.namespace) {
         let message = format!(
             "{host} is not served: it belongs to the namespace of {owner}, and the gateway has the setting exclusive-hosts; choose another host"
         );
-        warn(conflicts, guest.key, Problem::ignored("HostConflict", message));
+        record_conflict(conflicts, guest.key, Problem::for_ignored_part("HostConflict", message));
     }
 }
 
-fn warn_of_guests(host: &str, site: &Site<'_>, conflicts: &mut Conflicts) {
-    let owner = site.owner();
-    for guest in site.members.iter().filter(|one| one.host.has_rule && !site.is_owned_by(one.key)) {
+fn warn_about_shared_host(host: &str, site: &Site<'_>, conflicts: &mut Conflicts) {
+    let owner = site.owner_ingress();
+    for guest in
+        site.members.iter().filter(|member| member.host.has_rule && !site.is_owned_by(member.key))
+    {
         let subject = if host.is_empty() { "rules without a host" } else { host };
         let message = format!(
             "namespaces share {subject}: {} adds paths to those of {owner}, and each gets the other's cookies; use separate hosts unless they trust each other",
             guest.key
         );
-        warn(conflicts, owner, Problem::new("HostShared", message.clone()));
-        warn(conflicts, guest.key, Problem::new("HostShared", message));
+        record_conflict(conflicts, owner, Problem::new("HostShared", message.clone()));
+        record_conflict(conflicts, guest.key, Problem::new("HostShared", message));
     }
 }
 
-fn warn_of_wildcards(sites: &Sites<'_>, conflicts: &mut Conflicts) {
+fn warn_about_overridden_wildcards(sites: &SitesByHost<'_>, conflicts: &mut Conflicts) {
     for (host, site) in sites.iter() {
-        let wider = sites.wildcard(host).map(Site::owner);
+        let wider = sites.wildcard_site_for(host).map(Site::owner_ingress);
         let Some(wider) = wider.filter(|wider| !site.is_owned_by(wider)) else { continue };
         let message = format!(
             "{} has {host}, so the wildcard of {wider} gets none of its requests",
-            site.owner()
+            site.owner_ingress()
         );
-        warn(conflicts, wider, Problem::new("HostShared", message.clone()));
-        warn(conflicts, site.owner(), Problem::new("HostShared", message));
+        record_conflict(conflicts, wider, Problem::new("HostShared", message.clone()));
+        record_conflict(conflicts, site.owner_ingress(), Problem::new("HostShared", message));
     }
 }

@@ -5,21 +5,21 @@ use serde_json::{Value, json};
 use skiff_gateway::table::Serves;
 
 use crate::kind::Kind;
-use crate::tests::closed::{Answer, answer};
+use crate::tests::closed::{RequestOutcome, simulate_request};
 use crate::tests::{Cluster, key};
 
 /// Creates Ingresses, oldest first: `NAMESPACE/NAME WORD...; ...`. A word is a rule
 /// (`HOST/PATH`, after `Prefix:` or `Exact:` for these types), `default`, `tls:HOST:SECRET`,
 /// `guard` or an annotation. The Secret `wild` is for `*.x`, `one` for `h.x`.
-fn cluster(is_nginx: bool, ingresses: &str) -> Cluster {
+fn cluster_with_ingresses(is_nginx: bool, ingresses: &str) -> Cluster {
     let mut cluster = Cluster::default();
     let settings = json!({"data": {"ingress-nginx-defaults": is_nginx.to_string()}});
     cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", &settings.to_string());
     for namespace in ["a", "b"] {
         cluster.put(Kind::Service, &format!("{namespace}/web"), "spec: {ports: [{port: 80}]}");
         for (name, host) in [("wild", "*.x"), ("one", "h.x")] {
-            let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
-            let [chain, key] = [made.cert.pem(), made.signing_key.serialize_pem()]
+            let generated = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
+            let [chain, key] = [generated.cert.pem(), generated.signing_key.serialize_pem()]
                 .map(|pem| BASE64_STANDARD.encode(pem));
             let secret = json!({"data": {"tls.crt": chain, "tls.key": key}});
             cluster.put(Kind::Secret, &format!("{namespace}/{name}"), &secret.to_string());
@@ -27,12 +27,12 @@ fn cluster(is_nginx: bool, ingresses: &str) -> Cluster {
     }
     for (age, text) in ingresses.split("; ").enumerate() {
         let (name, words) = text.split_once(' ').unwrap();
-        cluster.put(Kind::Ingress, name, &ingress(age, words).to_string());
+        cluster.put(Kind::Ingress, name, &ingress_from_words(age, words).to_string());
     }
     cluster
 }
 
-pub(crate) fn ingress(age: usize, words: &str) -> Value {
+pub(crate) fn ingress_from_words(age: usize, words: &str) -> Value {
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let mut annotations = json!({});
     let mut rules = vec![];
@@ -122,18 +122,21 @@ fn a_request_goes_to_the_ingress_that_may_have_it() {
         ("a/1 h.x/; b/2 h.x/b server-alias=o.x", "o.x/", "404", "404"),
     ];
     for (ingresses, url, skiff, nginx) in cases {
-        let found = [false, true].map(|is_nginx| {
-            match answer(&cluster(is_nginx, ingresses).node_table(), &format!("http://{url}")) {
-                Answer::Status(status) => status.to_string(),
-                Answer::Forwarded { route, .. } => route,
+        let actual = [false, true].map(|is_nginx| {
+            match simulate_request(
+                &cluster_with_ingresses(is_nginx, ingresses).node_table(),
+                &format!("http://{url}"),
+            ) {
+                RequestOutcome::Status(status) => status.to_string(),
+                RequestOutcome::Forwarded { route, .. } => route,
             }
         });
-        assert_eq!(found, [skiff, nginx], "{ingresses}: {url}");
+        assert_eq!(actual, [skiff, nginx], "{ingresses}: {url}");
     }
 }
 
 #[test]
-fn passthrough_yields_to_the_guards_of_its_namespace() {
+fn access_rules_in_the_same_namespace_turn_passthrough_off() {
     for (other, passes) in [
         ("a/2 h.x/admin", true),
         ("a/2 h.x/admin guard", false),
@@ -143,18 +146,22 @@ fn passthrough_yields_to_the_guards_of_its_namespace() {
         ("b/2 h.x/admin guard", true),
     ] {
         for is_nginx in [false, true] {
-            let cluster =
-                cluster(is_nginx, &format!("a/1 h.x/ tls:h.x:one ssl-passthrough=true; {other}"));
+            let cluster = cluster_with_ingresses(
+                is_nginx,
+                &format!("a/1 h.x/ tls:h.x:one ssl-passthrough=true; {other}"),
+            );
             let listeners = cluster.model.frontends[0].ports[1].listeners();
-            let found = listeners.iter().any(|one| matches!(one.serves, Serves::Streams(_)));
-            assert_eq!(found, passes, "{other}");
+            let has_passthrough =
+                listeners.iter().any(|listener| matches!(listener.serves, Serves::Streams(_)));
+            assert_eq!(has_passthrough, passes, "{other}");
         }
     }
 }
 
 #[test]
-fn a_canary_gets_no_requests_without_its_guard() {
-    let mut cluster = cluster(false, "a/main h.x/; a/new h.x/ canary=true canary-weight=50");
+fn a_canary_gets_no_requests_if_the_main_ingress_lacks_its_access_rule() {
+    let mut cluster =
+        cluster_with_ingresses(false, "a/main h.x/; a/new h.x/ canary=true canary-weight=50");
     for (setting, other, backends, warnings) in [
         ("allow: [10.0.0.0/8]", "other", 1, 1),
         ("allow: [10.0.0.0/8]", "main", 2, 0),
@@ -166,18 +173,28 @@ fn a_canary_gets_no_requests_without_its_guard() {
         cluster.put(Kind::TrafficPolicy, "a/p", &policy);
         let listener = &cluster.model.frontends[0].ports[0].listeners()[0];
         let Serves::Http(routes) = &listener.serves else { panic!() };
-        let found = routes.iter().map(|route| route.backends.len()).max().unwrap();
-        assert_eq!((found, reasons(&cluster, "a/new").len()), (backends, warnings), "{policy}");
+        let backend_count = routes.iter().map(|route| route.backends.len()).max().unwrap();
+        assert_eq!(
+            (backend_count, warning_reasons(&cluster, "a/new").len()),
+            (backends, warnings),
+            "{policy}"
+        );
     }
 }
 
 #[test]
-fn the_tls_of_a_neighbour_spares_plain_locations() {
-    let mut cluster = cluster(true, "a/1 h.x/ tls:h.x:; a/2 h.x/a h.x/b");
+fn tls_of_another_ingress_does_not_redirect_exempt_paths() {
+    let mut cluster = cluster_with_ingresses(true, "a/1 h.x/ tls:h.x:; a/2 h.x/a h.x/b");
     let settings = "data: {ingress-nginx-defaults: 'true', no-tls-redirect-locations: /a}";
     cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", settings);
-    assert!(matches!(answer(&cluster.node_table(), "http://h.x/a"), Answer::Forwarded { .. }));
-    assert!(matches!(answer(&cluster.node_table(), "http://h.x/b"), Answer::Status(_)));
+    assert!(matches!(
+        simulate_request(&cluster.node_table(), "http://h.x/a"),
+        RequestOutcome::Forwarded { .. }
+    ));
+    assert!(matches!(
+        simulate_request(&cluster.node_table(), "http://h.x/b"),
+        RequestOutcome::Status(_)
+    ));
 }
 
 #[test]
@@ -194,24 +211,29 @@ fn a_host_gets_the_certificate_of_its_owner() {
         ("a/1 default tls::one", "=one", ""),
         ("a/1 h.x/ tls:h.x:wild server-alias=o.x,o", "h.x=wild o.x=wild", "h.x=wild o.x=wild"),
     ] {
-        let found = [false, true]
-            .map(|is_nginx| cluster(is_nginx, ingresses).model.ingresses.tls.describe());
-        assert_eq!(found, [skiff, nginx], "{ingresses}");
+        let actual = [false, true].map(|is_nginx| {
+            cluster_with_ingresses(is_nginx, ingresses)
+                .model
+                .ingresses
+                .tls
+                .describe_served_secrets()
+        });
+        assert_eq!(actual, [skiff, nginx], "{ingresses}");
     }
 }
 
 #[test]
 fn the_default_certificate_follows_its_setting_and_secret() {
-    let mut cluster = cluster(false, "a/1 h.x/ tls:h.x:");
+    let mut cluster = cluster_with_ingresses(false, "a/1 h.x/ tls:h.x:");
     cluster.put(
         Kind::ConfigMap,
         "kube-system/skiff-gateway",
         "data: {default-ssl-certificate: b/wild}",
     );
-    assert_eq!(cluster.model.ingresses.tls.describe(), "=wild");
+    assert_eq!(cluster.model.ingresses.tls.describe_served_secrets(), "=wild");
     cluster.put(Kind::Secret, "b/wild", "{}");
-    assert_eq!(cluster.model.ingresses.tls.describe(), "");
-    assert_eq!(reasons(&cluster, "a/1"), ["InvalidCertificate"]);
+    assert_eq!(cluster.model.ingresses.tls.describe_served_secrets(), "");
+    assert_eq!(warning_reasons(&cluster, "a/1"), ["InvalidCertificate"]);
 }
 
 #[test]
@@ -221,24 +243,24 @@ fn only_the_owner_replaces_the_default_certificate() {
         ("b/2 h.x/b tls:h.x:wild", "=one h.x=one"),
         ("b/2 o/ tls:*.x:wild", "=one *.x=wild h.x=one"),
     ] {
-        let mut cluster = cluster(false, &format!("a/1 h.x/ tls:h.x:; {other}"));
+        let mut cluster = cluster_with_ingresses(false, &format!("a/1 h.x/ tls:h.x:; {other}"));
         let settings = "data: {default-ssl-certificate: a/one}";
         cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", settings);
-        assert_eq!(cluster.model.ingresses.tls.describe(), expected, "{other}");
+        assert_eq!(cluster.model.ingresses.tls.describe_served_secrets(), expected, "{other}");
     }
 }
 
 #[test]
-fn namespaces_that_meet_are_both_told() {
+fn namespaces_that_share_a_host_both_get_a_warning() {
     for (ingresses, expected) in [
         ("a/1 h.x/; b/2 h.x/b", "HostShared"),
         ("a/1 *.x/; b/2 h.x/", "HostShared"),
         ("a/1 h.x/; b/2 o.x/ default", ""),
         ("a/1 h.x/v[12]; b/2 o.x/.*", "InvalidPath"),
     ] {
-        let cluster = cluster(false, ingresses);
+        let cluster = cluster_with_ingresses(false, ingresses);
         assert_eq!(
-            ["a/1", "b/2"].map(|name| reasons(&cluster, name).concat()),
+            ["a/1", "b/2"].map(|name| warning_reasons(&cluster, name).concat()),
             [expected; 2],
             "{ingresses}"
         );
@@ -246,7 +268,7 @@ fn namespaces_that_meet_are_both_told() {
 }
 
 #[test]
-fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
+fn access_rules_of_other_controllers_reject_requests_and_suggest_a_replacement() {
     for (words, replacement) in [
         ("T/router.tls=true T/router.entrypoints=lan,websecure T/router.middlewares=", None),
         ("haproxy.org/timeout-server=5s konghq.com/strip-path=true nginx.org/hsts=true", None),
@@ -275,17 +297,18 @@ fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
         ("allowlist-source-range= whitelist-source-range=10.0.0.0/8", None),
     ] {
         let words = words.replace("T/", "traefik.ingress.kubernetes.io/");
-        let cluster = cluster(false, &format!("a/1 h.x/ {words}"));
-        let is_closed = answer(&cluster.node_table(), "http://h.x/") == Answer::Status(503);
+        let cluster = cluster_with_ingresses(false, &format!("a/1 h.x/ {words}"));
+        let is_closed =
+            simulate_request(&cluster.node_table(), "http://h.x/") == RequestOutcome::Status(503);
         let warnings = cluster.model.ingresses.warnings(&key(Kind::Ingress, "a/1")).unwrap();
-        let said = String::from_iter(warnings.into_iter().map(|warning| warning.message));
-        assert_eq!(is_closed, replacement.is_some(), "{words}: {said}");
-        assert!(said.contains(replacement.unwrap_or_default()), "{words}: {said}");
+        let messages = String::from_iter(warnings.into_iter().map(|warning| warning.message));
+        assert_eq!(is_closed, replacement.is_some(), "{words}: {messages}");
+        assert!(messages.contains(replacement.unwrap_or_default()), "{words}: {messages}");
     }
 }
 
 #[test]
-fn a_default_of_the_cluster_replaces_no_guard() {
+fn a_cluster_default_does_not_replace_another_controllers_access_rule() {
     let wide = "whitelist-source-range: 0.0.0.0/0";
     let login = "global-auth-url: 'http://l.test'";
     for (setting, words, is_closed) in [
@@ -298,44 +321,51 @@ fn a_default_of_the_cluster_replaces_no_guard() {
         (login, "haproxy.org/allow-list=x guard satisfy=any", true),
         (wide, "haproxy.org/deny-list=x denylist-source-range=192.0.2.1 satisfy=any", false),
     ] {
-        let mut cluster = cluster(false, &format!("a/1 h.x/ {words}"));
+        let mut cluster = cluster_with_ingresses(false, &format!("a/1 h.x/ {words}"));
         cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", &format!("data: {{{setting}}}"));
-        let got = answer(&cluster.node_table(), "http://h.x/");
-        assert_eq!(got == Answer::Status(503), is_closed, "{setting}, {words}");
+        let response = simulate_request(&cluster.node_table(), "http://h.x/");
+        assert_eq!(response == RequestOutcome::Status(503), is_closed, "{setting}, {words}");
     }
 }
 
 #[test]
 fn an_exclusive_host_serves_only_its_owner() {
-    let mut cluster = cluster(false, "a/1 h.x/ server-alias=i.x; b/2 h.x/b i.x/b own.x/b");
+    let mut cluster =
+        cluster_with_ingresses(false, "a/1 h.x/ server-alias=i.x; b/2 h.x/b i.x/b own.x/b");
     let is_owners = |cluster: &Cluster| {
-        let ask = |url| answer(&cluster.node_table(), url);
+        let ask = |url| simulate_request(&cluster.node_table(), url);
         ["http://h.x/b", "http://i.x/b", "http://own.x/b"].map(|url| ask(url) == ask("http://h.x/"))
     };
     assert_eq!(is_owners(&cluster), [false; 3]);
     cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", "data: {exclusive-hosts: 'true'}");
     assert_eq!(is_owners(&cluster), [true, true, false]);
-    assert_eq!(reasons(&cluster, "b/2"), ["HostConflict"; 2]);
+    assert_eq!(warning_reasons(&cluster, "b/2"), ["HostConflict"; 2]);
 }
 
 #[test]
-fn a_guard_on_the_service_closes_its_paths_until_it_is_removed() {
-    let mut cluster = cluster(false, "a/1 h.x/");
+fn an_access_annotation_on_the_service_rejects_requests_until_it_is_removed() {
+    let mut cluster = cluster_with_ingresses(false, "a/1 h.x/");
     for (name, is_closed) in [("konghq.com/plugins", true), ("konghq.com/path", false)] {
         let service =
             json!({"metadata": {"annotations": {name: "a"}}, "spec": {"ports": [{"port": 80}]}});
         cluster.put(Kind::Service, "a/web", &service.to_string());
-        assert_eq!(answer(&cluster.node_table(), "http://h.x/") == Answer::Status(503), is_closed);
+        assert_eq!(
+            simulate_request(&cluster.node_table(), "http://h.x/") == RequestOutcome::Status(503),
+            is_closed
+        );
     }
 }
 
 #[test]
-fn a_guard_that_is_off_for_lack_of_a_value_is_reported() {
+fn an_empty_access_annotation_is_reported() {
     let words = "a/1 h.x/ whitelist-source-range= denylist-source-range= auth-url= rewrite-target=";
-    assert_eq!(reasons(&cluster(false, words), "a/1"), ["AnnotationIgnored"; 3]);
+    assert_eq!(
+        warning_reasons(&cluster_with_ingresses(false, words), "a/1"),
+        ["AnnotationIgnored"; 3]
+    );
 }
 
-fn reasons(cluster: &Cluster, ingress: &str) -> Vec<&'static str> {
+fn warning_reasons(cluster: &Cluster, ingress: &str) -> Vec<&'static str> {
     let warnings = cluster.model.ingresses.warnings(&key(Kind::Ingress, ingress)).unwrap();
     warnings.iter().map(|warning| warning.reason).collect()
 }
@@ -345,7 +375,7 @@ fn a_value_that_means_no_turns_a_check_off_and_any_other_value_turns_it_on() {
     // Neither check can be applied here, so the route closes exactly if the check is on.
     for annotation in ["backend-protocol=HTTPS proxy-ssl-verify", "enable-modsecurity"] {
         let closes = |value: &str| {
-            let warnings = Cluster::new().ingress("a/i", &format!("{annotation}={value}"), "/");
+            let warnings = Cluster::new().put_ingress("a/i", &format!("{annotation}={value}"), "/");
             warnings.contains("503")
         };
         for value in ["off", "Off", "false", "False", "FALSE", "f", "0", "no"] {
@@ -361,7 +391,7 @@ fn a_value_that_means_no_turns_a_check_off_and_any_other_value_turns_it_on() {
 fn an_ingress_that_says_no_to_canary_serves_by_itself() {
     for (value, is_canary) in [("False", false), ("no", false), ("1", true), ("yes", true)] {
         let annotations = format!("canary={value} enable-cors=true");
-        let warnings = Cluster::new().ingress("a/i", &annotations, "/");
+        let warnings = Cluster::new().put_ingress("a/i", &annotations, "/");
         assert_eq!(warnings.contains("a canary has the settings"), is_canary, "{warnings}");
     }
 }

@@ -16,14 +16,14 @@ use skiff_gateway::table::{
 
 use super::annotations::Annotations;
 use super::canary::Canary;
-use super::certificates::{self, Loaded};
-use super::options::Options;
-use super::paths::{self, Path, Role, by_path};
+use super::certificates::{self, LoadedCertificate};
+use super::options::IngressOptions;
+use super::paths::{self, IngressPath, PathRole, match_by_path};
 use crate::foreign;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::problem::Problem;
-use crate::settings::{Dialect, flag, items};
+use crate::settings::{Dialect, comma_separated_items, parse_flag};
 use crate::translation::Scope;
 
 /// Regular expressions of one Ingress. Each may take a quarter of a megabyte.
@@ -33,11 +33,11 @@ const MAX_EXPRESSIONS: usize = 500;
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct IngressPlan {
     pub(super) dialect: Dialect,
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<HostPlan>,
     /// Certificates for hosts on which this Ingress has no routes.
-    pub(super) spare_certificates: Vec<(String, Arc<Loaded>)>,
+    pub(super) spare_certificates: Vec<(String, Arc<LoadedCertificate>)>,
     /// Policies of its routes that the other Ingresses of its hosts get, too. Of those with
     /// the same text a route needs only one.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
@@ -45,7 +45,7 @@ pub(super) struct Plan {
     /// Whether TLS connections for its hosts go to the backend of the path `/`.
     pub(super) passes_tls: bool,
     /// Whether it redirects to HTTPS if another Ingress gives its host TLS.
-    pub(super) follows_tls: bool,
+    pub(super) redirects_if_host_has_tls: bool,
     /// Whether other namespaces may not add paths to the hosts that it owns.
     pub(super) is_exclusive: bool,
     pub(super) warnings: Vec<Problem>,
@@ -53,26 +53,28 @@ pub(super) struct Plan {
 
 /// The part of an Ingress for one host.
 #[derive(Default)]
-pub(super) struct Host {
+pub(super) struct HostPlan {
     pub(super) name: String,
     /// Without a rule, it is the source of `from-to-www-redirect`, or the empty host of a
     /// default backend.
     pub(super) has_rule: bool,
     pub(super) aliases: Vec<String>,
     pub(super) has_tls: bool,
-    pub(super) certificate: Option<Arc<Loaded>>,
+    pub(super) certificate: Option<Arc<LoadedCertificate>>,
     pub(super) uses_regex: bool,
     /// Without other Ingresses on the host, its paths are served as they are.
     pub(super) is_final: bool,
-    pub(super) paths: Vec<Path>,
+    pub(super) paths: Vec<IngressPath>,
 }
 
-impl Plan {
+impl IngressPlan {
     /// Whether no step of `join` has work with this host alone.
-    fn is_final(&self, host: &Host) -> bool {
-        let usual =
-            host.paths.iter().filter(|path| path.role != Role::Broken && !path.lacks_regex());
-        let distinct = BTreeSet::from_iter(usual.map(|path| &path.text));
+    fn is_ready_to_serve(&self, host: &HostPlan) -> bool {
+        let ordinary_paths = host
+            .paths
+            .iter()
+            .filter(|path| path.role != PathRole::Broken && !path.is_regex_read_as_text());
+        let distinct = BTreeSet::from_iter(ordinary_paths.map(|path| &path.text));
         let spreads_regex = host.uses_regex && self.dialect == Dialect::Nginx;
         self.canary.is_none()
             && self.host_policies.is_empty()
@@ -83,61 +85,68 @@ impl Plan {
 }
 
 /// The paths of all rules, by host.
-type Rules<'a> = BTreeMap<&'a str, Vec<&'a Value>>;
+type PathsByHost<'a> = BTreeMap<&'a str, Vec<&'a Value>>;
 
 /// Translates an Ingress, unless it belongs to another controller.
-pub(super) fn plan(scope: Scope<'_>, ingress: &Value, now: i64) -> Option<Plan> {
+pub(super) fn plan_ingress(scope: Scope<'_>, ingress: &Value, now: i64) -> Option<IngressPlan> {
     let spec = &ingress["spec"];
-    let class = class(ingress);
-    if !is_served(scope, class) {
+    let class = ingress_class_name(ingress);
+    if !is_class_served(scope, class) {
         return None;
     }
-    let dialect = scope.settings.dialect(class);
-    let mut annotations = Annotations::of(scope, ingress, dialect);
-    let max_paths = MAX_COPIED_BYTES / annotations.size_bytes().max(1);
-    let canary = Canary::read(&mut annotations).map(Box::new);
-    let mut options = Options::read(&mut annotations, canary.is_some());
+    let dialect = scope.settings.defaults_for_class(class);
+    let mut annotations = Annotations::from_ingress(scope, ingress, dialect);
+    let max_paths = MAX_COPIED_BYTES / annotations.copied_bytes_per_route().max(1);
+    let canary = Canary::from_annotations(&mut annotations).map(Box::new);
+    let mut options = IngressOptions::from_annotations(&mut annotations, canary.is_some());
     if canary.is_none() {
-        super::delivery::read(&mut annotations, &mut options.route);
+        super::delivery::read_delivery_annotations(&mut annotations, &mut options.route);
     }
-    annotations.variables.provide(&mut options.route);
-    let aliases = if canary.is_none() { aliases(&mut annotations) } else { Vec::new() };
-    let plan = Plan {
+    annotations.variables.add_snippet_if_needed(&mut options.route);
+    let aliases = if canary.is_none() { read_server_aliases(&mut annotations) } else { Vec::new() };
+    let plan = IngressPlan {
         dialect,
         host_policies: options.host_policies.clone(),
         passes_tls: options.passes_tls,
-        follows_tls: dialect == Dialect::Nginx && options.requires_https.is_none(),
+        redirects_if_host_has_tls: dialect == Dialect::Nginx && options.requires_https.is_none(),
         is_exclusive: scope.settings.flag("exclusive-hosts") == Some(true),
-        warnings: annotations.finish(canary.is_some()),
+        warnings: annotations.into_warnings(canary.is_some()),
         canary,
-        ..Plan::default()
+        ..IngressPlan::default()
     };
-    let mut builder =
-        Builder { scope, ingress, options, plan, max_paths, paths: 0, expressions: 0 };
+    let mut builder = IngressPlanBuilder {
+        scope,
+        ingress,
+        options,
+        plan,
+        max_paths,
+        path_count: 0,
+        regex_count: 0,
+    };
 
-    let mut rules = Rules::new();
+    let mut rules = PathsByHost::new();
     for rule in spec["rules"].list() {
         rules.entry(rule["host"].text()).or_default().extend(rule["http"]["paths"].list());
     }
-    builder.plan.hosts = builder.hosts(&rules, aliases);
-    certificates::read(scope, spec["tls"].list(), &mut builder.plan, now);
+    builder.plan.hosts = builder.list_hosts(&rules, aliases);
+    certificates::read_tls_entries(scope, spec["tls"].list(), &mut builder.plan, now);
     let mut hosts = std::mem::take(&mut builder.plan.hosts);
     for host in &mut hosts {
         let paths = rules.get(host.name.as_str()).cloned().unwrap_or_default();
-        builder.fill(host, &paths);
+        builder.add_host_routes(host, &paths);
         host.paths.shrink_to_fit();
-        host.is_final = builder.plan.is_final(host);
+        host.is_final = builder.plan.is_ready_to_serve(host);
     }
     builder.plan.warnings.dedup();
-    Some(Plan { hosts, ..builder.plan })
+    Some(IngressPlan { hosts, ..builder.plan })
 }
 
 /// The name of an Ingress's class. The older annotation goes before the field.
-pub(crate) fn class(ingress: &Value) -> Option<&str> {
+pub(crate) fn ingress_class_name(ingress: &Value) -> Option<&str> {
     meta::annotation(ingress, CLASS_ANNOTATION).or(ingress["spec"]["ingressClassName"].as_str())
 }
 
-fn is_served(scope: Scope<'_>, class: Option<&str>) -> bool {
+fn is_class_served(scope: Scope<'_>, class: Option<&str>) -> bool {
     let objects = scope.reader.list(Kind::IngressClass, "");
     let classes = Vec::from_iter(objects.iter().map(|class| IngressClass {
         name: meta::name(class),
@@ -147,19 +156,19 @@ fn is_served(scope: Scope<'_>, class: Option<&str>) -> bool {
     serves_ingress(class, &classes)
 }
 
-fn aliases(annotations: &mut Annotations<'_>) -> Vec<String> {
+fn read_server_aliases(annotations: &mut Annotations<'_>) -> Vec<String> {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
     };
     let text = annotations.with("server-alias", Ok).unwrap_or_default();
     let mut aliases = Vec::new();
-    for alias in items(text).flat_map(str::split_whitespace) {
+    for alias in comma_separated_items(text).flat_map(str::split_whitespace) {
         if alias.strip_prefix("*.").unwrap_or(alias).split('.').all(is_label) {
             aliases.push(alias.to_ascii_lowercase());
         } else {
             let error =
                 invalid!("annotation server-alias: {alias:?} is neither a host nor *.DOMAIN");
-            annotations.ignore_invalid(error);
+            annotations.ignore_invalid_value(error);
         }
     }
     aliases
@@ -170,151 +179,194 @@ fn toggle_www(host: &str) -> String {
     host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned)
 }
 
-fn redirect(status: StatusCode, hostname: Option<String>, path: Option<PathRewrite>) -> Filter {
+fn redirect_filter(
+    status: StatusCode,
+    hostname: Option<String>,
+    path: Option<PathRewrite>,
+) -> Filter {
     Filter::Redirect(Redirect { status, scheme: None, hostname, port: None, path })
 }
 
-struct Builder<'a> {
+struct IngressPlanBuilder<'a> {
     scope: Scope<'a>,
     ingress: &'a Value,
-    options: Options,
-    plan: Plan,
+    options: IngressOptions,
+    plan: IngressPlan,
     max_paths: usize,
-    paths: usize,
-    expressions: usize,
+    path_count: usize,
+    regex_count: usize,
 }
 
-impl Builder<'_> {
+impl IngressPlanBuilder<'_> {
     /// The hosts, still without routes.
-    fn hosts(&self, rules: &Rules<'_>, mut aliases: Vec<String>) -> Vec<Host> {
+    fn list_hosts(&self, rules: &PathsByHost<'_>, mut aliases: Vec<String>) -> Vec<HostPlan> {
         let mut hosts = Vec::with_capacity(rules.len());
         for &name in rules.keys() {
             // nginx gives a name that several servers have to the first.
             let aliases = if name.is_empty() { Vec::new() } else { std::mem::take(&mut aliases) };
-            hosts.push(Host { name: name.to_owned(), has_rule: true, aliases, ..Host::default() });
+            hosts.push(HostPlan {
+                name: name.to_owned(),
+                has_rule: true,
+                aliases,
+                ..HostPlan::default()
+            });
             let is_exact = !name.is_empty() && !name.starts_with('*');
             if self.options.redirects_www && is_exact && !rules.contains_key(&*toggle_www(name)) {
-                hosts.push(Host { name: toggle_www(name), ..Host::default() });
+                hosts.push(HostPlan { name: toggle_www(name), ..HostPlan::default() });
             }
         }
-        // Other hosts than those of the rules have no `$host` to authenticate with.
-        let takes_others = rules.is_empty()
-            || (self.plan.dialect == Dialect::Skiff
-                && !self.options.authentication.as_ref().is_some_and(|own| own.needs_host()));
-        if takes_others
+        // The default backend cannot serve unknown hosts if `auth-url` needs the host of a rule.
+        let needs_exact_host =
+            self.options.authentication.as_ref().is_some_and(|auth| auth.needs_exact_host());
+        let serves_unknown_hosts =
+            rules.is_empty() || (self.plan.dialect == Dialect::Skiff && !needs_exact_host);
+        if serves_unknown_hosts
             && self.ingress["spec"]["defaultBackend"].is_object()
             && !rules.contains_key("")
         {
-            hosts.push(Host::default());
+            hosts.push(HostPlan::default());
         }
         hosts
     }
 
-    fn fill(&mut self, host: &mut Host, paths: &[&Value]) {
+    fn add_host_routes(&mut self, host: &mut HostPlan, paths: &[&Value]) {
         if !host.has_rule && !host.name.is_empty() {
             let filter =
-                redirect(StatusCode::PERMANENT_REDIRECT, Some(toggle_www(&host.name)), None);
-            return self.add_answer(host, "", Role::Default, PathMatch::Any, filter);
+                redirect_filter(StatusCode::PERMANENT_REDIRECT, Some(toggle_www(&host.name)), None);
+            return self.add_direct_response(host, "", PathRole::Default, PathMatch::Any, filter);
         }
-        if let Some(root) =
-            self.options.app_root.as_ref().filter(|_| host.has_rule && self.paths < self.max_paths)
+        if let Some(root) = self
+            .options
+            .app_root
+            .as_ref()
+            .filter(|_| host.has_rule && self.path_count < self.max_paths)
         {
             let filter = Filter::RedirectTo(StatusCode::FOUND, root.clone());
-            self.add_answer(host, "/", Role::Exact, PathMatch::Exact("/".to_owned()), filter);
+            self.add_direct_response(
+                host,
+                "/",
+                PathRole::Exact,
+                PathMatch::Exact("/".to_owned()),
+                filter,
+            );
         }
         for path in paths {
             let text = path["path"].as_str().filter(|text| !text.is_empty()).unwrap_or("/");
             if let Err(error) = self.add_path(host, text, path) {
-                self.close(host, text, error);
+                self.add_rejecting_path(host, text, error);
             }
         }
-        if let Err(error) = self.add_rest(host) {
-            self.close(host, "", error);
+        if let Err(error) = self.add_catch_all_route(host) {
+            self.add_rejecting_path(host, "", error);
         }
     }
 
-    fn add_path(&mut self, host: &mut Host, text: &str, path: &Value) -> ConfigResult<()> {
+    fn add_path(&mut self, host: &mut HostPlan, text: &str, path: &Value) -> ConfigResult<()> {
         let is_nginx = self.plan.dialect == Dialect::Nginx;
         // ingress-nginx takes a target that equals the path as no rewrite at all.
-        let is_unchanged = self.annotation("rewrite-target") == Some(text);
-        let uses_regex = self.options.uses_regex
-            && !(is_nginx
-                && is_unchanged
-                && self.annotation("use-regex").and_then(flag) != Some(true));
+        let is_unchanged = self.raw_annotation("rewrite-target") == Some(text);
+        // A rewrite turns the path into a regular expression, unless ingress-nginx would skip it.
+        let skips_regex = is_nginx
+            && is_unchanged
+            && self.raw_annotation("use-regex").and_then(parse_flag) != Some(true);
+        let uses_regex = self.options.uses_regex && !skips_regex;
         host.uses_regex |= uses_regex;
         let role = match path["pathType"].text() {
-            "Exact" => Role::Exact,
-            _ if uses_regex => Role::Regex,
-            "Prefix" => Role::Prefix,
-            _ => Role::Specific,
+            "Exact" => PathRole::Exact,
+            _ if uses_regex => PathRole::Regex,
+            "Prefix" => PathRole::Prefix,
+            _ => PathRole::Specific,
         };
-        if role == Role::Regex || paths::is_expression(text) {
-            self.expressions += 1;
-            if self.expressions > MAX_EXPRESSIONS {
+        if role == PathRole::Regex || paths::looks_like_regex(text) {
+            self.regex_count += 1;
+            if self.regex_count > MAX_EXPRESSIONS {
                 return Err(invalid!(
                     "more than {MAX_EXPRESSIONS} regular expressions; split the Ingress"
                 ));
             }
         }
-        let mut route = self.route(&host.name, text, Some(&path["backend"]))?;
-        route.matches = paths::read(text, role, self.plan.dialect, route.is_guarded())?;
+        let mut route = self.build_route(&host.name, text, Some(&path["backend"]))?;
+        route.matches =
+            paths::build_path_matches(text, role, self.plan.dialect, route.is_guarded())?;
         if is_unchanged {
             route.filters.retain(|filter| !matches!(filter, Filter::RewritePath(_)));
         }
-        if let (Some(cookie), Role::Prefix | Role::Specific) = (&self.options.cookie, role) {
-            route.affinity = Some(Box::new(cookie.affinity(text.trim_end_matches(['*', '/']))));
+        if let (Some(cookie), PathRole::Prefix | PathRole::Specific) = (&self.options.cookie, role)
+        {
+            route.affinity =
+                Some(Box::new(cookie.affinity_for_path(text.trim_end_matches(['*', '/']))));
         }
-        self.add(host, text, role, route);
-        if let Some(bare) = paths::directory(text).filter(|_| is_nginx && role == Role::Specific) {
-            let filter = redirect(
+        self.add_route(host, text, role, route);
+        if let Some(bare) =
+            paths::strip_trailing_slash(text).filter(|_| is_nginx && role == PathRole::Specific)
+        {
+            let filter = redirect_filter(
                 StatusCode::MOVED_PERMANENTLY,
                 None,
                 Some(PathRewrite::Full(text.to_owned())),
             );
-            self.add_answer(host, bare, Role::Implied, PathMatch::Exact(bare.to_owned()), filter);
+            self.add_direct_response(
+                host,
+                bare,
+                PathRole::Implied,
+                PathMatch::Exact(bare.to_owned()),
+                filter,
+            );
         }
         Ok(())
     }
 
     /// Adds the route for all other paths. Without a default backend, ingress-nginx applies
     /// the annotations and then answers 404; Skiff's dialect goes on to wider hosts.
-    fn add_rest(&mut self, host: &mut Host) -> ConfigResult<()> {
-        let backend = self.ingress["spec"].get("defaultBackend").filter(|found| found.is_object());
+    fn add_catch_all_route(&mut self, host: &mut HostPlan) -> ConfigResult<()> {
+        let backend =
+            self.ingress["spec"].get("defaultBackend").filter(|backend| backend.is_object());
         let redirects = |filter: &Filter| matches!(filter, Filter::RedirectTo(..));
-        let answers = self.plan.dialect == Dialect::Nginx
+        let responds_itself = self.plan.dialect == Dialect::Nginx
             || !self.plan.host_policies.is_empty()
             || (host.paths.is_empty() && self.options.route.filters.iter().any(redirects));
-        let has_root = host.paths.iter().any(|path| path.text == "/" && path.role != Role::Exact);
-        if backend.is_none() && (!answers || has_root || host.name.is_empty()) {
+        let has_root =
+            host.paths.iter().any(|path| path.text == "/" && path.role != PathRole::Exact);
+        if backend.is_none() && (!responds_itself || has_root || host.name.is_empty()) {
             return Ok(());
         }
-        let mut route = self.route(&host.name, "", backend)?;
+        let mut route = self.build_route(&host.name, "", backend)?;
         route.filters.retain(|filter| !matches!(filter, Filter::RewritePath(_)));
         route.matches = vec![Match::default()];
-        self.add(host, "", if backend.is_some() { Role::Default } else { Role::Implied }, route);
+        self.add_route(
+            host,
+            "",
+            if backend.is_some() { PathRole::Default } else { PathRole::Implied },
+            route,
+        );
         Ok(())
     }
 
     /// Stands in for a path that cannot be served, so that its requests do not go elsewhere.
-    fn close(&mut self, host: &mut Host, text: &str, error: ConfigError) {
+    fn add_rejecting_path(&mut self, host: &mut HostPlan, text: &str, error: ConfigError) {
         let refusal = Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
         let (role, problem) = if self.options.route.is_guarded() {
             let error =
                 error.followed_by("all requests that the path could have guarded get a 503");
-            (Role::Closed, Problem::closed("InvalidPath", error))
+            (PathRole::Closed, Problem::for_rejected_requests("InvalidPath", error))
         } else {
             let error = error.followed_by("the path is not served");
-            (Role::Broken, Problem::ignored("InvalidPath", error))
+            (PathRole::Broken, Problem::for_ignored_part("InvalidPath", error))
         };
         self.plan.warnings.push(problem);
         let pattern = (!text.is_empty()).then(|| Pattern::literal_prefix(text));
         let matched = pattern.map_or(PathMatch::Any, PathMatch::Regex);
-        self.add_answer(host, text, role, matched, refusal);
+        self.add_direct_response(host, text, role, matched, refusal);
     }
 
     /// A route with the annotations and without matches. Without a backend it answers 404.
-    fn route(&mut self, host: &str, path: &str, backend: Option<&Value>) -> ConfigResult<Route> {
-        if self.paths >= self.max_paths {
+    fn build_route(
+        &mut self,
+        host: &str,
+        path: &str,
+        backend: Option<&Value>,
+    ) -> ConfigResult<Route> {
+        if self.path_count >= self.max_paths {
             return Err(invalid!(
                 "annotations of this size allow {} paths; split the Ingress",
                 self.max_paths
@@ -322,36 +374,40 @@ impl Builder<'_> {
         }
         let mut route = self.options.route.clone();
         match backend {
-            Some(backend) => route.backends = vec![self.backend(backend)],
+            Some(backend) => route.backends = vec![self.resolve_backend(backend)],
             None => route
                 .filters
                 .push(Filter::Refuse(StatusCode::NOT_FOUND, "no route matches".to_owned())),
         }
-        let unenforced = backend.and_then(|backend| self.unenforced_guard(backend));
+        let unenforced = backend.and_then(|backend| self.unenforced_service_access_rule(backend));
         if unenforced.is_some() {
             // The main Ingress takes a canary's backend, but not its refusal.
             route.backends.clear();
         }
         let authentication = self.options.authentication.as_ref();
-        let incomplete =
-            authentication.and_then(|own| own.complete(self.scope, &mut route, host, path).err());
-        if let Some(error) = unenforced.or(incomplete) {
-            self.plan.warnings.push(super::access::refuse(&mut route, error));
+        let auth_error = authentication
+            .and_then(|auth| auth.adapt_to_path(self.scope, &mut route, host, path).err());
+        if let Some(error) = unenforced.or(auth_error) {
+            self.plan.warnings.push(super::access::reject_all_requests(&mut route, error));
         }
-        route.affinity = self.options.cookie.as_ref().map(|cookie| Box::new(cookie.affinity("")));
+        route.affinity =
+            self.options.cookie.as_ref().map(|cookie| Box::new(cookie.affinity_for_path("")));
         Ok(route)
     }
 
     /// Describes another controller's guard on the backend's Service.
-    fn unenforced_guard(&self, backend: &Value) -> Option<ConfigError> {
+    fn unenforced_service_access_rule(&self, backend: &Value) -> Option<ConfigError> {
         let name = backend["service"]["name"].as_str()?;
         let key = Key::new(Kind::Service, &self.scope.key.namespace, name);
-        foreign::check_object(&self.scope.reader.get(&key)?, self.options.own_guards)
-            .within(key)
-            .err()
+        foreign::check_object_annotations(
+            &self.scope.reader.get(&key)?,
+            self.options.enforced_rules,
+        )
+        .within(key)
+        .err()
     }
 
-    fn backend(&mut self, backend: &Value) -> Backend {
+    fn resolve_backend(&mut self, backend: &Value) -> Backend {
         let Scope { key, reader, services, .. } = self.scope;
         let port = &backend["service"]["port"];
         let resolved = match backend["service"]["name"].as_str() {
@@ -364,9 +420,12 @@ impl Builder<'_> {
         };
         let mut upstream = resolved.unwrap_or_else(|error| {
             let policies = self.options.route.policies.iter();
-            if !policies.flat_map(|it| &it.traffic).any(|it| it.has_fixed_response()) {
+            let has_fixed_response = policies
+                .flat_map(|policy| &policy.traffic)
+                .any(|traffic| traffic.has_fixed_response());
+            if !has_fixed_response {
                 let error = error.clone().followed_by("requests get a 503");
-                self.plan.warnings.push(Problem::closed("BackendNotFound", error));
+                self.plan.warnings.push(Problem::for_rejected_requests("BackendNotFound", error));
             }
             Upstream { name: error.message, ..Upstream::default() }
         });
@@ -376,19 +435,19 @@ impl Builder<'_> {
     }
 
     /// Adds a route that the gateway answers itself.
-    fn add_answer(
+    fn add_direct_response(
         &mut self,
-        host: &mut Host,
+        host: &mut HostPlan,
         text: &str,
-        role: Role,
+        role: PathRole,
         path: PathMatch,
         filter: Filter,
     ) {
-        let source = self.scope.key.source();
-        let matches = vec![by_path(path)];
+        let source = self.scope.key.to_route_source();
+        let matches = vec![match_by_path(path)];
         let of_host = self.plan.host_policies.iter().filter(|_| host.has_rule);
         let policies = of_host.map(|(_, policy)| policy.clone()).collect();
-        self.add(
+        self.add_route(
             host,
             text,
             role,
@@ -396,22 +455,23 @@ impl Builder<'_> {
         );
     }
 
-    fn add(&mut self, host: &mut Host, text: &str, role: Role, mut route: Route) {
+    fn add_route(&mut self, host: &mut HostPlan, text: &str, role: PathRole, mut route: Route) {
         // A certificate authority checks its challenge before there is a certificate.
-        let plain = self.scope.settings.raw("no-tls-redirect-locations");
-        let is_plain = items(plain.unwrap_or("/.well-known/acme-challenge"))
-            .any(|start| text.starts_with(start));
-        if self.options.requires_https.unwrap_or(host.has_tls) && !is_plain {
+        let exempt_paths = self.scope.settings.text_or_empty("no-tls-redirect-locations");
+        let allows_plain_http =
+            comma_separated_items(exempt_paths.unwrap_or("/.well-known/acme-challenge"))
+                .any(|start| text.starts_with(start));
+        if self.options.requires_https.unwrap_or(host.has_tls) && !allows_plain_http {
             route.filters.reserve_exact(1);
             route.filters.insert(0, Filter::RequireHttps);
         }
-        route.rule = paths::describe(&host.name, text);
+        route.rule = paths::describe_host_and_path(&host.name, text);
         route.single_label_wildcard = true;
-        host.paths.push(Path::new(text, role, route, is_plain));
-        self.paths += 1;
+        host.paths.push(IngressPath::new(text, role, route, allows_plain_http));
+        self.path_count += 1;
     }
 
-    fn annotation(&self, name: &str) -> Option<&str> {
+    fn raw_annotation(&self, name: &str) -> Option<&str> {
         meta::annotation(self.ingress, &format!("nginx.ingress.kubernetes.io/{name}"))
             .map(str::trim)
     }

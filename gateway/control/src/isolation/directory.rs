@@ -13,34 +13,34 @@ use skiff_api::gateway::{HOST_PORTS, MANAGED_BY, NAME, POD_ADDRESSES, SLICE_MANA
 use skiff_api::meta;
 use skiff_gateway::table::{ConfigResult, invalid};
 
-use super::Rights;
+use super::BackendPermissions;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 
 #[derive(Default)]
-pub(super) struct Directory {
-    services: BTreeMap<Key, Service>,
+pub(super) struct AddressDirectory {
+    services: BTreeMap<Key, ServiceAddresses>,
     /// By Node, and by pod of the gateway.
-    nodes: BTreeMap<Key, Node>,
+    nodes: BTreeMap<Key, NodeAddresses>,
 }
 
-pub(super) enum Entry {
-    Service(Service),
-    Node(Node),
+pub(super) enum DirectoryEntry {
+    Service(ServiceAddresses),
+    Node(NodeAddresses),
 }
 
 #[derive(Default)]
-pub(super) struct Service {
+pub(super) struct ServiceAddresses {
     /// Cluster IPs, load-balancer and external addresses.
     virtual_ips: Vec<SocketAddr>,
     node_ports: Vec<u16>,
     pods: Vec<SocketAddr>,
-    hand_made: Vec<SocketAddr>,
+    manual_endpoints: Vec<SocketAddr>,
     is_public_gateway: bool,
 }
 
-pub(super) struct Node {
+pub(super) struct NodeAddresses {
     addresses: Vec<IpAddr>,
     pod_ranges: Vec<IpNet>,
     /// Each with the namespace of its pod.
@@ -55,7 +55,7 @@ pub(crate) fn has_selector(service: &Value) -> bool {
 
 /// Whether the controller keeps this slice of a Service with a selector, and so lists only pods
 /// of the Service's namespace.
-pub(crate) fn is_generated(slice: &Value) -> bool {
+pub(crate) fn is_controller_managed_slice(slice: &Value) -> bool {
     meta::label(slice, SLICE_MANAGED_BY) == Some("endpointslice-controller.k8s.io")
 }
 
@@ -66,35 +66,40 @@ pub(super) fn is_public_gateway(service: &Value) -> bool {
         && service["spec"]["type"] != "ClusterIP"
 }
 
-impl Directory {
+impl AddressDirectory {
     /// Returns whether `has_hand_made` changes.
-    pub(super) fn put(&mut self, key: &Key, entry: Option<Entry>) -> bool {
-        let before = self.has_hand_made(key);
+    pub(super) fn store_or_remove(&mut self, key: &Key, entry: Option<DirectoryEntry>) -> bool {
+        let had_manual_endpoints = self.has_manual_endpoints(key);
         match entry {
-            Some(Entry::Service(service)) => _ = self.services.insert(key.clone(), service),
-            Some(Entry::Node(node)) => _ = self.nodes.insert(key.clone(), node),
+            Some(DirectoryEntry::Service(service)) => {
+                _ = self.services.insert(key.clone(), service)
+            }
+            Some(DirectoryEntry::Node(node)) => _ = self.nodes.insert(key.clone(), node),
             None => _ = (self.services.remove(key), self.nodes.remove(key)),
         }
-        before != self.has_hand_made(key)
+        had_manual_endpoints != self.has_manual_endpoints(key)
     }
 
-    pub(super) fn has_hand_made(&self, service: &Key) -> bool {
-        self.services.get(service).is_some_and(|service| !service.hand_made.is_empty())
+    pub(super) fn has_manual_endpoints(&self, service: &Key) -> bool {
+        self.services.get(service).is_some_and(|service| !service.manual_endpoints.is_empty())
     }
 
-    /// Fails with the reason if `to` leads to pods that `rights` do not cover.
-    pub(super) fn check(
+    /// Fails with the reason if `to` leads to pods that `permissions` do not cover.
+    pub(super) fn check_destination(
         &self,
-        rights: &Rights,
+        permissions: &BackendPermissions,
         to: SocketAddr,
         is_local: bool,
     ) -> ConfigResult<()> {
-        for (key, service) in self.check_owners(rights, to, is_local)? {
+        for (key, service) in self.check_address_owners(permissions, to, is_local)? {
             // The kernel forwards to these. A grant for a Service covers the pods of its namespace.
-            let from = rights.from.iter().chain((!service.is_public_gateway).then_some(key));
-            let rights = Rights { from: from.cloned().collect(), grants: rights.grants.clone() };
-            for next in &service.hand_made {
-                self.check_owners(&rights, *next, false)?;
+            let from = permissions.from.iter().chain((!service.is_public_gateway).then_some(key));
+            let indirect_permissions = BackendPermissions {
+                from: from.cloned().collect(),
+                grants: permissions.grants.clone(),
+            };
+            for endpoint in &service.manual_endpoints {
+                self.check_address_owners(&indirect_permissions, *endpoint, false)?;
             }
         }
         Ok(())
@@ -102,21 +107,22 @@ impl Directory {
 
     /// Requires the consent of every namespace at an address. Returns the Services that are
     /// exposed there.
-    fn check_owners(
+    fn check_address_owners(
         &self,
-        rights: &Rights,
+        permissions: &BackendPermissions,
         to: SocketAddr,
         is_local: bool,
-    ) -> ConfigResult<Vec<(&Key, &Service)>> {
+    ) -> ConfigResult<Vec<(&Key, &ServiceAddresses)>> {
         let ip = to.ip();
         let port = to.port();
-        let mut nodes = Vec::from_iter(self.nodes.values().filter(|it| it.addresses.contains(&ip)));
+        let mut nodes =
+            Vec::from_iter(self.nodes.values().filter(|node| node.addresses.contains(&ip)));
         let mut ranges = self.nodes.values().flat_map(|node| &node.pod_ranges);
         let is_pod = nodes.is_empty() && ranges.any(|range| range.contains(&ip));
         if is_local && nodes.is_empty() {
             nodes.extend(self.nodes.values());
         }
-        let whole = |namespace: &str| Key::new(Kind::Service, namespace, "");
+        let whole_namespace = |namespace: &str| Key::new(Kind::Service, namespace, "");
         let mut owners = Vec::new();
         let mut exposed = Vec::new();
         // A Service may select the gateway's own pods.
@@ -129,13 +135,19 @@ impl Directory {
             if !is_gateway && service.pods.contains(&to) {
                 owners.push(key.clone());
             } else if is_pod && service.pods.iter().any(|pod| pod.ip() == ip) {
-                owners.push(whole(&key.namespace));
+                owners.push(whole_namespace(&key.namespace));
             }
         }
-        let unselected = self.nodes.values().flat_map(|node| &node.unselected_pods);
-        owners.extend(unselected.filter(|it| it.1.contains(&ip)).map(|it| whole(it.0)));
-        // Hand-made endpoints prove no namespace, but tell the Service that a grant may name.
-        for (key, _) in self.services.iter().filter(|it| it.1.hand_made.contains(&to)) {
+        for (namespace, addresses) in self.nodes.values().flat_map(|node| &node.unselected_pods) {
+            if addresses.contains(&ip) {
+                owners.push(whole_namespace(namespace));
+            }
+        }
+        // A manually managed endpoint does not prove which namespace a pod is in. But if that
+        // namespace is known, a ReferenceGrant for the endpoint's Service is sufficient.
+        for (key, _) in
+            self.services.iter().filter(|(_, service)| service.manual_endpoints.contains(&to))
+        {
             if owners.iter().any(|owner| owner.namespace == key.namespace) {
                 owners.push(key.clone());
             }
@@ -146,60 +158,79 @@ impl Directory {
                 "{ip} is a pod address of an unknown namespace; create a Service that selects the pod"
             ));
         }
-        owners.extend(exposed.iter().filter(|it| !it.1.is_public_gateway).map(|it| it.0.clone()));
-        let host_ports = nodes.iter().flat_map(|node| &node.host_ports);
-        owners.extend(host_ports.filter(|it| it.0 == port).map(|it| whole(&it.1)));
-        let consents =
-            |of: &Key| owners.iter().any(|it| it.namespace == of.namespace && rights.allow(it));
-        match owners.iter().filter(|owner| !consents(owner)).max() {
-            Some(owner) => Err(invalid!("{to} {}", rights.refusal(owner))),
+        for &(key, service) in &exposed {
+            if !service.is_public_gateway {
+                owners.push(key.clone());
+            }
+        }
+        for (host_port, namespace) in nodes.iter().flat_map(|node| &node.host_ports) {
+            if *host_port == port {
+                owners.push(whole_namespace(namespace));
+            }
+        }
+
+        // A namespace allows the connection if at least one of its owners may be reached.
+        let namespace_allows = |owner: &Key| {
+            owners.iter().any(|other| {
+                other.namespace == owner.namespace && permissions.allows_service(other)
+            })
+        };
+        match owners.iter().filter(|owner| !namespace_allows(owner)).max() {
+            Some(owner) => Err(invalid!("{to} {}", permissions.missing_grant_message(owner))),
             None => Ok(exposed),
         }
     }
 }
 
-impl Entry {
-    pub(super) fn read(objects: &Objects, key: &Key) -> Option<Self> {
+impl DirectoryEntry {
+    pub(super) fn from_cached_object(objects: &Objects, key: &Key) -> Option<Self> {
         let stored = objects.get(key)?;
         let object = stored.value();
         let status = stored.status();
         Some(match key.kind {
-            Kind::Service => Self::Service(Service::new(&object, &status, &objects.slices_of(key))),
-            _ => Self::Node(Node::new(&object, &status)),
+            Kind::Service => Self::Service(ServiceAddresses::new(
+                &object,
+                &status,
+                &objects.endpoint_slices_of(key),
+            )),
+            _ => Self::Node(NodeAddresses::new(&object, &status)),
         })
     }
 }
 
-impl Service {
+impl ServiceAddresses {
     fn new(object: &Value, status: &Value, slices: &[Value]) -> Self {
         let spec = &object["spec"];
-        let own = spec["clusterIPs"].list().iter().chain(spec["externalIPs"].list());
-        let balancer = fields(&status["loadBalancer"]["ingress"], "ip");
+        let spec_ips = spec["clusterIPs"].list().iter().chain(spec["externalIPs"].list());
+        let balancer_ips = field_of_each_item(&status["loadBalancer"]["ingress"], "ip");
         let mut service = Self {
-            virtual_ips: sockets(own.chain(balancer), &spec["ports"]),
-            node_ports: fields(&spec["ports"], "nodePort").filter_map(Value::number).collect(),
+            virtual_ips: all_socket_addresses(spec_ips.chain(balancer_ips), &spec["ports"]),
+            node_ports: field_of_each_item(&spec["ports"], "nodePort")
+                .filter_map(Value::number)
+                .collect(),
             is_public_gateway: is_public_gateway(object),
             ..Self::default()
         };
         for slice in slices {
-            let addresses = fields(&slice["endpoints"], "addresses").flat_map(Value::list);
-            let found = sockets(addresses, &slice["ports"]);
+            let addresses =
+                field_of_each_item(&slice["endpoints"], "addresses").flat_map(Value::list);
+            let endpoints = all_socket_addresses(addresses, &slice["ports"]);
             let is_internal_gateway =
                 !service.is_public_gateway && meta::label(slice, SLICE_MANAGED_BY) == Some(NAME);
-            if is_internal_gateway || (has_selector(object) && is_generated(slice)) {
-                service.pods.extend(found);
+            if is_internal_gateway || (has_selector(object) && is_controller_managed_slice(slice)) {
+                service.pods.extend(endpoints);
             } else {
-                service.hand_made.extend(found);
+                service.manual_endpoints.extend(endpoints);
             }
         }
         service
     }
 }
 
-impl Node {
+impl NodeAddresses {
     fn new(object: &Value, status: &Value) -> Self {
-        let addresses =
-            fields(&status["addresses"], "address").chain(fields(&status["hostIPs"], "ip"));
+        let addresses = field_of_each_item(&status["addresses"], "address")
+            .chain(field_of_each_item(&status["hostIPs"], "ip"));
         let ranges = object["spec"]["podCIDRs"].list().iter().chain([&object["spec"]["podCIDR"]]);
         let annotations = &object["metadata"]["annotations"];
         let host_ports: BTreeMap<String, String> =
@@ -217,7 +248,7 @@ impl Node {
     }
 }
 
-fn fields<'a>(list: &'a Value, name: &'static str) -> impl Iterator<Item = &'a Value> {
+fn field_of_each_item<'a>(list: &'a Value, name: &'static str) -> impl Iterator<Item = &'a Value> {
     list.list().iter().map(move |item| &item[name])
 }
 
@@ -226,8 +257,11 @@ fn parse_ip(text: &Value) -> Option<IpAddr> {
 }
 
 /// Each address with each port, or with 0 if there is none.
-fn sockets<'a>(addresses: impl Iterator<Item = &'a Value>, ports: &Value) -> Vec<SocketAddr> {
-    let mut ports: Vec<u16> = fields(ports, "port").filter_map(Value::number).collect();
+fn all_socket_addresses<'a>(
+    addresses: impl Iterator<Item = &'a Value>,
+    ports: &Value,
+) -> Vec<SocketAddr> {
+    let mut ports: Vec<u16> = field_of_each_item(ports, "port").filter_map(Value::number).collect();
     ports.resize(ports.len().max(1), 0);
     let addresses = addresses.filter_map(parse_ip);
     addresses.flat_map(|ip| ports.iter().map(move |port| SocketAddr::new(ip, *port))).collect()

@@ -18,8 +18,8 @@ use skiff_api::gateway::references::permits;
 use skiff_api::meta;
 use skiff_gateway::table::{Address, ConfigResult, Fence, Upstream, invalid};
 
-use self::directory::{Directory, is_public_gateway};
-pub(crate) use self::directory::{has_selector, is_generated};
+use self::directory::{AddressDirectory, is_public_gateway};
+pub(crate) use self::directory::{has_selector, is_controller_managed_slice};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
@@ -27,91 +27,108 @@ use crate::objects::{Changes, Objects};
 
 /// The directory, shared with the fences in the proxy's threads.
 #[derive(Default)]
-pub(crate) struct Isolation(Arc<RwLock<Directory>>);
+pub(crate) struct NamespaceIsolation(Arc<RwLock<AddressDirectory>>);
 
 /// The Services that one object may reach.
-struct Rights {
+struct BackendPermissions {
     /// The object, and the Service through which it connects; without their names.
     from: Vec<Key>,
     /// Namespace and spec of the grants that name a namespace of `from`.
     grants: Vec<(String, Value)>,
 }
 
-impl Isolation {
+impl NamespaceIsolation {
     /// Returns the Services that got their first hand-made endpoint, or lost their last.
     pub(crate) fn update(&self, objects: &Objects, changes: &Changes) -> Vec<Key> {
         let keys = changes.touched.union(&changes.endpoints);
         let keys = keys.filter(|key| matches!(key.kind, Kind::Service | Kind::Node | Kind::Pod));
-        let flipped = keys.filter(|key| {
-            let entry = directory::Entry::read(objects, key);
-            self.0.write().put(key, entry)
+        let affected_services = keys.filter(|key| {
+            let entry = directory::DirectoryEntry::from_cached_object(objects, key);
+            self.0.write().store_or_remove(key, entry)
         });
-        flipped.cloned().collect()
+        affected_services.cloned().collect()
     }
 
-    pub(crate) fn has_hand_made(&self, service: &Key) -> bool {
-        self.0.read().has_hand_made(service)
+    pub(crate) fn has_manual_endpoints(&self, service: &Key) -> bool {
+        self.0.read().has_manual_endpoints(service)
     }
 
     /// The fence of the object that `reader` translates, for the endpoints of `service`.
-    pub(crate) fn fence(&self, reader: &Reader<'_>, service: &Key) -> Fence {
-        self.fence_of(Rights::new(reader, Some(service)))
+    pub(crate) fn address_check_for_service(&self, reader: &Reader<'_>, service: &Key) -> Fence {
+        self.build_address_check(BackendPermissions::new(reader, Some(service)))
     }
 
     /// Fences the upstream of a URL, or of the ExternalName Service `via`. Fails if the name
     /// alone shows that a grant is missing, so that the object's status or Events can say so.
-    pub(crate) fn restrict(
+    pub(crate) fn add_address_check(
         &self,
         reader: &Reader<'_>,
         upstream: &Upstream,
         via: Option<&Key>,
     ) -> ConfigResult<()> {
-        let rights = Rights::new(reader, via);
-        let list = upstream.endpoints.get();
-        let has_pods = |it: Value| it["spec"]["type"] != "ExternalName" && !is_public_gateway(&it);
-        let refusal = list.iter().find_map(|endpoint| {
-            let to = named_service(&endpoint.address)?;
-            (!rights.allow(&to) && reader.get(&to).is_none_or(has_pods))
-                .then(|| invalid!("{} {}", endpoint.address, rights.refusal(&to)))
+        let permissions = BackendPermissions::new(reader, via);
+        let endpoints = upstream.endpoints.get();
+        let has_pods = |service: Value| {
+            service["spec"]["type"] != "ExternalName" && !is_public_gateway(&service)
+        };
+        let refusal = endpoints.iter().find_map(|endpoint| {
+            let to = service_from_dns_name(&endpoint.address)?;
+            let needs_grant =
+                !permissions.allows_service(&to) && reader.get(&to).is_none_or(has_pods);
+            needs_grant.then(|| {
+                invalid!("{} {}", endpoint.address, permissions.missing_grant_message(&to))
+            })
         });
-        upstream.endpoints.restrict(self.fence_of(rights));
-        refusal.map_or(Ok(()), Err)
+        upstream.endpoints.restrict(self.build_address_check(permissions));
+        match refusal {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
-    fn fence_of(&self, rights: Rights) -> Fence {
+    fn build_address_check(&self, permissions: BackendPermissions) -> Fence {
         let directory = self.0.clone();
-        let id = format!("{:?}{}", rights.from, json!(rights.grants));
+        let id = format!("{:?}{}", permissions.from, json!(permissions.grants));
         Fence::new(&id, move |address| {
             // Node ports also answer on addresses that the Node does not list. With
             // `ip_nonlocal_bind` any address binds, but only a local one connects to itself.
             let bound = UdpSocket::bind((address.ip(), 0));
             let is_local = bound.and_then(|socket| socket.connect(socket.local_addr()?)).is_ok();
-            directory.read().check(&rights, address, is_local).map_err(String::from)
+            directory
+                .read()
+                .check_destination(&permissions, address, is_local)
+                .map_err(String::from)
         })
     }
 }
 
-impl Rights {
+impl BackendPermissions {
     fn new(reader: &Reader<'_>, via: Option<&Key>) -> Self {
         let from = std::iter::once(reader.subject).chain(via);
         let from = Vec::from_iter(from.map(|key| Key::new(key.kind, &key.namespace, "")));
-        let is_own = |entry: &Value| from.iter().any(|key| entry["namespace"] == *key.namespace);
-        let all = reader.list(Kind::ReferenceGrant, "");
-        let own = all.iter().filter(|grant| grant["spec"]["from"].list().iter().any(is_own));
-        let grants = own.map(|it| (meta::namespace(it).to_owned(), it["spec"].clone())).collect();
+        let applies = |entry: &Value| from.iter().any(|key| entry["namespace"] == *key.namespace);
+        let all_grants = reader.list(Kind::ReferenceGrant, "");
+        let grants = all_grants
+            .iter()
+            .filter(|grant| grant["spec"]["from"].list().iter().any(applies))
+            .map(|grant| (meta::namespace(grant).to_owned(), grant["spec"].clone()))
+            .collect();
         Self { from, grants }
     }
 
     /// Whether they cover a Service. One without a name stands for its whole namespace.
-    fn allow(&self, to: &Key) -> bool {
+    fn allows_service(&self, to: &Key) -> bool {
         self.from.iter().any(|from| {
-            let mut grants = self.grants.iter().filter(|(of, _)| **of == *to.namespace);
+            let mut grants =
+                self.grants.iter().filter(|(namespace, _)| **namespace == *to.namespace);
             from.namespace == to.namespace
-                || grants.any(|(_, spec)| permits(spec, &from.object(), &to.object()))
+                || grants.any(|(_, spec)| {
+                    permits(spec, &from.to_reference_object(), &to.to_reference_object())
+                })
         })
     }
 
-    fn refusal(&self, to: &Key) -> String {
+    fn missing_grant_message(&self, to: &Key) -> String {
         let from = &self.from[0];
         let target =
             if to.name.is_empty() { "all Services".into() } else { format!("Service {}", to.name) };
@@ -126,7 +143,7 @@ impl Rights {
 }
 
 /// The Service in a name such as `db.shop.svc.cluster.local`.
-pub(crate) fn named_service(address: &Address) -> Option<Key> {
+pub(crate) fn service_from_dns_name(address: &Address) -> Option<Key> {
     let Address::Name(host, _) = address else { return None };
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let (name, namespace) =

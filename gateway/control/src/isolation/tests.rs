@@ -7,7 +7,7 @@ use crate::tests::Cluster;
 
 const GRANT: &str = "from: [{group: networking.k8s.io, kind: Ingress, namespace: a}]";
 
-fn slice(cluster: &mut Cluster, service: &str, manager: &str, address: &str) {
+fn put_endpoint_slice(cluster: &mut Cluster, service: &str, manager: &str, address: &str) {
     let labels = format!(
         "kubernetes.io/service-name: {}, endpointslice.kubernetes.io/managed-by: {manager}",
         &service[2..]
@@ -18,7 +18,7 @@ fn slice(cluster: &mut Cluster, service: &str, manager: &str, address: &str) {
 }
 
 /// The fence of the only Ingress's backend.
-fn fence(cluster: &Cluster) -> Option<Fence> {
+fn backend_address_check(cluster: &Cluster) -> Option<Fence> {
     let port = &cluster.model.frontends.last().unwrap().ports[0];
     let Protocol::Http(listeners) = &port.protocol else { panic!("not HTTP") };
     let Serves::Http(routes) = &listeners[0].serves else { panic!("not HTTP") };
@@ -46,16 +46,16 @@ fn every_address_of_another_namespace_needs_a_grant() {
     }
     for (service, pod) in [("a/own", "10.244.0.1"), ("b/db", "10.244.0.2"), ("a/hop", "10.244.0.2")]
     {
-        slice(&mut cluster, service, "endpointslice-controller.k8s.io", pod);
+        put_endpoint_slice(&mut cluster, service, "endpointslice-controller.k8s.io", pod);
     }
-    slice(&mut cluster, "a/web", "me", "10.244.0.3, 10.244.0.4, 10.244.0.9");
-    slice(&mut cluster, "b/db", "me", "10.244.0.4");
-    slice(&mut cluster, "b/in-skiff", "skiff-gateway", "192.0.2.2");
-    cluster.ingress("a/i", "", "/");
+    put_endpoint_slice(&mut cluster, "a/web", "me", "10.244.0.3, 10.244.0.4, 10.244.0.9");
+    put_endpoint_slice(&mut cluster, "b/db", "me", "10.244.0.4");
+    put_endpoint_slice(&mut cluster, "b/in-skiff", "skiff-gateway", "192.0.2.2");
+    cluster.put_ingress("a/i", "", "/");
     let fences = ["name: other", "name: db", ""].map(|name| {
         let grant = format!("spec: {{{GRANT}, to: [{{kind: Service, {name}}}]}}");
         cluster.put(Kind::ReferenceGrant, "b/g", &grant);
-        fence(&cluster).unwrap()
+        backend_address_check(&cluster).unwrap()
     });
     assert_ne!(fences[0].id(), fences[1].id());
     for (addresses, expected) in [
@@ -69,20 +69,21 @@ fn every_address_of_another_namespace_needs_a_grant() {
         ("10.244.0.9:8080", [false; 3]),
     ] {
         for address in addresses.split(' ') {
-            let found = fences.each_ref().map(|it| it.check(address.parse().unwrap()).is_ok());
+            let found =
+                fences.each_ref().map(|fence| fence.check(address.parse().unwrap()).is_ok());
             assert_eq!(found, expected, "{address}");
         }
     }
 }
 
 #[test]
-fn a_hand_made_slice_brings_a_fence() {
+fn a_manually_managed_slice_adds_an_address_check() {
     let mut cluster = Cluster::new();
     cluster.put(Kind::Service, "a/web", "spec: {selector: {a: b}, ports: [{port: 80}]}");
-    cluster.ingress("a/i", "", "/");
-    assert!(fence(&cluster).is_none());
-    slice(&mut cluster, "a/web", "me", "10.244.0.2");
-    assert!(fence(&cluster).is_some());
+    cluster.put_ingress("a/i", "", "/");
+    assert!(backend_address_check(&cluster).is_none());
+    put_endpoint_slice(&mut cluster, "a/web", "me", "10.244.0.2");
+    assert!(backend_address_check(&cluster).is_some());
 }
 
 #[test]
@@ -96,11 +97,11 @@ fn a_foreign_name_is_reported_until_it_is_granted() {
     ] {
         let mut cluster = Cluster::new();
         cluster.put(Kind::Service, "a/web", service);
-        let found = cluster.ingress("a/i", annotations, "/");
+        let found = cluster.put_ingress("a/i", annotations, "/");
         assert!(found.contains("create a ReferenceGrant"), "{annotations}: {found}");
         let grant = format!("spec: {{{GRANT}, to: [{{kind: Service}}]}}");
         cluster.put(Kind::ReferenceGrant, "b/g", &grant);
-        assert_eq!(cluster.ingress("a/i", annotations, "/"), "");
+        assert_eq!(cluster.put_ingress("a/i", annotations, "/"), "");
     }
 }
 
@@ -109,7 +110,7 @@ fn a_policy_with_a_foreign_url_is_invalid() {
     for guard in ["jwt: {jwksURL: 'http://web.b.svc'}", "externalAuth: {url: 'http://web.b.svc'}"] {
         let mut cluster = Cluster::new();
         cluster.put(Kind::TrafficPolicy, "a/p", &format!("spec: {{{guard}}}"));
-        let status = cluster.status(Kind::TrafficPolicy, "a/p").to_string();
+        let status = cluster.planned_status(Kind::TrafficPolicy, "a/p").to_string();
         assert!(status.contains("from kind TrafficPolicy"), "{status}");
     }
 }
@@ -119,6 +120,8 @@ fn global_authentication_needs_no_grant() {
     let mut cluster = Cluster::new();
     let settings = "data: {global-auth-url: 'http://web.b.svc/auth'}";
     cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", settings);
-    assert_eq!(cluster.ingress("a/i", "", "/"), "");
-    assert!(cluster.ingress("a/i", "auth-url=http://web.b.svc/x", "/").contains("ReferenceGrant"));
+    assert_eq!(cluster.put_ingress("a/i", "", "/"), "");
+    assert!(
+        cluster.put_ingress("a/i", "auth-url=http://web.b.svc/x", "/").contains("ReferenceGrant")
+    );
 }

@@ -12,56 +12,56 @@ use skiff_gateway::table::{Address, Endpoints};
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::objects::{Object, Objects};
-use crate::services::{cluster_ips, fill, tcp_ports};
+use crate::objects::{CachedObject, Objects};
+use crate::services::{cluster_ips, fill_endpoint_list, tcp_ports};
 
 #[derive(Default)]
-pub(super) struct Addresses {
+pub(super) struct PodAddressIndex {
     pod_ranges: HashMap<Key, Vec<IpNet>>,
     /// The Service and its endpoints, by cluster IP and TCP port.
     services: HashMap<SocketAddr, (Key, Vec<SocketAddr>)>,
 }
 
-impl Addresses {
+impl PodAddressIndex {
     pub(super) fn new(objects: &Objects) -> Self {
-        let mut all = Self::default();
+        let mut index = Self::default();
         for key in objects.keys(Kind::Node).chain(objects.keys(Kind::Service)) {
-            all.add(objects, &key);
+            index.add_node_or_service(objects, &key);
         }
-        all
+        index
     }
 
     pub(super) fn update(&mut self, objects: &Objects, key: &Key) {
         match key.kind {
             Kind::Node => _ = self.pod_ranges.remove(key),
-            Kind::Service => self.services.retain(|_, (of, _)| of != key),
+            Kind::Service => self.services.retain(|_, (service, _)| service != key),
             _ => return,
         }
-        self.add(objects, key);
+        self.add_node_or_service(objects, key);
     }
 
-    pub(super) fn is_of_pod(&self, ip: IpAddr) -> bool {
+    pub(super) fn is_pod_address(&self, ip: IpAddr) -> bool {
         self.pod_ranges.values().flatten().any(|range| range.contains(&ip.to_canonical()))
     }
 
     /// The endpoints behind a port of a cluster IP.
-    pub(super) fn behind(&self, to: SocketAddr) -> Vec<SocketAddr> {
+    pub(super) fn endpoints_behind(&self, to: SocketAddr) -> Vec<SocketAddr> {
         let service = self.services.get(&SocketAddr::new(to.ip().to_canonical(), to.port()));
         service.map(|(_, endpoints)| endpoints.clone()).unwrap_or_default()
     }
 
-    fn add(&mut self, objects: &Objects, key: &Key) {
-        let Some(object) = objects.get(key).map(Object::value) else { return };
+    fn add_node_or_service(&mut self, objects: &Objects, key: &Key) {
+        let Some(object) = objects.get(key).map(CachedObject::value) else { return };
         if key.kind == Kind::Node {
             let ranges = object["spec"]["podCIDRs"].list().iter();
-            let ranges = ranges.filter_map(|it| it.text().parse().ok());
+            let ranges = ranges.filter_map(|range| range.text().parse().ok());
             self.pod_ranges.insert(key.clone(), ranges.collect());
             return;
         }
-        let slices = objects.slices_of(key);
+        let slices = objects.endpoint_slices_of(key);
         for ip in cluster_ips(&object) {
             for (number, port) in tcp_ports(&object["spec"]) {
-                let endpoints = endpoints(&slices, port["name"].text(), ip);
+                let endpoints = endpoints_in_family(&slices, port["name"].text(), ip);
                 self.services.insert(SocketAddr::new(ip, number), (key.clone(), endpoints));
             }
         }
@@ -69,11 +69,11 @@ impl Addresses {
 }
 
 /// The endpoints of a port in the family of the cluster IP.
-fn endpoints(slices: &[Value], port_name: &str, cluster_ip: IpAddr) -> Vec<SocketAddr> {
+fn endpoints_in_family(slices: &[Value], port_name: &str, cluster_ip: IpAddr) -> Vec<SocketAddr> {
     let list = Endpoints::default();
-    fill(&list, slices, port_name, None);
+    fill_endpoint_list(&list, slices, port_name, None);
     Vec::from_iter(list.get().iter().filter_map(|endpoint| match endpoint.address {
-        Address::Ip(at) if at.is_ipv4() == cluster_ip.is_ipv4() => Some(at),
+        Address::Ip(address) if address.is_ipv4() == cluster_ip.is_ipv4() => Some(address),
         _ => None,
     }))
 }

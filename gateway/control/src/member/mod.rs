@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::info;
 
-use self::addresses::Addresses;
+use self::addresses::PodAddressIndex;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
 
@@ -33,7 +33,7 @@ use crate::objects::Objects;
 pub(crate) struct Membership {
     client: Client,
     is_announced: bool,
-    joined: Option<(Member, JoinSet<()>)>,
+    joined: Option<(MeshDialler, JoinSet<()>)>,
 }
 
 impl Membership {
@@ -45,20 +45,25 @@ impl Membership {
     ///
     /// The old table must serve until then. Without the list of pods, the new dialler would refuse
     /// all of them, and the old one would send plain text to new members.
-    pub(crate) fn follow(&mut self, objects: &Objects) -> Option<BoxFuture<'static, Dialler>> {
+    pub(crate) fn update_and_join_if_needed(
+        &mut self,
+        objects: &Objects,
+    ) -> Option<BoxFuture<'static, Dialler>> {
         let key = Key::new(Kind::Namespace, "", NAMESPACE);
         let changes = &objects.changes;
         if let Some((member, _)) = &self.joined {
             let changed = changes.edited.union(&changes.endpoints);
-            member.addresses.send_modify(|all| changed.for_each(|key| all.update(objects, key)));
+            member
+                .addresses
+                .send_modify(|addresses| changed.for_each(|key| addresses.update(objects, key)));
         }
         let namespace = objects.get(changes.edited.get(&key)?)?.value();
         self.is_announced = meta::annotation(&namespace, RUNNING).is_some();
-        (self.is_announced && self.joined.is_none()).then(|| self.join(objects))
+        (self.is_announced && self.joined.is_none()).then(|| self.join_mesh(objects))
     }
 
     /// Waits for the end of the mesh, and leaves it. Cancel-safe.
-    pub(crate) async fn leave(&mut self) {
+    pub(crate) async fn leave_when_mesh_stops(&mut self) {
         let Some((member, _)) = &self.joined else { return std::future::pending().await };
         let mut changes = member.directory.changes();
         // `kubectl replace` of the namespace removes the annotation for a moment.
@@ -69,14 +74,14 @@ impl Membership {
         self.joined = None;
     }
 
-    fn join(&mut self, objects: &Objects) -> BoxFuture<'static, Dialler> {
+    fn join_mesh(&mut self, objects: &Objects) -> BoxFuture<'static, Dialler> {
         info!("joining the mesh; changes of routes wait for the list of pods");
         let certificates = Certificates::new();
         let mut tasks = JoinSet::new();
-        let member = Member {
+        let member = MeshDialler {
             certificate: certificates.hold(NAMESPACE, NAME),
             directory: Directory::default(),
-            addresses: watch::Sender::new(Addresses::new(objects)),
+            addresses: watch::Sender::new(PodAddressIndex::new(objects)),
         };
         let mut listed = member.directory.changes();
         tasks.spawn(certificates.run(self.client.clone()).boxed());
@@ -92,21 +97,22 @@ impl Membership {
 }
 
 #[derive(Clone)]
-struct Member {
+struct MeshDialler {
     certificate: Held,
     directory: Directory,
-    addresses: watch::Sender<Addresses>,
+    addresses: watch::Sender<PodAddressIndex>,
 }
 
-impl Dial for Member {
+impl Dial for MeshDialler {
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         Dialler::PROCESS.socket(to)
     }
 
     /// The kernel would not tell which endpoint of a Service it has picked, and so which identity.
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
-        let endpoints = self.addresses.borrow().behind(to);
-        if endpoints.iter().all(|at| matches!(self.identity(*at), Ok(None))) {
+        let endpoints = self.addresses.borrow().endpoints_behind(to);
+        let is_plain = |endpoint: &SocketAddr| matches!(self.identity(*endpoint), Ok(None));
+        if endpoints.iter().all(is_plain) {
             return to;
         }
         endpoints[rand::random_range(0..endpoints.len())]
@@ -114,7 +120,7 @@ impl Dial for Member {
 
     fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            let is_of_pod = self.addresses.borrow().is_of_pod(to.ip());
+            let is_of_pod = self.addresses.borrow().is_pod_address(to.ip());
             if is_of_pod {
                 self.directory.wait_for(to.ip()).await?;
             }
@@ -129,10 +135,10 @@ impl Dial for Member {
     }
 
     fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
-        let own = self.certificate.identity();
+        let gateway_identity = self.certificate.identity();
         match self.directory.get(to.ip()) {
-            Some(pod) => Ok(pod.is_member.then(|| own.client(&pod.spiffe_id()))),
-            None if self.addresses.borrow().is_of_pod(to.ip()) => {
+            Some(pod) => Ok(pod.is_member.then(|| gateway_identity.client(&pod.spiffe_id()))),
+            None if self.addresses.borrow().is_pod_address(to.ip()) => {
                 Err(io::Error::new(io::ErrorKind::HostUnreachable, format!("no pod is at {to}")))
             }
             None => Ok(None),

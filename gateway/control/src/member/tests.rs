@@ -7,18 +7,18 @@ use super::*;
 use crate::tests::Cluster;
 
 /// A pod, its Service, and an address outside the cluster.
-fn addresses() -> [SocketAddr; 3] {
-    ["10.244.0.2:8080", "10.96.0.7:80", "192.0.2.9:80"].map(|it| it.parse().unwrap())
+fn sample_addresses() -> [SocketAddr; 3] {
+    ["10.244.0.2:8080", "10.96.0.7:80", "192.0.2.9:80"].map(|address| address.parse().unwrap())
 }
 
-fn announce(objects: &mut Objects, is_running: bool) -> &Objects {
+fn announce_mesh(objects: &mut Objects, is_running: bool) -> &Objects {
     let annotations = if is_running { json!({RUNNING: "true"}) } else { json!({}) };
     let namespace = json!({"metadata": {"name": NAMESPACE, "annotations": annotations}});
-    objects.apply(Kind::Namespace, Change::Put(namespace));
+    objects.apply_event(Kind::Namespace, Change::Put(namespace));
     objects
 }
 
-fn join() -> (Objects, Membership, Member) {
+fn join_test_mesh() -> (Objects, Membership, MeshDialler) {
     let Cluster { mut objects, .. } = Cluster::new();
     let service = "{metadata: {name: s}, spec: {clusterIPs: [10.96.0.7], ports: [{port: 80}]}}";
     let slice = "{metadata: {labels: {kubernetes.io/service-name: s}},
@@ -26,14 +26,15 @@ fn join() -> (Objects, Membership, Member) {
     let node = "spec: {podCIDRs: [10.244.0.0/24]}";
     for (kind, yaml) in [(Kind::Node, node), (Kind::Service, service), (Kind::EndpointSlice, slice)]
     {
-        objects.apply(kind, Change::Put(skiff_yaml::read(yaml).unwrap()));
+        objects.apply_event(kind, Change::Put(skiff_yaml::read(yaml).unwrap()));
     }
     let silent = tower::service_fn(|_| {
         std::future::pending::<io::Result<http::Response<kube::client::Body>>>()
     });
     let mut membership = Membership::new(Client::new(silent, "default"));
-    assert!(membership.follow(announce(&mut objects, false)).is_none());
-    let mut joining = membership.follow(announce(&mut objects, true)).unwrap();
+    assert!(membership.update_and_join_if_needed(announce_mesh(&mut objects, false)).is_none());
+    let mut joining =
+        membership.update_and_join_if_needed(announce_mesh(&mut objects, true)).unwrap();
     let (member, tasks) = membership.joined.as_mut().unwrap();
     // The watch would begin a list of its own.
     tasks.abort_all();
@@ -44,7 +45,7 @@ fn join() -> (Objects, Membership, Member) {
     (objects, membership, member)
 }
 
-fn report(member: &Member, status: &str) {
+fn set_pod_mesh_condition(member: &MeshDialler, status: &str) {
     let conditions = json!([{"type": skiff_api::mesh::CONDITION, "status": status}]);
     member.directory.apply(Change::Put(json!({
         "spec": {"serviceAccountName": "web"},
@@ -54,12 +55,12 @@ fn report(member: &Member, status: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn no_member_and_no_unknown_pod_gets_plain_text() {
-    let (_, _membership, member) = join();
-    let [pod, service, outside] = addresses();
+    let (_, _membership, member) = join_test_mesh();
+    let [pod, service, outside] = sample_addresses();
     assert!(member.ready(pod).await.is_err() && member.identity(pod).is_err());
     assert!(member.ready(outside).await.is_ok() && member.identity(outside).unwrap().is_none());
     for (status, is_member, dialled) in [("False", false, service), ("True", true, pod)] {
-        report(&member, status);
+        set_pod_mesh_condition(&member, status);
         assert_eq!(member.identity(pod).unwrap().is_some(), is_member);
         assert_eq!(member.ready(pod).await.is_err(), is_member, "no certificate has come");
         assert_eq!(member.redirect(service), dialled);
@@ -68,11 +69,14 @@ async fn no_member_and_no_unknown_pod_gets_plain_text() {
 
 #[tokio::test]
 async fn a_lost_annotation_ends_the_membership_only_after_the_last_member() {
-    let (mut objects, mut membership, member) = join();
-    report(&member, "True");
-    assert!(membership.follow(announce(&mut objects, false)).is_none());
-    assert!(membership.leave().now_or_never().is_none());
-    report(&member, "False");
-    assert!(membership.leave().now_or_never().is_some());
-    assert!(membership.follow(announce(&mut objects, true)).is_some(), "it joins again");
+    let (mut objects, mut membership, member) = join_test_mesh();
+    set_pod_mesh_condition(&member, "True");
+    assert!(membership.update_and_join_if_needed(announce_mesh(&mut objects, false)).is_none());
+    assert!(membership.leave_when_mesh_stops().now_or_never().is_none());
+    set_pod_mesh_condition(&member, "False");
+    assert!(membership.leave_when_mesh_stops().now_or_never().is_some());
+    assert!(
+        membership.update_and_join_if_needed(announce_mesh(&mut objects, true)).is_some(),
+        "it joins again"
+    );
 }

@@ -14,7 +14,7 @@ use crate::kind::Key;
 pub(crate) type Selector = BTreeMap<String, String>;
 
 /// The routes of one object on one port, for some clients.
-pub(crate) struct Attachment {
+pub(crate) struct RouteAttachment {
     pub(crate) service: Key,
     pub(crate) port: u16,
     /// Of the attachments that apply to a client, only those with the lowest rank count.
@@ -28,29 +28,37 @@ pub(crate) struct Attachment {
     pub(crate) policies: Vec<Arc<Policy>>,
 }
 
-impl Attachment {
+impl RouteAttachment {
     /// Rank of a route in the client's namespace for a Service of another.
-    pub(crate) const CONSUMER: u8 = 0;
+    pub(crate) const CONSUMER_RANK: u8 = 0;
     /// Rank of a route in the Service's namespace.
-    pub(crate) const PRODUCER: u8 = 1;
+    pub(crate) const PRODUCER_RANK: u8 = 1;
 
     /// An attachment without routes, for all pods of these namespaces.
     pub(crate) fn new(service: &Key, port: u16, rank: u8, namespaces: Vec<String>) -> Self {
-        let (labels, http, stream, policies) = Default::default();
-        Self { service: service.clone(), port, rank, namespaces, labels, http, stream, policies }
+        Self {
+            service: service.clone(),
+            port,
+            rank,
+            namespaces,
+            labels: Selector::new(),
+            http: Vec::new(),
+            stream: None,
+            policies: Vec::new(),
+        }
     }
 
     pub(super) fn applies_to(&self, client: &Workload) -> bool {
         (self.namespaces.is_empty() || self.namespaces.contains(&client.namespace))
-            && selects(&self.labels, client)
+            && selects_pod(&self.labels, client)
     }
 }
 
-pub(crate) fn selector(labels: &Value) -> Selector {
-    let all = labels.entries();
-    all.map(|(name, value)| (name.clone(), value.text().to_owned())).collect()
+pub(crate) fn parse_selector(labels: &Value) -> Selector {
+    let entries = labels.entries();
+    entries.map(|(name, value)| (name.clone(), value.text().to_owned())).collect()
 }
 
-pub(crate) fn selects(selector: &Selector, pod: &Workload) -> bool {
+pub(crate) fn selects_pod(selector: &Selector, pod: &Workload) -> bool {
     selector.iter().all(|(name, value)| pod.labels.get(name) == Some(value))
 }

@@ -5,34 +5,44 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::attachment::Attachment;
-use super::route::Parent;
+use super::attachment::RouteAttachment;
+use super::route::ParentService;
 use crate::kind::{Key, Kind};
 use crate::memo::Memos;
 
 /// The winner over each route that has lost all ports of a parent, by position in `parentRefs`.
-pub(super) type Conflicts = BTreeMap<(Key, usize), Key>;
+pub(super) type RouteConflicts = BTreeMap<(Key, usize), Key>;
 
 /// Returns the attachments that count, the oldest of a port first.
-pub(super) fn settle(routes: &Memos<Vec<Parent>>) -> (Vec<&Arc<Attachment>>, Conflicts) {
-    let mut kept = Vec::new();
-    let mut conflicts = Conflicts::new();
-    let mut holders = HashMap::new();
+pub(super) fn resolve_route_conflicts(
+    routes: &Memos<Vec<ParentService>>,
+) -> (Vec<&Arc<RouteAttachment>>, RouteConflicts) {
+    let mut accepted = Vec::new();
+    let mut conflicts = RouteConflicts::new();
+    let mut port_owners = HashMap::new();
     let routes = routes.oldest_first();
     let by_kind = [Kind::GrpcRoute, Kind::HttpRoute, Kind::TcpRoute]
         .map(|kind| routes.iter().filter(move |(key, _)| key.kind == kind));
     for &(key, parents) in by_kind.into_iter().flatten() {
         for parent in parents {
-            let before = kept.len();
+            let accepted_before = accepted.len();
             let mut winner = None;
-            for it in &parent.attachments {
-                let holder = *holders.entry((&key.namespace, &it.service, it.port)).or_insert(key);
-                if holder.kind == key.kind { kept.push(it) } else { winner = Some(holder) }
+            for attachment in &parent.attachments {
+                let port = (&key.namespace, &attachment.service, attachment.port);
+                let owner = *port_owners.entry(port).or_insert(key);
+                if owner.kind == key.kind {
+                    accepted.push(attachment);
+                } else {
+                    winner = Some(owner);
+                }
             }
-            if let Some(winner) = winner.filter(|_| kept.len() == before) {
+            let has_lost_all_ports = accepted.len() == accepted_before;
+            if let Some(winner) = winner
+                && has_lost_all_ports
+            {
                 conflicts.insert((key.clone(), parent.index), winner.clone());
             }
         }
     }
-    (kept, conflicts)
+    (accepted, conflicts)
 }

@@ -13,25 +13,25 @@ use serde_json::Value;
 use skiff_gateway::table::{Address, ConfigResult, Endpoints, Fence, Upstream, invalid};
 use skiff_mesh_identity::directory::Directory;
 
-use super::attachment::{Selector, selects};
-use crate::isolation::named_service;
+use super::attachment::{Selector, selects_pod};
+use crate::isolation::service_from_dns_name;
 use crate::json::Json as _;
 use crate::kind::Key;
 use crate::memo::Reader;
 use crate::objects::Objects;
-use crate::services::{fill, find_port, upstream};
+use crate::services::{fill_endpoint_list, find_service_port, upstream_for_service};
 
 /// The endpoint lists that routes use.
 #[derive(Default)]
-pub(crate) struct Lists {
-    lists: RefCell<BTreeMap<(Key, Selection), Weak<Endpoints>>>,
+pub(crate) struct EndpointLists {
+    lists: RefCell<BTreeMap<(Key, EndpointFilter), Weak<Endpoints>>>,
     /// Services with a new list, which `update` has to fill.
     unfilled: RefCell<BTreeSet<Key>>,
 }
 
 /// A part of a Service's endpoints.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Selection {
+pub(super) struct EndpointFilter {
     pub(super) port_name: String,
     /// `IPv4` or `IPv6`; `None` for both.
     pub(super) family: Option<&'static str>,
@@ -42,14 +42,14 @@ pub(super) struct Selection {
 
 /// The place of the clients.
 #[derive(Default)]
-pub(super) struct Locality {
+pub(super) struct ClientLocality {
     pub(super) node: String,
     pub(super) zone: String,
 }
 
-impl Lists {
+impl EndpointLists {
     /// Resolves a TCP port, given by number or name, to the pods with the labels of `subset`.
-    pub(crate) fn resolve(
+    pub(crate) fn resolve_upstream(
         &self,
         reader: &Reader<'_>,
         key: &Key,
@@ -58,39 +58,49 @@ impl Lists {
     ) -> ConfigResult<Upstream> {
         let service = reader.require(key)?;
         let spec = &service["spec"];
-        let (found, number) = find_port(key, spec, port, "TCP")?;
+        let (service_port, number) = find_service_port(key, spec, port, "TCP")?;
         if spec["type"] != "ExternalName" {
-            let selection = Selection { subset: subset.clone(), ..Selection::of(spec, found) };
-            return Ok(upstream(key, number, self.list(key, selection)));
+            let selection = EndpointFilter {
+                subset: subset.clone(),
+                ..EndpointFilter::for_service_port(spec, service_port)
+            };
+            return Ok(upstream_for_service(key, number, self.get_or_create_list(key, selection)));
         }
         let address = Address::Name(spec["externalName"].text().into(), number);
-        match named_service(&address) {
+        match service_from_dns_name(&address) {
             Some(other)
-                if reader.get(&other).is_some_and(|it| it["spec"]["type"] == "ExternalName") =>
+                if reader
+                    .get(&other)
+                    .is_some_and(|target| target["spec"]["type"] == "ExternalName") =>
             {
                 Err(invalid!("{key} is an alias of the alias {other}; refer to that one"))
             }
             // Mutual TLS needs the address of a pod, and the name has only a cluster IP.
-            Some(other) => self.resolve(reader, &other, &number.into(), subset),
-            None => Ok(upstream(key, number, outside(address))),
+            Some(other) => self.resolve_upstream(reader, &other, &number.into(), subset),
+            None => Ok(upstream_for_service(key, number, external_host_endpoints(address))),
         }
     }
 
-    pub(super) fn list(&self, service: &Key, selection: Selection) -> Arc<Endpoints> {
+    pub(super) fn get_or_create_list(
+        &self,
+        service: &Key,
+        selection: EndpointFilter,
+    ) -> Arc<Endpoints> {
         let mut lists = self.lists.borrow_mut();
-        let known = lists.entry((service.clone(), selection)).or_default();
-        known.upgrade().unwrap_or_else(|| {
+        let weak_list = lists.entry((service.clone(), selection)).or_default();
+        weak_list.upgrade().unwrap_or_else(|| {
             self.unfilled.borrow_mut().insert(service.clone());
             let list = Arc::default();
-            *known = Arc::downgrade(&list);
+            *weak_list = Arc::downgrade(&list);
             list
         })
     }
 
     /// The Services whose lists depend on the labels of pods.
-    pub(super) fn with_subsets(&mut self) -> impl Iterator<Item = Key> {
-        let all = self.lists.get_mut().keys();
-        all.filter(|(_, part)| !part.subset.is_empty()).map(|(service, _)| service.clone())
+    pub(super) fn services_with_subsets(&mut self) -> impl Iterator<Item = Key> {
+        let keys = self.lists.get_mut().keys();
+        keys.filter(|(_, selection)| !selection.subset.is_empty())
+            .map(|(service, _)| service.clone())
     }
 
     /// Fills new lists and those of the `changed` Services.
@@ -98,30 +108,26 @@ impl Lists {
         &mut self,
         objects: &Objects,
         changed: &BTreeSet<Key>,
-        here: &Locality,
+        locality: &ClientLocality,
         directory: &Directory,
     ) {
         self.lists.get_mut().retain(|_, list| list.strong_count() > 0);
         for service in changed.union(&self.unfilled.take()) {
-            let slices = objects.slices_of(service);
-            let own = self.lists.get_mut().range((service.clone(), Selection::default())..);
-            for ((_, selection), list) in own.take_while(|((of, _), _)| of == service) {
+            let slices = objects.endpoint_slices_of(service);
+            let lists = self.lists.get_mut().range((service.clone(), EndpointFilter::default())..);
+            for ((_, selection), list) in lists.take_while(|((owner, _), _)| owner == service) {
                 let Some(list) = list.upgrade() else { continue };
-                fill(
-                    &list,
-                    &selection.narrow(slices.clone(), here, directory),
-                    &selection.port_name,
-                    None,
-                );
+                let selected = selection.filter_slices(slices.clone(), locality, directory);
+                fill_endpoint_list(&list, &selected, &selection.port_name, None);
             }
         }
     }
 }
 
-impl Selection {
+impl EndpointFilter {
     /// The endpoints behind the first cluster IP of a Service's port. Both families would list
     /// each pod twice, and at an address on which it may not listen.
-    pub(super) fn of(spec: &Value, port: &Value) -> Self {
+    pub(super) fn for_service_port(spec: &Value, port: &Value) -> Self {
         let is_local = spec["internalTrafficPolicy"] == "Local";
         let family = match spec["clusterIPs"].list() {
             [first, _] => Some(if first.text().contains(':') { "IPv6" } else { "IPv4" }),
@@ -130,28 +136,34 @@ impl Selection {
         Self { port_name: port["name"].text().to_owned(), family, is_local, ..Self::default() }
     }
 
-    fn narrow(&self, mut slices: Vec<Value>, here: &Locality, directory: &Directory) -> Vec<Value> {
+    fn filter_slices(
+        &self,
+        mut slices: Vec<Value>,
+        locality: &ClientLocality,
+        directory: &Directory,
+    ) -> Vec<Value> {
         slices.retain(|slice| {
             self.family.is_none_or(|family| slice["addressType"] == family)
                 && slice["ports"].list().iter().any(|port| port["name"].text() == self.port_name)
         });
         if !self.subset.is_empty() {
-            retain(&mut slices, &|endpoint| {
+            retain_endpoints(&mut slices, &|endpoint| {
                 let ip = endpoint["addresses"][0].text().parse().ok();
-                ip.and_then(|ip| directory.get(ip)).is_some_and(|pod| selects(&self.subset, &pod))
+                ip.and_then(|ip| directory.get(ip))
+                    .is_some_and(|pod| selects_pod(&self.subset, &pod))
             });
         }
         if self.is_local {
-            retain(&mut slices, &|endpoint| endpoint["nodeName"] == here.node);
-        } else if !follow_hints(&mut slices, "forNodes", &here.node) {
-            follow_hints(&mut slices, "forZones", &here.zone);
+            retain_endpoints(&mut slices, &|endpoint| endpoint["nodeName"] == locality.node);
+        } else if !apply_topology_hints(&mut slices, "forNodes", &locality.node) {
+            apply_topology_hints(&mut slices, "forZones", &locality.zone);
         }
         slices
     }
 }
 
 /// A host name. The owner of a route must not turn a client's requests on the client itself.
-fn outside(address: Address) -> Arc<Endpoints> {
+fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
     let endpoints = Endpoints::single(address);
     endpoints.restrict(Fence::new("outside the pod", |to| {
         let is_link_local = match to.ip() {
@@ -167,21 +179,24 @@ fn outside(address: Address) -> Arc<Endpoints> {
 }
 
 /// Applies topology hints if every ready endpoint has them and one is left. Returns whether so.
-fn follow_hints(slices: &mut [Value], field: &str, own: &str) -> bool {
-    let is_near =
-        |endpoint: &Value| endpoint["hints"][field].list().iter().any(|it| it["name"] == own);
-    let all = slices.iter().flat_map(|slice| slice["endpoints"].list());
-    let mut ready = all.filter(|endpoint| endpoint["conditions"]["ready"] != false);
-    let applies =
-        ready.clone().any(is_near) && ready.all(|it| !it["hints"][field].list().is_empty());
+fn apply_topology_hints(slices: &mut [Value], field: &str, location: &str) -> bool {
+    let is_near = |endpoint: &Value| {
+        endpoint["hints"][field].list().iter().any(|hint| hint["name"] == location)
+    };
+    let endpoints = slices.iter().flat_map(|slice| slice["endpoints"].list());
+    let mut ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
+    let applies = ready.clone().any(is_near)
+        && ready.all(|endpoint| !endpoint["hints"][field].list().is_empty());
     if applies {
-        retain(slices, &is_near);
+        retain_endpoints(slices, &is_near);
     }
     applies
 }
 
-fn retain(slices: &mut [Value], keep: &dyn Fn(&Value) -> bool) {
-    for endpoints in slices.iter_mut().filter_map(|it| it.get_mut("endpoints")?.as_array_mut()) {
+fn retain_endpoints(slices: &mut [Value], keep: &dyn Fn(&Value) -> bool) {
+    for endpoints in
+        slices.iter_mut().filter_map(|slice| slice.get_mut("endpoints")?.as_array_mut())
+    {
         endpoints.retain(keep);
     }
 }

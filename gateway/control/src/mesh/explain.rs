@@ -13,8 +13,8 @@ use skiff_gateway::table::{Address, AppProtocol, Backend, Filter, Route};
 use skiff_mesh_identity::directory::Directory;
 
 use super::istio::LABEL;
-use super::model::Model;
-use super::run::KINDS;
+use super::model::MeshModel;
+use super::run::ALWAYS_WATCHED_KINDS;
 use super::table::Table;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -47,18 +47,18 @@ impl Explainer {
         // The directory drops the pods that come before its first list.
         directory.apply(Change::Listed([].into()));
         pods.iter().for_each(|pod| directory.apply(Change::Put(pod.clone())));
-        for &kind in KINDS.iter().chain(Kind::ISTIO) {
-            let Some(path) = list_path(&objects, kind) else { continue };
+        for &kind in ALWAYS_WATCHED_KINDS.iter().chain(Kind::ISTIO) {
+            let Some(path) = api_path_for_list(&objects, kind) else { continue };
             for object in get(path).await?["items"].list() {
-                objects.apply(kind, Change::Put(object.clone()));
+                objects.apply_event(kind, Change::Put(object.clone()));
             }
         }
-        let mut model = Model::new(node, directory.clone());
+        let mut model = MeshModel::new(node, directory.clone());
         let changes = std::mem::take(&mut objects.changes);
         model.update(&objects, changes, true);
         for key in model.missing.values().flatten().filter(|key| key.kind == Kind::ConfigMap) {
             let path = format!("/api/v1/namespaces/{}/configmaps/{}", key.namespace, key.name);
-            objects.apply(key.kind, Change::Put(get(path).await?));
+            objects.apply_event(key.kind, Change::Put(get(path).await?));
         }
         let changes = std::mem::take(&mut objects.changes);
         model.update(&objects, changes, false);
@@ -85,7 +85,7 @@ impl Explainer {
             (Some(routes), None) => routes.iter().for_each(|route| routing.add_route(route)),
             (None, _) => {
                 let stream = destination.stream.as_ref()?;
-                let shares = routing.shares(&stream.backends);
+                let shares = routing.describe_traffic_split(&stream.backends);
                 routing.rules.push(format!("{}: {shares}", stream.source));
             }
         }
@@ -113,13 +113,13 @@ impl Explainer {
         let passes = format!("passes {names}");
         let has_token = request.is_some_and(|head| head.headers.contains_key(AUTHORIZATION));
         let mut settings = policies.iter().flat_map(|policy| &policy.traffic);
-        let verifies = guards.asks_for_credentials()
-            || (has_token && settings.any(|it| !it.access.issuers.is_empty()));
+        let needs_credential_check = guards.asks_for_credentials()
+            || (has_token && settings.any(|traffic| !traffic.access.issuers.is_empty()));
         let verdict = match (guards.admit_stream(&caller), request) {
             _ if policies.is_empty() => Ok("no policy guards the port".to_owned()),
             (verdict, _) if protocol == AppProtocol::Opaque => verdict.map(|()| passes),
             (Ok(()), None) => Ok(passes),
-            (_, Some(head)) if !verifies => {
+            (_, Some(head)) if !needs_credential_check => {
                 guards.admit_request(&caller, head, &Value::Null).map(|()| passes)
             }
             _ => guards.may_admit(&caller).map(|()| match request {
@@ -127,19 +127,25 @@ impl Explainer {
                 None => format!("only some HTTP requests pass {names}; name a URL to check one"),
             }),
         };
-        let wire = identity
+        let transport = identity
             .map_or("plain: the client is no member".into(), |id| format!("mutual TLS as {id}"));
         let is_allowed = verdict.is_ok();
-        let reason = verdict.unwrap_or_else(|it| it.to_string());
+        let reason = verdict.unwrap_or_else(|refusal| refusal.to_string());
         let mode = if guards.is_strict() { "strict" } else { "permissive" };
-        Some((is_allowed, format!("{wire}; {mode} mode; {reason}")))
+        Some((is_allowed, format!("{transport}; {mode} mode; {reason}")))
     }
 }
 
 impl Routing {
     fn add_route(&mut self, route: &Route) {
-        let action = answer(&route.filters).unwrap_or_else(|| self.shares(&route.backends));
-        let rule = format!("{}, rule {}: {action}{}", route.source, route.rule, extras(route));
+        let action = describe_direct_response(&route.filters)
+            .unwrap_or_else(|| self.describe_traffic_split(&route.backends));
+        let rule = format!(
+            "{}, rule {}: {action}{}",
+            route.source,
+            route.rule,
+            describe_delivery_settings(route)
+        );
         // A rule is listed once for each of its matches.
         if !self.rules.contains(&rule) {
             self.rules.push(rule);
@@ -147,22 +153,27 @@ impl Routing {
     }
 
     /// Describes the backends, and notes their endpoints.
-    fn shares(&mut self, backends: &[Backend]) -> String {
+    fn describe_traffic_split(&mut self, backends: &[Backend]) -> String {
         let total: f64 = backends.iter().map(|backend| f64::from(backend.weight)).sum();
         let mut shares = Vec::new();
         for backend in backends.iter().filter(|backend| backend.weight > 0) {
-            let action = answer(&backend.filters).unwrap_or_else(|| match &backend.upstream {
-                Ok(upstream) => {
-                    let all = upstream.endpoints.get();
-                    self.endpoints.extend(all.iter().filter_map(|it| match it.address {
-                        Address::Ip(address) => Some(address),
-                        Address::Name(..) => None,
-                    }));
-                    let remark = if all.is_empty() { " (no endpoints)" } else { "" };
-                    format!("to {}{remark}", upstream.name)
-                }
-                Err(error) => format!("refused ({error})"),
-            });
+            let action =
+                describe_direct_response(&backend.filters).unwrap_or_else(|| {
+                    match &backend.upstream {
+                        Ok(upstream) => {
+                            let endpoints = upstream.endpoints.get();
+                            self.endpoints.extend(endpoints.iter().filter_map(|endpoint| {
+                                match endpoint.address {
+                                    Address::Ip(address) => Some(address),
+                                    Address::Name(..) => None,
+                                }
+                            }));
+                            let remark = if endpoints.is_empty() { " (no endpoints)" } else { "" };
+                            format!("to {}{remark}", upstream.name)
+                        }
+                        Err(error) => format!("refused ({error})"),
+                    }
+                });
             shares.push(format!("{:.0}% {action}", 100. * f64::from(backend.weight) / total));
         }
         if shares.is_empty() { "answered by the mesh".into() } else { shares.join(", ") }
@@ -170,9 +181,10 @@ impl Routing {
 }
 
 /// The settings that may make a call late, fail or arrive twice.
-fn extras(route: &Route) -> String {
+fn describe_delivery_settings(route: &Route) -> String {
     let mut settings = route.policies.iter().flat_map(|policy| &policy.traffic);
-    let faults = settings.any(|it| it.injects_faults()).then(|| "; injects faults".to_owned());
+    let faults =
+        settings.any(|traffic| traffic.injects_faults()).then(|| "; injects faults".to_owned());
     let limit = route.timeouts.request.map(|limit| format!("; times out after {limit:?}"));
     let retries = route.retry.as_ref().map(|retry| format!("; retries: {}", retry.attempts));
     let mirrors = route.filters.iter().filter_map(|filter| match filter {
@@ -182,7 +194,7 @@ fn extras(route: &Route) -> String {
     [faults, limit, retries].into_iter().flatten().chain(mirrors).collect()
 }
 
-fn answer(filters: &[Filter]) -> Option<String> {
+fn describe_direct_response(filters: &[Filter]) -> Option<String> {
     filters.iter().find_map(|filter| match filter {
         Filter::Refuse(status, why) => Some(format!("refused with {} ({why})", status.as_u16())),
         Filter::Redirect(_) | Filter::RedirectTo(..) => Some("redirected".into()),
@@ -191,7 +203,7 @@ fn answer(filters: &[Filter]) -> Option<String> {
 }
 
 /// `None` for a kind that needs no list.
-fn list_path(objects: &Objects, kind: Kind) -> Option<String> {
+fn api_path_for_list(objects: &Objects, kind: Kind) -> Option<String> {
     let [_, group, _, plural] = kind.names();
     let root = if group.is_empty() { "api" } else { "apis" };
     let path = format!("/{root}/{}/{plural}", kind.api_version());

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use skiff_mesh_identity::directory::Directory;
 
-use super::addresses::{Addresses, Node};
-use super::conflicts::{self, Conflicts};
-use super::endpoints::{Lists, Locality};
-use super::istio::Istio;
+use super::addresses::{NodeAddresses, ServiceAddressIndex};
+use super::conflicts::{self, RouteConflicts};
+use super::endpoints::{ClientLocality, EndpointLists};
+use super::istio::IstioTranslations;
 use super::port_router::PortRouter;
-use super::route::{self, Parent};
-use super::service::{self, Service};
+use super::route::{self, ParentService};
+use super::service::{self, MeshService};
 use super::table::Table;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::memo::{Memos, Missing, Pass};
+use crate::memo::{Memos, MissingReferences, Pass};
 use crate::objects::{Changes, Objects, ZONE_LABEL};
 use crate::policies::Policies;
 use crate::services::Services;
@@ -26,31 +26,31 @@ const USER_LABEL: &str = "skiff.dev/user";
 
 /// The results of all translations for one node.
 #[derive(Default)]
-pub(super) struct Model {
-    here: Locality,
+pub(super) struct MeshModel {
+    locality: ClientLocality,
     directory: Directory,
-    nodes: HashMap<Key, Node>,
+    nodes: HashMap<Key, NodeAddresses>,
     /// The namespaces of accounts.
-    accounts: HashSet<Arc<str>>,
+    user_namespaces: HashSet<Arc<str>>,
     /// Fences the servers that policies call.
-    fenced: Services,
-    lists: Lists,
+    checked_services: Services,
+    lists: EndpointLists,
     pub(super) policies: Policies,
-    services: Memos<Arc<Service>>,
-    pub(super) routes: Memos<Vec<Parent>>,
-    pub(super) conflicts: Conflicts,
-    pub(super) istio: Istio,
+    services: Memos<Arc<MeshService>>,
+    pub(super) routes: Memos<Vec<ParentService>>,
+    pub(super) conflicts: RouteConflicts,
+    pub(super) istio: IstioTranslations,
     routers: HashMap<(Key, u16), Arc<PortRouter>>,
     /// A new `Arc` after each change.
     pub(super) table: Arc<Table>,
     /// Filled by translations, and emptied by the caller when it stops waiting.
-    pub(super) missing: Missing,
+    pub(super) missing: MissingReferences,
 }
 
-impl Model {
+impl MeshModel {
     pub(super) fn new(node: &str, directory: Directory) -> Self {
-        let here = Locality { node: node.to_owned(), zone: String::new() };
-        Self { here, directory, ..Self::default() }
+        let locality = ClientLocality { node: node.to_owned(), zone: String::new() };
+        Self { locality, directory, ..Self::default() }
     }
 
     /// Applies the changes of objects and of the directory. Returns the objects whose status may
@@ -62,24 +62,25 @@ impl Model {
         has_new_pods: bool,
     ) -> Vec<Key> {
         self.policies.last_selections.update(objects, &mut changes);
-        let mut translated = self.translate(objects, &changes);
-        let has_other_accounts = self.update_accounts(objects, &changes);
+        let mut translated = self.translate_changes(objects, &changes);
+        let have_user_namespaces_changed = self.update_user_namespaces(objects, &changes);
         // The addresses of a load balancer are in the status of its Service.
-        let has_moved = self.update_nodes(objects, &mut changes)
-            || has_other_accounts
+        let have_addresses_changed = self.update_nodes(objects, &mut changes)
+            || have_user_namespaces_changed
             || changes.touched.iter().any(|key| key.kind == Kind::Service);
         if has_new_pods {
-            changes.endpoints.extend(self.lists.with_subsets());
+            changes.endpoints.extend(self.lists.services_with_subsets());
         }
-        self.lists.update(objects, &changes.endpoints, &self.here, &self.directory);
-        if has_moved || !translated.is_empty() {
-            let before = std::mem::take(&mut self.conflicts);
-            self.table = Arc::new(self.assemble(objects));
-            translated.extend(before.keys().chain(self.conflicts.keys()).map(|it| it.0.clone()));
+        self.lists.update(objects, &changes.endpoints, &self.locality, &self.directory);
+        if have_addresses_changed || !translated.is_empty() {
+            let old_conflicts = std::mem::take(&mut self.conflicts);
+            self.table = Arc::new(self.assemble_table(objects));
+            let conflicts = old_conflicts.keys().chain(self.conflicts.keys());
+            translated.extend(conflicts.map(|(route, _)| route.clone()));
         }
         let addresses = &self.table.addresses;
-        let extra = addresses.extra(&self.directory);
-        let refused = addresses.refused();
+        let extra = addresses.external_addresses_to_capture(&self.directory);
+        let refused = addresses.addresses_to_refuse();
         if extra != self.table.extra || refused != self.table.refused {
             self.table = Arc::new(Table { extra, refused, ..Table::clone(&self.table) });
         }
@@ -91,36 +92,36 @@ impl Model {
         translated
     }
 
-    fn translate(&mut self, objects: &Objects, changes: &Changes) -> Vec<Key> {
-        self.fenced.isolation.update(objects, changes);
+    fn translate_changes(&mut self, objects: &Objects, changes: &Changes) -> Vec<Key> {
+        self.checked_services.isolation.update(objects, changes);
         if changes.edited.is_empty() {
             return Vec::new();
         }
         let mut pass = Pass::new(objects, changes, &mut self.missing);
-        self.policies.update(&mut pass, &self.fenced.isolation);
-        let services = &self.fenced;
+        self.policies.translate_changes(&mut pass, &self.checked_services.isolation);
+        let services = &self.checked_services;
         let policies = &self.policies;
         let lists = &self.lists;
 
-        self.istio.update(&mut pass, lists, policies, &self.fenced.isolation);
+        self.istio.update(&mut pass, lists, policies, &self.checked_services.isolation);
         self.routes.update(&mut pass, Kind::MESH_ROUTES, &|reader, _, object| {
             let scope = Scope::new(reader, services, policies);
-            Some(route::plan(scope, lists, &self.istio, object))
+            Some(route::plan_mesh_route(scope, lists, &self.istio, object))
         });
         self.services.update(&mut pass, &[Kind::Service], &|reader, _, object| {
             let scope = Scope::new(reader, services, policies);
-            Some(Arc::new(service::plan(scope, lists, &self.istio, object)))
+            Some(Arc::new(service::plan_mesh_service(scope, lists, &self.istio, object)))
         });
         pass.translated
     }
 
     /// Returns whether the set has changed.
-    fn update_accounts(&mut self, objects: &Objects, changes: &Changes) -> bool {
+    fn update_user_namespaces(&mut self, objects: &Objects, changes: &Changes) -> bool {
         let mut has_changed = false;
         for key in changes.edited.iter().filter(|key| key.kind == Kind::Namespace) {
             has_changed |= match objects.value(key)["metadata"]["labels"].get(USER_LABEL) {
-                Some(_) => self.accounts.insert(key.name.clone()),
-                None => self.accounts.remove(&key.name),
+                Some(_) => self.user_namespaces.insert(key.name.clone()),
+                None => self.user_namespaces.remove(&key.name),
             };
         }
         has_changed
@@ -128,24 +129,26 @@ impl Model {
 
     /// Returns whether the addresses of nodes have changed.
     fn update_nodes(&mut self, objects: &Objects, changes: &mut Changes) -> bool {
-        let mut has_moved = false;
+        let mut has_changed = false;
         for key in changes.touched.iter().filter(|key| key.kind == Kind::Node) {
-            let node = objects.get(key).map(Node::new);
-            has_moved |= self.nodes.remove(key) != node;
+            let node = objects.get(key).map(NodeAddresses::new);
+            has_changed |= self.nodes.remove(key) != node;
             self.nodes.extend(node.map(|node| (key.clone(), node)));
         }
-        let own = changes.edited.get(&Key::new(Kind::Node, "", &self.here.node));
-        if let Some(own) = own.and_then(|key| objects.get(key)) {
-            self.here.zone = own.value()["metadata"]["labels"][ZONE_LABEL].text().to_owned();
+        let own_key = changes.edited.get(&Key::new(Kind::Node, "", &self.locality.node));
+        if let Some(own_node) = own_key.and_then(|key| objects.get(key)) {
+            self.locality.zone =
+                own_node.value()["metadata"]["labels"][ZONE_LABEL].text().to_owned();
+            // The zone may have changed, and topology hints depend on it.
             changes.endpoints.extend(objects.keys(Kind::Service));
         }
-        has_moved
+        has_changed
     }
 
-    fn assemble(&mut self, objects: &Objects) -> Table {
+    fn assemble_table(&mut self, objects: &Objects) -> Table {
         let mut by_port: HashMap<_, Vec<_>> = HashMap::new();
         let attachments;
-        (attachments, self.conflicts) = conflicts::settle(&self.routes);
+        (attachments, self.conflicts) = conflicts::resolve_route_conflicts(&self.routes);
         for attachment in attachments.into_iter().chain(self.istio.attachments()) {
             by_port
                 .entry((&attachment.service, attachment.port))
@@ -153,7 +156,7 @@ impl Model {
                 .push(attachment.clone());
         }
         let mut previous = std::mem::take(&mut self.routers);
-        let mut addresses = Addresses::default();
+        let mut addresses = ServiceAddressIndex::default();
         let mut services = HashMap::<_, Vec<_>>::new();
         for (key, service) in self.services.oldest_first() {
             let Some(stored) = objects.get(key) else { continue };
@@ -166,17 +169,19 @@ impl Model {
                 service,
                 stored,
                 &routers,
-                self.accounts.contains(&key.namespace),
+                self.user_namespaces.contains(&key.namespace),
             );
-            self.routers.extend(routers.into_iter().map(|it| ((key.clone(), it.port.number), it)));
+            self.routers.extend(
+                routers.into_iter().map(|router| ((key.clone(), router.port.number), router)),
+            );
             services.entry(key.namespace.clone()).or_default().push(service.clone());
         }
         self.nodes.values().for_each(|node| addresses.add_node(node));
         Table {
             addresses: Arc::new(addresses),
             services: Arc::new(services),
-            guards: self.policies.mesh_guards(),
-            istio: self.istio.guards(),
+            guards: self.policies.server_side_policies(),
+            istio: self.istio.access_rules(),
             ..Table::default()
         }
     }

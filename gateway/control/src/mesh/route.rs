@@ -12,46 +12,56 @@ use skiff_api::reasons;
 use skiff_api::untyped::Place as _;
 use skiff_gateway::table::{AppProtocol, Policy};
 
-use super::attachment::{Attachment, Selector};
-use super::endpoints::Lists;
-use super::istio::Istio;
+use super::attachment::{RouteAttachment, Selector};
+use super::endpoints::EndpointLists;
+use super::istio::IstioTranslations;
 use super::service::app_protocol;
-use crate::gateway_api::backends::Caller;
-use crate::gateway_api::route::Rules;
+use crate::gateway_api::backends::BackendClient;
+use crate::gateway_api::route::RouteRules;
 use crate::gateway_api::rules;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::problem::Problem;
-use crate::services::{cluster_ips, find_port, tcp_ports};
+use crate::services::{cluster_ips, find_service_port, tcp_ports};
 use crate::translation::Scope;
 
 /// A route under one of its Services.
-pub(super) struct Parent {
+pub(super) struct ParentService {
     /// The position in `parentRefs`.
     pub(super) index: usize,
     pub(super) refused: Option<Problem>,
     /// For the status.
-    pub(super) rules: Rules,
-    pub(super) attachments: Vec<Arc<Attachment>>,
+    pub(super) rules: RouteRules,
+    pub(super) attachments: Vec<Arc<RouteAttachment>>,
 }
 
-pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, route: &Value) -> Vec<Parent> {
+pub(super) fn plan_mesh_route(
+    scope: Scope<'_>,
+    lists: &EndpointLists,
+    istio: &IstioTranslations,
+    route: &Value,
+) -> Vec<ParentService> {
     let spec = &route["spec"];
     let references = spec["parentRefs"].list().iter().enumerate();
     let parents = references.filter(|(_, to)| to["kind"] == "Service").map(|(index, reference)| {
         let namespace = reference["namespace"].as_str().unwrap_or(&scope.key.namespace);
         let service = Key::new(Kind::Service, namespace, reference["name"].text());
-        let ports = select_ports(scope, &service, reference);
-        let attach = |port: &u16| Arc::new(attach(scope, lists, istio, spec, &service, *port));
+        let ports = select_parent_ports(scope, &service, reference);
+        let attach =
+            |port: &u16| Arc::new(attach_route_to_port(scope, lists, istio, spec, &service, *port));
         let attachments = ports.iter().flatten().map(attach).collect();
         let (rules, _) = plan_rules(scope, lists, istio, spec);
-        let refused = ports.err().or_else(|| rules.refusal().cloned());
-        Parent { index, refused, rules, attachments }
+        let refused = ports.err().or_else(|| rules.rejection_reason().cloned());
+        ParentService { index, refused, rules, attachments }
     });
     parents.collect()
 }
 
-fn select_ports(scope: Scope<'_>, key: &Key, reference: &Value) -> Result<Vec<u16>, Problem> {
+fn select_parent_ports(
+    scope: Scope<'_>,
+    key: &Key,
+    reference: &Value,
+) -> Result<Vec<u16>, Problem> {
     let missing = |message| Problem::new(reasons::NO_MATCHING_PARENT, message);
     let unsupported = |message| Problem::new("UnsupportedValue", message);
     // Linkerd's guides write `core`. Without a group, the API server fills in that of Gateways.
@@ -85,14 +95,14 @@ fn select_ports(scope: Scope<'_>, key: &Key, reference: &Value) -> Result<Vec<u1
     Ok(ports.into_iter().map(|(number, _)| number).collect())
 }
 
-fn attach(
+fn attach_route_to_port(
     scope: Scope<'_>,
-    lists: &Lists,
-    istio: &Istio,
+    lists: &EndpointLists,
+    istio: &IstioTranslations,
     spec: &Value,
     service: &Key,
     port: u16,
-) -> Attachment {
+) -> RouteAttachment {
     // A rule without backends leads to the port that the client has dialled.
     let mut spec = spec.clone();
     for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
@@ -101,42 +111,50 @@ fn attach(
                 json!([{"namespace": service.namespace, "name": service.name, "port": port}]);
         }
     }
-    let (Rules { http, stream, .. }, policies) = plan_rules(scope, lists, istio, &spec);
+    let (RouteRules { http, stream, .. }, policies) = plan_rules(scope, lists, istio, &spec);
     let (rank, namespaces) = if scope.key.namespace == service.namespace {
-        (Attachment::PRODUCER, Vec::new())
+        (RouteAttachment::PRODUCER_RANK, Vec::new())
     } else {
-        (Attachment::CONSUMER, vec![scope.key.namespace.to_string()])
+        (RouteAttachment::CONSUMER_RANK, vec![scope.key.namespace.to_string()])
     };
-    Attachment { http, stream, policies, ..Attachment::new(service, port, rank, namespaces) }
+    RouteAttachment {
+        http,
+        stream,
+        policies,
+        ..RouteAttachment::new(service, port, rank, namespaces)
+    }
 }
 
 /// Translates the rules as the gateway does, and adds the policies of their backends. Those of a
 /// TCPRoute's backends are returned.
 fn plan_rules(
     scope: Scope<'_>,
-    lists: &Lists,
-    istio: &Istio,
+    lists: &EndpointLists,
+    istio: &IstioTranslations,
     spec: &Value,
-) -> (Rules, Vec<Arc<Policy>>) {
+) -> (RouteRules, Vec<Arc<Policy>>) {
     let Scope { reader, policies, .. } = scope;
     let by_upstream = RefCell::new(BTreeMap::new());
     let resolve = |key: &Key, port: &Value| {
-        let upstream = lists.resolve(reader, key, port, &Selector::new())?;
+        let upstream = lists.resolve_upstream(reader, key, port, &Selector::new())?;
         let service = reader.get(key).unwrap_or_default();
-        let (port, _) = find_port(key, &service["spec"], port, "TCP")?;
-        let native = policies.at_clients(reader, key, port["name"].text());
+        let (port, _) = find_service_port(key, &service["spec"], port, "TCP")?;
+        let native = policies.client_halves_for(reader, key, port["name"].text());
         let number = port["port"].number().unwrap_or_default();
-        let policy = istio.rules(reader, key).towards(&upstream, number, "", native)?;
+        let policy = istio
+            .destination_rules_for(reader, key)
+            .policy_for_upstream(&upstream, number, "", native)?;
         by_upstream.borrow_mut().extend(policy.map(|policy| (upstream.name.clone(), policy)));
         Ok(upstream)
     };
-    let mut rules = rules::plan(scope, Caller::Member(&resolve), spec);
+    let mut rules = rules::plan_rules(scope, BackendClient::Member(&resolve), spec);
     if rules.stream.is_some() {
         return (rules, by_upstream.into_inner().into_values().collect());
     }
     for (name, policy) in by_upstream.into_inner() {
         for route in &mut rules.http {
-            if route.backends.iter().flat_map(|it| &it.upstream).any(|it| it.name == name) {
+            let mut upstreams = route.backends.iter().flat_map(|backend| &backend.upstream);
+            if upstreams.any(|upstream| upstream.name == name) {
                 Arc::make_mut(route).policies.push(Arc::clone(&policy));
             }
         }

@@ -14,16 +14,18 @@ use skiff_mesh_identity::directory::Directory;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep};
 
-use super::model::Model;
+use super::model::MeshModel;
 use super::status::plan_writes;
 use super::table::Table;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
-use crate::watch::{AWAIT_DATA, AWAIT_WARNING, TRIM_EVENTS, TRIM_PAUSE, Watch, watch};
+use crate::watch::{
+    MISSING_DATA_TIMEOUT, TRIM_EVENTS, TRIM_PAUSE, WARNING_DELAY, WatchEventStream, watch_kind,
+};
 use crate::writer::Writer;
 
 /// The kinds that are always watched. Istio's are watched while they have a definition.
-pub(super) const KINDS: &[Kind] = &[
+pub(super) const ALWAYS_WATCHED_KINDS: &[Kind] = &[
     Kind::Namespace,
     Kind::Node,
     Kind::Service,
@@ -37,7 +39,7 @@ pub(super) const KINDS: &[Kind] = &[
     Kind::Definition,
 ];
 /// Events that share one new table, if they arrive together.
-const BATCH: usize = 128;
+const MAX_EVENTS_PER_TABLE: usize = 128;
 
 /// Configuration of one node's loop.
 pub struct Config {
@@ -55,81 +57,81 @@ pub async fn run(
     table_tx: Sender<Option<Arc<Table>>>,
 ) {
     let mut pods_rx = directory.changes();
-    let mut state = State {
-        watches: KINDS.iter().map(|&kind| watch(&client, kind)).collect(),
-        optional: HashMap::new(),
+    let mut state = MeshState {
+        watches: ALWAYS_WATCHED_KINDS.iter().map(|&kind| watch_kind(&client, kind)).collect(),
+        istio_watches: HashMap::new(),
         objects: Objects::default(),
-        model: Model::new(&config.node, directory.clone()),
+        model: MeshModel::new(&config.node, directory.clone()),
         writer: Writer::new(client.clone()),
-        leads: false,
-        held_until: None,
+        is_leader: false,
+        delayed_until: None,
         pod: config.pod,
         directory,
         table_tx,
     };
-    let mut untrimmed = 0_usize;
+    let mut events_since_trim = 0_usize;
     loop {
         // Every arm is cancel-safe.
         tokio::select! {
             Some(first) = state.watches.next() => {
                 let more = std::iter::from_fn(|| state.watches.next().now_or_never().flatten());
-                for (kind, change) in std::iter::once(first).chain(more).take(BATCH) {
-                    state.objects.apply(kind, change);
-                    untrimmed = untrimmed.saturating_add(1);
+                for (kind, change) in std::iter::once(first).chain(more).take(MAX_EVENTS_PER_TABLE) {
+                    state.objects.apply_event(kind, change);
+                    events_since_trim = events_since_trim.saturating_add(1);
                 }
-                state.follow_definitions(&client);
+                state.update_istio_watches(&client);
                 state.apply_changes(false);
             }
             Ok(()) = pods_rx.changed() => state.apply_changes(true),
-            () = skiff_clock::sleep_until(state.held_until) => state.apply_changes(false),
-            () = state.writer.ready(), if state.held_until.is_none() => state.start_writes(),
-            () = sleep(TRIM_PAUSE), if untrimmed >= TRIM_EVENTS => {
-                untrimmed = 0;
+            () = skiff_clock::sleep_until(state.delayed_until) => state.apply_changes(false),
+            () = state.writer.wait_for_work(), if state.delayed_until.is_none() => state.start_writes(),
+            () = sleep(TRIM_PAUSE), if events_since_trim >= TRIM_EVENTS => {
+                events_since_trim = 0;
                 skiff_malloc::trim();
             }
         }
     }
 }
 
-struct State {
-    watches: SelectAll<Watch>,
+struct MeshState {
+    watches: SelectAll<WatchEventStream>,
     /// The running watches of Istio's kinds.
-    optional: HashMap<Kind, AbortHandle>,
+    istio_watches: HashMap<Kind, AbortHandle>,
     objects: Objects,
-    model: Model,
+    model: MeshModel,
     writer: Writer,
-    leads: bool,
+    is_leader: bool,
     /// The end of a new table's wait for a ConfigMap.
-    held_until: Option<Instant>,
+    delayed_until: Option<Instant>,
     pod: Option<String>,
     directory: Directory,
     table_tx: Sender<Option<Arc<Table>>>,
 }
 
-impl State {
-    fn follow_definitions(&mut self, client: &Client) {
+impl MeshState {
+    fn update_istio_watches(&mut self, client: &Client) {
         for &kind in Kind::ISTIO {
             let [_, group, _, plural] = kind.names();
             let definition =
                 self.objects.get(&Key::new(Kind::Definition, "", &format!("{plural}.{group}")));
-            if definition
-                .is_some_and(|it| conditions::is_true(conditions::of(&it.status()), "Established"))
-            {
-                self.optional.entry(kind).or_insert_with(|| {
-                    let (events, handle) = abortable(watch(client, kind));
+            if definition.is_some_and(|crd| {
+                conditions::is_true(conditions::of(&crd.status()), "Established")
+            }) {
+                self.istio_watches.entry(kind).or_insert_with(|| {
+                    let (events, handle) = abortable(watch_kind(client, kind));
                     self.watches.push(events.boxed());
                     handle
                 });
-            } else if let Some(handle) = self.optional.remove(&kind) {
+            } else if let Some(handle) = self.istio_watches.remove(&kind) {
                 handle.abort();
-                self.objects.apply(kind, Change::Listed([].into()));
+                self.objects.apply_event(kind, Change::Listed([].into()));
             }
         }
     }
 
     fn apply_changes(&mut self, has_new_pods: bool) {
-        let held_until = self.held_until.take();
-        let mut kinds = KINDS.iter().chain(self.optional.keys());
+        let delayed_until = self.delayed_until.take();
+        let mut kinds = ALWAYS_WATCHED_KINDS.iter().chain(self.istio_watches.keys());
         let is_complete =
             self.directory.is_synced() && kinds.all(|kind| self.objects.is_listed(*kind));
         if !is_complete && self.table_tx.borrow().is_none() {
@@ -137,14 +139,14 @@ impl State {
         }
         let changes = std::mem::take(&mut self.objects.changes);
         let stale = self.model.update(&self.objects, changes, has_new_pods);
-        self.queue(stale);
+        self.queue_writes_if_leader(stale);
 
         let now = Instant::now();
-        let until = held_until.unwrap_or_else(|| skiff_clock::after(now, AWAIT_DATA));
+        let until = delayed_until.unwrap_or_else(|| skiff_clock::after(now, MISSING_DATA_TIMEOUT));
         if now < until
             && self.model.missing.values().flatten().any(|key| key.kind == Kind::ConfigMap)
         {
-            self.held_until = Some(until);
+            self.delayed_until = Some(until);
             return;
         }
         self.model.missing.clear();
@@ -154,24 +156,30 @@ impl State {
         });
     }
 
-    fn queue(&mut self, mut stale: Vec<Key>) {
-        let has_led = self.leads;
-        self.leads = self
+    fn queue_writes_if_leader(&mut self, mut stale: Vec<Key>) {
+        let was_leader = self.is_leader;
+        self.is_leader = self
             .directory
             .processes()
             .first()
-            .is_some_and(|it| Some(&it.name) == self.pod.as_ref());
-        if !self.leads {
+            .is_some_and(|process| Some(&process.name) == self.pod.as_ref());
+        if !self.is_leader {
             return;
         }
-        if !has_led {
-            stale.extend(KINDS.iter().chain(Kind::ISTIO).flat_map(|kind| self.objects.keys(*kind)));
+        if !was_leader {
+            stale.extend(
+                ALWAYS_WATCHED_KINDS
+                    .iter()
+                    .chain(Kind::ISTIO)
+                    .flat_map(|kind| self.objects.keys(*kind)),
+            );
         }
         for key in stale {
             let is_istio = Kind::ISTIO.contains(&key.kind);
             let policy = self.model.policies.traffic.get(&key);
-            if is_istio || policy.and_then(|it| it.mesh.as_ref()?.problem.as_ref()).is_some() {
-                self.writer.postpone(key.clone(), AWAIT_WARNING);
+            let mesh_problem = policy.and_then(|plan| plan.mesh.as_ref()?.problem.as_ref());
+            if is_istio || mesh_problem.is_some() {
+                self.writer.postpone(key.clone(), WARNING_DELAY);
             }
             if is_istio || policy.is_some() || Kind::MESH_ROUTES.contains(&key.kind) {
                 self.writer.queue.insert(key);
@@ -180,10 +188,10 @@ impl State {
     }
 
     fn start_writes(&mut self) {
-        if !self.leads {
+        if !self.is_leader {
             return self.writer.queue.clear();
         }
         let now = skiff_api::meta::rfc3339(jiff::Timestamp::now());
-        self.writer.start(&|key| plan_writes(&self.objects, &self.model, key, &now));
+        self.writer.start_next_batch(&|key| plan_writes(&self.objects, &self.model, key, &now));
     }
 }

@@ -12,14 +12,14 @@ use skiff_gateway::table::traffic::Balance;
 use skiff_gateway::table::{AppProtocol, Endpoints, Policy, Template};
 use skiff_mesh_identity::directory::Workload;
 
-use super::attachment::{Selector, selector, selects};
-use super::endpoints::{Lists, Selection};
-use super::istio::Istio;
+use super::attachment::{Selector, parse_selector, selects_pod};
+use super::endpoints::{EndpointFilter, EndpointLists};
+use super::istio::IstioTranslations;
 use crate::json::Json as _;
 use crate::services::{cluster_ips, tcp_ports};
 use crate::translation::Scope;
 
-pub(super) struct Service {
+pub(super) struct MeshService {
     /// Empty for a headless Service.
     pub(super) cluster_ips: Vec<IpAddr>,
     /// Whether it has node ports or external addresses.
@@ -51,67 +51,82 @@ pub(super) struct AddressKind {
 }
 
 impl AddressKind {
-    pub(super) fn of(ip: IpAddr, is_external: bool) -> Self {
+    pub(super) fn new(ip: IpAddr, is_external: bool) -> Self {
         Self { is_ipv6: ip.is_ipv6(), is_external }
     }
 }
 
-pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, service: &Value) -> Service {
+pub(super) fn plan_mesh_service(
+    scope: Scope<'_>,
+    lists: &EndpointLists,
+    istio: &IstioTranslations,
+    service: &Value,
+) -> MeshService {
     let Scope { key, reader, policies, .. } = scope;
     let spec = &service["spec"];
     let cluster_ips = cluster_ips(service);
     let is_exposed = matches!(spec["type"].text(), "NodePort" | "LoadBalancer")
         || !spec["externalIPs"].list().is_empty();
-    let kinds = cluster_ips.iter().flat_map(|ip| [false, true].map(|it| AddressKind::of(*ip, it)));
+    let kinds = cluster_ips
+        .iter()
+        .flat_map(|ip| [false, true].map(|is_external| AddressKind::new(*ip, is_external)));
     let kinds = kinds.filter(|kind| is_exposed || !kind.is_external);
     let ports = tcp_ports(spec).map(|(number, port)| {
         let endpoints = kinds.clone().map(|kind| {
-            let mut selection = Selection::of(spec, port);
+            let mut selection = EndpointFilter::for_service_port(spec, port);
             selection.is_local &= !kind.is_external;
             // Routes share the list of the first family, and so its loads and failures.
             selection.family =
                 (cluster_ips.len() > 1).then_some(if kind.is_ipv6 { "IPv6" } else { "IPv4" });
-            (kind, lists.list(key, selection))
+            (kind, lists.get_or_create_list(key, selection))
         });
-        let mut settings = Vec::from_iter(affinity(scope, spec));
-        settings.extend(policies.of_service(reader, key, port["name"].text()));
+        let mut settings = Vec::from_iter(session_affinity_policy(scope, spec));
+        settings.extend(policies.client_policies_for_service(reader, key, port["name"].text()));
         Arc::new(ServicePort {
             number,
             node_port: port["nodePort"].number().filter(|number| *number != 0),
             app_protocol: app_protocol(port),
             policies: settings,
-            unrouted: istio.rules(reader, key).policy(number, ""),
+            unrouted: istio.destination_rules_for(reader, key).policy_for_subset(number, ""),
             endpoints: endpoints.collect(),
             target: port.get("targetPort").unwrap_or(&port["port"]).clone(),
         })
     });
-    Service {
+    MeshService {
         ports: ports.collect(),
         cluster_ips,
         is_exposed,
-        selector: selector(&spec["selector"]),
+        selector: parse_selector(&spec["selector"]),
     }
 }
 
-impl Service {
+impl MeshService {
     /// The protocols of its ports that lead to this port of a pod in its namespace.
-    pub(super) fn declares(&self, pod: &Workload, port: u16) -> impl Iterator<Item = AppProtocol> {
-        let is_selected = !self.selector.is_empty() && selects(&self.selector, pod);
-        let is_meant = move |target: &Value| {
-            *target == port || pod.ports.iter().any(|(name, own)| *own == port && target == name)
+    pub(super) fn declared_protocols(
+        &self,
+        pod: &Workload,
+        port: u16,
+    ) -> impl Iterator<Item = AppProtocol> {
+        let is_selected = !self.selector.is_empty() && selects_pod(&self.selector, pod);
+        let is_same_port = move |target: &Value| {
+            *target == port
+                || pod.ports.iter().any(|(name, number)| *number == port && target == name)
         };
-        let ports = self.ports.iter().filter(move |it| is_selected && is_meant(&it.target));
-        ports.map(|it| it.app_protocol)
+        let ports = self
+            .ports
+            .iter()
+            .filter(move |service_port| is_selected && is_same_port(&service_port.target));
+        ports.map(|service_port| service_port.app_protocol)
     }
 }
 
 /// The protocol that a Service's port declares.
 pub(super) fn app_protocol(port: &Value) -> AppProtocol {
-    protocol(port["appProtocol"].as_str().unwrap_or(port["name"].text()))
+    protocol_from_name(port["appProtocol"].as_str().unwrap_or(port["name"].text()))
 }
 
 /// Reads an `appProtocol`, or a port's name of the form `PROTOCOL[-SUFFIX]`.
-pub(super) fn protocol(name: &str) -> AppProtocol {
+pub(super) fn protocol_from_name(name: &str) -> AppProtocol {
     let name = name.trim_start_matches("kubernetes.io/").to_ascii_lowercase();
     match name.split('-').next().unwrap_or_default() {
         "http" | "http2" | "h2c" | "grpc" | "ws" => AppProtocol::Http,
@@ -123,7 +138,7 @@ pub(super) fn protocol(name: &str) -> AppProtocol {
 }
 
 /// `sessionAffinity: ClientIP`. The first choice is a hash, which outlasts a restart of the process.
-fn affinity(scope: Scope<'_>, spec: &Value) -> Option<Arc<Policy>> {
+fn session_affinity_policy(scope: Scope<'_>, spec: &Value) -> Option<Arc<Policy>> {
     if spec["sessionAffinity"] != "ClientIP" {
         return None;
     }

@@ -6,21 +6,28 @@ use serde_json::{Value, json};
 use skiff_api::conditions;
 use skiff_api::mesh::{CONTROLLER, NAME};
 
-use super::model::Model;
+use super::model::MeshModel;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
-use crate::policies::Traffic;
+use crate::policies::TrafficPolicyPlan;
 use crate::problem::Problem;
-use crate::publish::conditions::Subject;
-use crate::publish::route::{is_of_mesh, merge_entries, route_conditions, traffic_status};
-use crate::publish::{Write, events, status_write};
+use crate::publish::conditions::StatusSubject;
+use crate::publish::route::{
+    merge_status_entries, mesh_writes_status, route_conditions, traffic_policy_status,
+};
+use crate::publish::{PlannedWrite, plan_status_write, plan_warning_events};
 
 /// The writes that one object needs.
-pub(super) fn plan_writes(objects: &Objects, model: &Model, key: &Key, now: &str) -> Vec<Write> {
+pub(super) fn plan_writes(
+    objects: &Objects,
+    model: &MeshModel,
+    key: &Key,
+    now: &str,
+) -> Vec<PlannedWrite> {
     let Some(stored) = objects.get(key) else { return Vec::new() };
     let object = stored.value();
     let observed = stored.status();
-    let subject = Subject { key, object: &object, observed: &observed, now };
+    let subject = StatusSubject { key, object: &object, observed: &observed, now };
     let mut desired = None;
     let mut warnings = model.istio.warnings(key);
     if let Some(parents) = model.routes.get(key) {
@@ -35,24 +42,32 @@ pub(super) fn plan_writes(objects: &Objects, model: &Model, key: &Key, now: &str
                 route_conditions(parent.refused.as_ref().or(conflict.as_ref()), &parent.rules),
             )
         });
-        let entries = merge_entries(CONTROLLER, subject, "parents", "parentRef", own.collect());
+        let entries =
+            merge_status_entries(CONTROLLER, subject, "parents", "parentRef", own.collect());
         desired = Some(json!({"parents": entries}));
     } else if let Some(plan) = model.policies.traffic.get(key) {
-        let is_own = is_of_mesh(objects, plan) || has_unreported_loss(objects, plan, &observed);
-        let guards_pods = plan.mesh.as_ref().is_some_and(|attachment| attachment.guards_pods());
-        let last_selectors = model.policies.last_selections.message(key, &observed);
+        let writes_status = mesh_writes_status(objects, plan)
+            || has_unreported_missing_route(objects, plan, &observed);
+        let guards_pods =
+            plan.mesh.as_ref().is_some_and(|attachment| attachment.is_enforced_at_pods());
+        let last_selectors = model.policies.last_selections.condition_message(key, &observed);
         let last_selectors = last_selectors.filter(|_| guards_pods);
-        desired = is_own.then(|| traffic_status(objects, plan, subject, last_selectors));
-        warnings.extend(plan.mesh.iter().filter_map(|it| it.problem.clone()));
-        warnings.extend(on_routes(model, plan));
+        desired =
+            writes_status.then(|| traffic_policy_status(objects, plan, subject, last_selectors));
+        warnings.extend(plan.mesh.iter().filter_map(|attachment| attachment.problem.clone()));
+        warnings.extend(route_policy_warning(model, plan));
     }
-    let status = status_write(key, stored, desired);
-    status.into_iter().chain(events(NAME, key, &object, &warnings, now)).collect()
+    let status = plan_status_write(key, stored, desired);
+    status.into_iter().chain(plan_warning_events(NAME, key, &object, &warnings, now)).collect()
 }
 
 /// Whether a policy lacks its route, and its status hides that. There may be no gateway to say
 /// so. If there is one, it has the last word.
-fn has_unreported_loss(objects: &Objects, plan: &Traffic, observed: &Value) -> bool {
+fn has_unreported_missing_route(
+    objects: &Objects,
+    plan: &TrafficPolicyPlan,
+    observed: &Value,
+) -> bool {
     let mut targets = plan.targets.iter().map(|(key, _)| key);
     targets.clone().all(|key| Kind::MESH_ROUTES.contains(&key.kind))
         && targets.any(|key| objects.get(key).is_none())
@@ -60,7 +75,7 @@ fn has_unreported_loss(objects: &Objects, plan: &Traffic, observed: &Value) -> b
 }
 
 /// The problem of a policy on a route of the mesh. Its status may be the gateway's.
-fn on_routes(model: &Model, plan: &Traffic) -> Option<Problem> {
+fn route_policy_warning(model: &MeshModel, plan: &TrafficPolicyPlan) -> Option<Problem> {
     let is_attached = |key: &&Key| model.routes.get(key).is_some_and(|parents| !parents.is_empty());
     let route = plan.targets.iter().map(|(key, _)| key).find(is_attached)?;
     if let Some(cause) = &plan.policy.invalid {
@@ -71,5 +86,5 @@ fn on_routes(model: &Model, plan: &Traffic) -> Option<Problem> {
     let message = format!(
         "the mesh runs {route} at its clients, which can avoid it; target the Service to guard its pods"
     );
-    plan.is_guard.then(|| Problem::new("GuardAtClient", message))
+    plan.is_access_rule.then(|| Problem::new("GuardAtClient", message))
 }

@@ -7,19 +7,19 @@ use std::sync::Arc;
 use skiff_gateway::table::{AppProtocol, Destination, Policy};
 use skiff_mesh_identity::directory::Workload;
 
-use super::addresses::Addresses;
-use super::istio::IstioGuards;
-use super::service::{Service, protocol};
-use crate::policies::MeshGuards;
+use super::addresses::ServiceAddressIndex;
+use super::istio::IstioAccessRules;
+use super::service::{MeshService, protocol_from_name};
+use crate::policies::ServerSidePolicies;
 
 /// The configuration of one node. It is swapped whole; only endpoints change in place.
 #[derive(Clone, Default)]
 pub struct Table {
-    pub(super) addresses: Arc<Addresses>,
+    pub(super) addresses: Arc<ServiceAddressIndex>,
     /// By namespace.
-    pub(super) services: Arc<HashMap<Arc<str>, Vec<Arc<Service>>>>,
-    pub(super) guards: MeshGuards,
-    pub(super) istio: IstioGuards,
+    pub(super) services: Arc<HashMap<Arc<str>, Vec<Arc<MeshService>>>>,
+    pub(super) guards: ServerSidePolicies,
+    pub(super) istio: IstioAccessRules,
     pub(super) extra: Vec<SocketAddr>,
     pub(super) refused: Vec<SocketAddr>,
 }
@@ -29,8 +29,8 @@ impl Table {
     /// Later tables return the same `Arc` while the port and its routes stay.
     pub fn outbound(&self, client: &Workload, to: SocketAddr) -> Option<Arc<Destination>> {
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
-        let (router, kind) = self.addresses.find(client, to)?;
-        router.destination(client, kind)
+        let (router, kind) = self.addresses.find_router(client, to)?;
+        router.destination_for_client(client, kind)
     }
 
     /// Whether a Service has this address, on whichever ports.
@@ -41,29 +41,38 @@ impl Table {
     /// The protocol of a pod's port: that on which its Services agree, or else that of its name.
     pub fn declared(&self, pod: &Workload, port: u16) -> AppProtocol {
         let services = self.services.get(&*pod.namespace).into_iter().flatten();
-        let mut all =
-            services.flat_map(|it| it.declares(pod, port)).filter(|it| *it != AppProtocol::Unknown);
-        match all.next() {
-            Some(first) if all.all(|other| other == first) => first,
+        let mut protocols = services
+            .flat_map(|service| service.declared_protocols(pod, port))
+            .filter(|declared| *declared != AppProtocol::Unknown);
+        match protocols.next() {
+            Some(first) if protocols.all(|other| other == first) => first,
             Some(_) => AppProtocol::Unknown,
             None => {
                 let named = pod.ports.iter().find(|(_, number)| *number == port);
-                named.map_or(AppProtocol::Unknown, |(name, _)| protocol(name))
+                named.map_or(AppProtocol::Unknown, |(name, _)| protocol_from_name(name))
             }
         }
     }
 
     /// The policies that a connection to a pod's port has to pass, closest first.
     pub fn guards(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
-        let mut all = self.istio.of(pod, port);
-        all.extend(self.guards.of(&pod.namespace, &pod.labels, &pod.ports, port));
-        all
+        let mut policies = self.istio.policies_for_port(pod, port);
+        policies.extend(self.guards.policies_for_pod_port(
+            &pod.namespace,
+            &pod.labels,
+            &pod.ports,
+            port,
+        ));
+        policies
     }
 
     /// The ports of a pod whose guards may differ from those of all its other ports.
     pub fn guarded_ports(&self, pod: &Workload) -> BTreeSet<u16> {
         let named = pod.ports.iter().map(|(_, number)| *number);
-        named.chain(self.guards.ports(&pod.namespace)).chain(self.istio.ports()).collect()
+        named
+            .chain(self.guards.numbered_ports(&pod.namespace))
+            .chain(self.istio.ports_with_own_mode())
+            .collect()
     }
 
     /// Whether a node has this address of its pods' range, as its end of the tunnel.
@@ -78,7 +87,7 @@ impl Table {
 
     /// The TCP ports of all cluster IPs.
     pub fn listed_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.addresses.ports().map(|(at, _)| at)
+        self.addresses.cluster_ip_ports().map(|(address, _)| address)
     }
 
     /// The ports of Services with no endpoints, no routes and no `waitForBackend`.

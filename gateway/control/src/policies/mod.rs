@@ -13,44 +13,44 @@ use skiff_gateway::table::{
     AltName, Certificate, ClientTls, ConfigError, ConfigResult, Policy, Trust, invalid,
 };
 
-pub(crate) use self::mesh::MeshGuards;
+pub(crate) use self::mesh::ServerSidePolicies;
 use self::selections::LastSelections;
-use crate::isolation::Isolation;
+use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass, Reader};
 use crate::problem::Problem;
-use crate::references::ca_bundle;
+use crate::references::load_ca_bundle;
 
 /// An object and one of its sections, or all if that is empty.
-pub(crate) type Target = (Key, String);
+pub(crate) type PolicyTarget = (Key, String);
 
 #[derive(Default)]
 pub(crate) struct Policies {
-    pub(crate) traffic: Memos<Traffic>,
-    pub(crate) backend_tls: Memos<BackendTls>,
+    pub(crate) traffic: Memos<TrafficPolicyPlan>,
+    pub(crate) backend_tls: Memos<BackendTlsPlan>,
     /// Only the mesh updates these, because the gateway enforces no policy at a Service's pods.
     pub(crate) last_selections: LastSelections,
 }
 
-pub(crate) struct Traffic {
-    pub(crate) targets: Vec<Target>,
+pub(crate) struct TrafficPolicyPlan {
+    pub(crate) targets: Vec<PolicyTarget>,
     pub(crate) policy: Arc<Policy>,
     /// Whether it admits only some clients. It then applies to all of a target that lacks the
     /// named section: renaming a rule or listener must not open it.
-    pub(crate) is_guard: bool,
+    pub(crate) is_access_rule: bool,
     /// Whether it has `allow` or `deny`. An invalid `policy` does not tell.
     pub(crate) lists_addresses: bool,
     /// Whether it has a guard that needs HTTP.
-    pub(crate) guards_requests: bool,
+    pub(crate) has_http_access_rule: bool,
     /// Whether `policy` is invalid for lack of a Secret.
     pub(crate) needs_secret: bool,
     /// Present if a target is a Service or a namespace. The mesh then writes the status.
-    pub(crate) mesh: Option<mesh::Attachment>,
+    pub(crate) mesh: Option<mesh::MeshAttachment>,
 }
 
-pub(crate) struct BackendTls {
-    targets: Vec<Target>,
+pub(crate) struct BackendTlsPlan {
+    targets: Vec<PolicyTarget>,
     validation: Value,
     ca_pem: Vec<u8>,
     pub(crate) refused: Option<Problem>,
@@ -58,9 +58,13 @@ pub(crate) struct BackendTls {
 }
 
 impl Policies {
-    pub(crate) fn update(&mut self, pass: &mut Pass<'_>, isolation: &Isolation) {
+    pub(crate) fn translate_changes(
+        &mut self,
+        pass: &mut Pass<'_>,
+        isolation: &NamespaceIsolation,
+    ) {
         self.traffic.update(pass, &[Kind::TrafficPolicy], &|reader, key, object| {
-            Some(plan_traffic(reader, isolation, &self.last_selections, key, object))
+            Some(plan_traffic_policy(reader, isolation, &self.last_selections, key, object))
         });
         self.backend_tls.update(pass, &[Kind::BackendTlsPolicy], &|reader, key, object| {
             Some(plan_backend_tls(reader, key, object))
@@ -68,55 +72,68 @@ impl Policies {
     }
 
     /// The TrafficPolicies of an object and of its listener or rule `section`.
-    pub(crate) fn traffic_of(
+    pub(crate) fn traffic_policies_for(
         &self,
         reader: &Reader<'_>,
         key: &Key,
         section: &str,
     ) -> Vec<Arc<Policy>> {
-        self.covering(reader, key, section).iter().map(|plan| plan.policy.clone()).collect()
+        self.traffic_plans_for(reader, key, section)
+            .iter()
+            .map(|plan| plan.policy.clone())
+            .collect()
     }
 
     /// As [`Self::traffic_of`], with all that is known about each.
-    pub(crate) fn covering(&self, reader: &Reader<'_>, key: &Key, section: &str) -> Vec<&Traffic> {
-        let all = self.traffic.read_all(reader, Kind::TrafficPolicy, &key.namespace).into_iter();
-        let is_lost = |(target, name): &Target| {
+    pub(crate) fn traffic_plans_for(
+        &self,
+        reader: &Reader<'_>,
+        key: &Key,
+        section: &str,
+    ) -> Vec<&TrafficPolicyPlan> {
+        let plans =
+            self.traffic.list_and_record(reader, Kind::TrafficPolicy, &key.namespace).into_iter();
+        let is_missing_section = |(target, name): &PolicyTarget| {
             target == key && reader.get(key).is_some_and(|object| !has_section(&object, name))
         };
-        all.filter(|(_, plan)| {
-            covers(&plan.targets, key, section)
-                || (plan.is_guard && plan.targets.iter().any(is_lost))
-        })
-        .map(|(_, plan)| plan)
-        .collect()
+        let applicable = plans.filter(|(_, plan)| {
+            targets_include(&plan.targets, key, section)
+                || (plan.is_access_rule && plan.targets.iter().any(is_missing_section))
+        });
+        applicable.map(|(_, plan)| plan).collect()
     }
 
     /// The BackendTLSPolicies of a Service's port. The first applies: one that names the
     /// port, then the oldest.
-    pub(crate) fn backend_tls_of(
+    pub(crate) fn backend_tls_policies_for(
         &self,
         reader: &Reader<'_>,
         service: &Key,
         port: &str,
-    ) -> Vec<(&Key, &BackendTls)> {
-        let mut all = self.backend_tls.read_all(reader, Kind::BackendTlsPolicy, &service.namespace);
-        all.retain(|(_, plan)| covers(&plan.targets, service, port));
-        all.sort_by_key(|(_, plan)| {
+    ) -> Vec<(&Key, &BackendTlsPlan)> {
+        let mut plans =
+            self.backend_tls.list_and_record(reader, Kind::BackendTlsPolicy, &service.namespace);
+        plans.retain(|(_, plan)| targets_include(&plan.targets, service, port));
+        plans.sort_by_key(|(_, plan)| {
             !plan.targets.iter().any(|(key, section)| key == service && section == port)
         });
-        all
+        plans
     }
 }
 
 /// Whether an object has this listener or rule. The empty name stands for all.
 pub(crate) fn has_section(object: &Value, name: &str) -> bool {
-    let mut all = ["listeners", "rules"].into_iter().flat_map(|it| object["spec"][it].list());
-    name.is_empty() || all.any(|section| section["name"] == name)
+    let mut sections =
+        ["listeners", "rules"].into_iter().flat_map(|field| object["spec"][field].list());
+    name.is_empty() || sections.any(|section| section["name"] == name)
 }
 
-impl BackendTls {
+impl BackendTlsPlan {
     /// The TLS settings for connections from a Gateway with the certificate `client`.
-    pub(crate) fn client(&self, client: Option<Certificate>) -> ConfigResult<Arc<ClientTls>> {
+    pub(crate) fn build_client_tls(
+        &self,
+        client: Option<Certificate>,
+    ) -> ConfigResult<Arc<ClientTls>> {
         if let Some(problem) = &self.unresolved {
             return Err(problem.message.as_str().into());
         }
@@ -127,18 +144,17 @@ impl BackendTls {
                 return Err(invalid!("wellKnownCACertificates {other} is unknown; use System"));
             }
         };
-        let names = self.validation["subjectAltNames"].list().iter().map(|name| match name["type"]
-            .text()
-        {
+        let alt_name = |name: &Value| match name["type"].text() {
             "URI" => AltName::Uri(name["uri"].text().to_owned()),
             _ => AltName::Dns(name["hostname"].text().to_owned()),
-        });
+        };
+        let names = self.validation["subjectAltNames"].list().iter().map(alt_name);
         Ok(ClientTls::new(self.validation["hostname"].text(), trust, names.collect(), client)?)
     }
 }
 
 /// The targets of a TrafficPolicy.
-fn traffic_targets(key: &Key, object: &Value) -> Vec<Target> {
+fn traffic_targets(key: &Key, object: &Value) -> Vec<PolicyTarget> {
     // The kind alone decides: a wrong group must not leave a route unprotected.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
@@ -150,86 +166,98 @@ fn traffic_targets(key: &Key, object: &Value) -> Vec<Target> {
     targets.collect()
 }
 
-fn plan_traffic(
+fn plan_traffic_policy(
     reader: &Reader<'_>,
-    isolation: &Isolation,
+    isolation: &NamespaceIsolation,
     last_selections: &LastSelections,
     key: &Key,
     object: &Value,
-) -> Traffic {
+) -> TrafficPolicyPlan {
     let has = |field: &str| !object["spec"][field].is_null();
     let lists_addresses = has("allow") || has("deny");
-    let guards_requests = ["basicAuth", "apiKey", "jwt", "externalAuth"].into_iter().any(has)
+    let has_http_access_rule = ["basicAuth", "apiKey", "jwt", "externalAuth"].into_iter().any(has)
         || matches!(object["spec"]["fixedResponse"]["status"].as_u64(), Some(401 | 403));
     let targets = traffic_targets(key, object);
     let spec = &object["spec"];
-    let (mut policy, mut error) = translate(reader, isolation, spec);
-    if mesh::MESH_ONLY.into_iter().any(has) {
+    let (mut policy, mut error) = translate_traffic_spec(reader, isolation, spec);
+    if mesh::MESH_ONLY_FIELDS.into_iter().any(has) {
         policy.invalid = Some("mutualTLS and authorization need a Service or Namespace".into());
         error = None;
     }
-    Traffic {
-        mesh: mesh::attach(reader, last_selections, &targets, spec, &|half| {
-            translate(reader, isolation, half).0
+    TrafficPolicyPlan {
+        mesh: mesh::plan_mesh_attachment(reader, last_selections, &targets, spec, &|half| {
+            translate_traffic_spec(reader, isolation, half).0
         }),
         targets,
         policy: Arc::new(policy),
-        is_guard: lists_addresses || guards_requests,
+        is_access_rule: lists_addresses || has_http_access_rule,
         lists_addresses,
-        guards_requests,
+        has_http_access_rule,
         needs_secret: error.is_some_and(|error| error.needs_secret),
     }
 }
 
-fn translate(
+fn translate_traffic_spec(
     reader: &Reader<'_>,
-    isolation: &Isolation,
+    isolation: &NamespaceIsolation,
     spec: &Value,
 ) -> (Policy, Option<ConfigError>) {
     let key = reader.subject;
     let read = |kind: &str, name: &str| {
         let kind = if kind == "Secret" { Kind::Secret } else { Kind::ConfigMap };
-        reader.data(&Key::new(kind, &key.namespace, name)).ok()
+        reader.decoded_data(&Key::new(kind, &key.namespace, name)).ok()
     };
     let (mut policy, mut mistake) = translate_with_error(&key.namespace, &key.name, spec, &read);
     for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
-        if let Err(error) = isolation.restrict(reader, server, None) {
-            (policy.invalid, mistake) = (Some(error.to_string()), Some(error));
+        if let Err(error) = isolation.add_address_check(reader, server, None) {
+            policy.invalid = Some(error.to_string());
+            mistake = Some(error);
         }
     }
     (policy, mistake)
 }
 
-fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTls {
-    let targets_of = |policy: &Value| -> Vec<Target> {
+fn plan_backend_tls(reader: &Reader<'_>, key: &Key, object: &Value) -> BackendTlsPlan {
+    let targets_of = |policy: &Value| -> Vec<PolicyTarget> {
         let references = policy["spec"]["targetRefs"].list().iter();
         references
-            .filter_map(|to| {
-                Some((key.target(to, &[Kind::Service])?, to["sectionName"].text().to_owned()))
+            .filter_map(|reference| {
+                Some((
+                    key.resolve_reference(reference, &[Kind::Service])?,
+                    reference["sectionName"].text().to_owned(),
+                ))
             })
             .collect()
     };
     let validation = object["spec"]["validation"].clone();
     let (ca_pem, unresolved) =
-        ca_bundle(reader, key, &validation["caCertificateRefs"], "InvalidKind");
-    let mut plan =
-        BackendTls { targets: targets_of(object), validation, ca_pem, refused: None, unresolved };
+        load_ca_bundle(reader, key, &validation["caCertificateRefs"], "InvalidKind");
+    let mut plan = BackendTlsPlan {
+        targets: targets_of(object),
+        validation,
+        ca_pem,
+        refused: None,
+        unresolved,
+    };
     let all = reader.list(key.kind, &key.namespace);
     let oldest = all
         .iter()
         .find(|other| targets_of(other).iter().any(|target| plan.targets.contains(target)));
-    plan.refused = match (oldest.map(|oldest| Key::of(key.kind, oldest)), &plan.unresolved) {
+    plan.refused = match (oldest.map(|oldest| Key::from_object(key.kind, oldest)), &plan.unresolved)
+    {
         (Some(oldest), _) if oldest != *key => {
             Some(Problem::new("Conflicted", format!("the older {oldest} has the same target")))
         }
         (_, Some(problem)) => {
             plan.ca_pem.is_empty().then(|| problem.with_reason("NoValidCACertificate"))
         }
-        (_, None) => plan.client(None).err().map(|error| Problem::new("Invalid", error)),
+        (_, None) => plan.build_client_tls(None).err().map(|error| Problem::new("Invalid", error)),
     };
     plan
 }
 
-fn covers(targets: &[Target], key: &Key, section: &str) -> bool {
-    targets.iter().any(|(target, only)| target == key && (only.is_empty() || only == section))
+fn targets_include(targets: &[PolicyTarget], key: &Key, section: &str) -> bool {
+    targets.iter().any(|(target, target_section)| {
+        target == key && (target_section.is_empty() || target_section == section)
+    })
 }

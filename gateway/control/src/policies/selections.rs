@@ -17,11 +17,11 @@ use skiff_api::{conditions, meta};
 use super::traffic_targets;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::objects::{Changes, Object, Objects};
+use crate::objects::{CachedObject, Changes, Objects};
 
 /// The pods and ports that a Service leads to.
 #[derive(Clone, Debug)]
-pub(super) struct Selection {
+pub(super) struct ServiceSelection {
     pub(super) selector: Map<String, Value>,
     /// The `targetPort` of each port that has a name.
     pub(super) ports: Map<String, Value>,
@@ -30,16 +30,16 @@ pub(super) struct Selection {
 }
 
 /// The selections of one policy, by the name of the Service.
-type ByService = BTreeMap<String, Selection>;
+type SelectionsByService = BTreeMap<String, ServiceSelection>;
 
 /// The last selections of all policies.
 #[derive(Default)]
-pub(crate) struct LastSelections(HashMap<Key, OfPolicy>);
+pub(crate) struct LastSelections(HashMap<Key, PolicySelections>);
 
-struct OfPolicy {
+struct PolicySelections {
     /// A new policy with the same name must not inherit the selections.
     uid: String,
-    selections: ByService,
+    selections: SelectionsByService,
 }
 
 impl LastSelections {
@@ -48,14 +48,16 @@ impl LastSelections {
         let touched_policies = changes.touched.iter().filter(|key| key.kind == Kind::TrafficPolicy);
         let mut policies: BTreeSet<Key> = touched_policies.cloned().collect();
         for service in changes.edited.iter().filter(|key| key.kind == Kind::Service) {
-            let neighbours = objects.list(Kind::TrafficPolicy, &service.namespace);
-            policies.extend(neighbours.map(|(key, _)| key.clone()));
+            let policies_in_namespace = objects.list(Kind::TrafficPolicy, &service.namespace);
+            policies.extend(policies_in_namespace.map(|(key, _)| key.clone()));
         }
         for key in policies {
             let before = self.0.remove(&key);
             let Some(policy) = objects.get(&key) else { continue };
-            let after = OfPolicy::new(objects, &key, policy, before.as_ref());
-            if before.is_none_or(|before| !are_alike(&before.selections, &after.selections)) {
+            let after = PolicySelections::new(objects, &key, policy, before.as_ref());
+            if before.is_none_or(|before| {
+                !are_equal_ignoring_revisions(&before.selections, &after.selections)
+            }) {
                 changes.edited.insert(key.clone());
             }
             self.0.insert(key, after);
@@ -63,43 +65,43 @@ impl LastSelections {
     }
 
     /// The last selection of a Service that is a target of `policy`.
-    pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&Selection> {
+    pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&ServiceSelection> {
         self.0.get(policy)?.selections.get(service)
     }
 
     /// The message of the policy's condition [`LAST_SELECTORS`], if there is something to store.
-    pub(crate) fn message(&self, policy: &Key, status: &Value) -> Option<String> {
+    pub(crate) fn condition_message(&self, policy: &Key, status: &Value) -> Option<String> {
         let known = &self.0.get(policy)?.selections;
         if known.is_empty() {
             return None;
         }
         // A newer revision alone is not worth a write.
-        let stored = read_status(status);
-        let selections = if are_alike(&stored, known) { &stored } else { known };
+        let stored = read_stored_selections(status);
+        let selections = if are_equal_ignoring_revisions(&stored, known) { &stored } else { known };
         let entries = selections.iter().map(|(service, selection)| (service, selection.to_json()));
         Some(Value::from_iter(entries).to_string())
     }
 }
 
-impl OfPolicy {
-    fn new(objects: &Objects, key: &Key, policy: &Object, before: Option<&Self>) -> Self {
+impl PolicySelections {
+    fn new(objects: &Objects, key: &Key, policy: &CachedObject, before: Option<&Self>) -> Self {
         let object = policy.value();
         let uid = meta::uid(&object).to_owned();
         let before = before.filter(|before| before.uid == uid);
-        let stored = read_status(&policy.status());
+        let stored = read_stored_selections(&policy.status());
 
-        let mut selections = ByService::new();
+        let mut selections = SelectionsByService::new();
         for (target, _) in traffic_targets(key, &object) {
             if target.kind != Kind::Service {
                 continue;
             }
             let name = &*target.name;
-            let present = objects.get(&target).and_then(Selection::of_service);
+            let current = objects.get(&target).and_then(ServiceSelection::from_service);
             // This process may have missed the Service's last change, and so may the status.
             let in_memory = before.and_then(|before| before.selections.get(name));
             let earlier = stored.get(name).into_iter().chain(in_memory);
             let newest = earlier.max_by_key(|selection| selection.revision);
-            if let Some(selection) = present.or_else(|| newest.cloned()) {
+            if let Some(selection) = current.or_else(|| newest.cloned()) {
                 selections.insert(name.to_owned(), selection);
             }
         }
@@ -107,7 +109,7 @@ impl OfPolicy {
     }
 }
 
-impl Selection {
+impl ServiceSelection {
     /// Reads a Service. The selector may be empty.
     pub(super) fn new(service: &Value) -> Self {
         let spec = &service["spec"];
@@ -126,13 +128,13 @@ impl Selection {
     }
 
     /// The selector as kubectl writes it, such as `app=db,tier=data`.
-    pub(super) fn labels(&self) -> String {
+    pub(super) fn format_selector(&self) -> String {
         let pairs = self.selector.iter().map(|(key, value)| format!("{key}={}", value.text()));
         Vec::from_iter(pairs).join(",")
     }
 
     /// Returns `None` for a Service without a selector.
-    fn of_service(service: &Object) -> Option<Self> {
+    fn from_service(service: &CachedObject) -> Option<Self> {
         let mut selection = Self::new(&service.value());
         selection.revision = service.revision.parse().unwrap_or_default();
         (!selection.selector.is_empty()).then_some(selection)
@@ -155,20 +157,20 @@ impl Selection {
 }
 
 /// The selections that are stored in a policy's status.
-fn read_status(status: &Value) -> ByService {
+fn read_stored_selections(status: &Value) -> SelectionsByService {
     let condition = conditions::find(conditions::of(status), LAST_SELECTORS);
     let Some(message) = condition.and_then(|condition| condition.get("message")) else {
-        return ByService::new();
+        return SelectionsByService::new();
     };
     let stored: Value = serde_json::from_str(message.text()).unwrap_or_default();
-    let selections = stored
-        .entries()
-        .filter_map(|(service, entry)| Some((service.clone(), Selection::from_json(entry)?)));
+    let selections = stored.entries().filter_map(|(service, entry)| {
+        Some((service.clone(), ServiceSelection::from_json(entry)?))
+    });
     selections.collect()
 }
 
 /// Whether two sets of selections differ in nothing but their revisions.
-fn are_alike(left: &ByService, right: &ByService) -> bool {
+fn are_equal_ignoring_revisions(left: &SelectionsByService, right: &SelectionsByService) -> bool {
     left.keys().eq(right.keys())
         && left
             .values()

@@ -14,17 +14,17 @@ use skiff_api::meta;
 use crate::json::Json as _;
 use crate::kind::Key;
 use crate::objects::Objects;
-use crate::translation::{Frontend, UNAVAILABLE, service_key};
+use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
 
 /// Annotation of a frontend's slices, such as `tcp-80 @shop.test`. Only the leader's has a value.
 pub(crate) const HOLDS: &str = "skiff.dev/holds";
 /// All annotations of an object may have 256 KiB.
 const MAX_RECORD_BYTES: usize = 200_000;
 /// Sets the hash of a reservation apart from that of a grant.
-const RESERVED: &str = "reserved";
+const RESERVATION_MARKER: &str = "reserved";
 
 #[derive(Default)]
-struct Election {
+struct ElectionResult {
     /// A hash of each port or host with its holder. Every change elects all hosts anew, and
     /// copies of their names would take most of its time.
     granted: HashSet<u64, RandomState>,
@@ -33,48 +33,48 @@ struct Election {
 }
 
 #[derive(Default)]
-pub(crate) struct Holders {
-    records: HashMap<Key, Record>,
-    last: Election,
-    next: Election,
+pub(crate) struct PortAndHostHolders {
+    records: HashMap<Key, HolderRecord>,
+    last: ElectionResult,
+    next: ElectionResult,
     hasher: RandomState,
     /// The frontend that was alone on 80 and 443 in the last election, and so had all hosts.
-    sole: Option<Key>,
+    only_frontend: Option<Key>,
 }
 
 #[derive(Default, PartialEq)]
-struct Record {
+struct HolderRecord {
     held: BTreeSet<String>,
     /// The ports that it has in pods of a version without records and without shared ports.
-    unshared: BTreeSet<String>,
+    legacy_ports: BTreeSet<String>,
 }
 
-impl Holders {
+impl PortAndHostHolders {
     /// Reads the records of new frontends, and of those whose Service is among `changed`.
     /// Returns the frontends with another record than before.
-    pub(crate) fn read(
+    pub(crate) fn read_records(
         &mut self,
         objects: &Objects,
         frontends: &BTreeSet<&Key>,
         changed: &BTreeSet<Key>,
     ) -> Vec<Key> {
         self.records.retain(|key, _| frontends.contains(key));
-        let mut news = Vec::new();
+        let mut changed_frontends = Vec::new();
         for &key in frontends {
-            let service = service_key(key);
+            let service = frontend_service_key(key);
             if changed.contains(&service) || !self.records.contains_key(key) {
-                let record = Record::read(objects, &service);
+                let record = HolderRecord::from_endpoint_slices(objects, &service);
                 if self.records.get(key).is_some_and(|old| *old != record) {
-                    news.push(key.clone());
+                    changed_frontends.push(key.clone());
                 }
                 self.records.insert(key.clone(), record);
             }
         }
-        news
+        changed_frontends
     }
 
     /// The value of [`HOLDS`] for a frontend.
-    pub(crate) fn record(&self, frontend: &Key) -> String {
+    pub(crate) fn holds_annotation_value(&self, frontend: &Key) -> String {
         let sorted = self.last.recorded.get(frontend).into_iter().flatten().map(String::as_str);
         let mut bytes = 0;
         let fitting = sorted.rev().take_while(|item| {
@@ -85,35 +85,44 @@ impl Holders {
     }
 
     /// Orders the frontends that ask for a port or host; the holder has the lowest rank.
-    pub(super) fn rank(&self, frontend: &Key, item: &str) -> [bool; 3] {
+    pub(super) fn rank_frontend(&self, frontend: &Key, item: &str) -> [bool; 3] {
         let record = self.records.get(frontend);
         let is_host = item.starts_with('@');
         let was_granted = self.last.granted.contains(&self.hasher.hash_one((frontend, item)));
-        let had = |port: &str| record.is_some_and(|record| record.unshared.contains(port));
+        let has_legacy_port =
+            |port: &str| record.is_some_and(|record| record.legacy_ports.contains(port));
         let holds = [
             record.is_some_and(|record| record.held.contains(item)),
-            was_granted || (is_host && self.sole.as_ref() == Some(frontend)),
-            if is_host { had("tcp-80") || had("tcp-443") } else { had(item) },
+            was_granted || (is_host && self.only_frontend.as_ref() == Some(frontend)),
+            if is_host {
+                has_legacy_port("tcp-80") || has_legacy_port("tcp-443")
+            } else {
+                has_legacy_port(item)
+            },
         ];
         holds.map(|holds| !holds)
     }
 
-    pub(super) fn has(&self, frontend: &Key, item: &str) -> bool {
-        self.rank(frontend, item).contains(&false)
+    pub(super) fn is_current_holder(&self, frontend: &Key, item: &str) -> bool {
+        self.rank_frontend(frontend, item).contains(&false)
     }
 
-    pub(super) fn grant(&mut self, frontend: &Key, item: &str, records: bool) {
+    pub(super) fn grant_to_frontend(&mut self, frontend: &Key, item: &str, should_record: bool) {
         self.next.granted.insert(self.hasher.hash_one((frontend, item)));
-        if records {
+        if should_record {
             self.next.recorded.entry(frontend.clone()).or_default().insert(item.to_owned());
         }
     }
 
     /// Orders the namespaces whose Ingresses ask for a host; the owner has the lowest rank.
     pub(crate) fn rank_namespace(&self, host: &str, namespace: &str) -> impl Ord + use<> {
-        let [by_record, ..] = self.rank(&Frontend::ingress_key(), &format!("+{namespace}/{host}"));
-        let is_reserved =
-            self.last.granted.contains(&self.hasher.hash_one((RESERVED, host, namespace)));
+        let [by_record, ..] =
+            self.rank_frontend(&Frontend::ingress_key(), &format!("+{namespace}/{host}"));
+        let is_reserved = self.last.granted.contains(&self.hasher.hash_one((
+            RESERVATION_MARKER,
+            host,
+            namespace,
+        )));
         [
             !is_reserved,
             by_record,
@@ -121,39 +130,43 @@ impl Holders {
         ]
     }
 
-    pub(crate) fn grant_namespace(&mut self, host: &str, namespace: &str, records: bool) {
+    pub(crate) fn grant_namespace(&mut self, host: &str, namespace: &str, should_record: bool) {
         self.next.granted.insert(self.hasher.hash_one((host, namespace)));
-        if records {
-            self.grant(&Frontend::ingress_key(), &format!("+{namespace}/{host}"), true);
+        if should_record {
+            self.grant_to_frontend(&Frontend::ingress_key(), &format!("+{namespace}/{host}"), true);
         }
     }
 
     /// Lets a namespace that holds a host in a Gateway go before the Ingresses that wait for it.
-    pub(super) fn reserve(&mut self, host: &str, namespace: &str) {
-        self.next.granted.insert(self.hasher.hash_one((RESERVED, host, namespace)));
+    pub(super) fn reserve_host_for_namespace(&mut self, host: &str, namespace: &str) {
+        self.next.granted.insert(self.hasher.hash_one((RESERVATION_MARKER, host, namespace)));
     }
 
     /// Ends an election. Anything that it has not granted is free.
-    pub(super) fn finish(&mut self, sole: Option<&Key>) {
+    pub(super) fn finish_election(&mut self, only_frontend: Option<&Key>) {
         std::mem::swap(&mut self.last, &mut self.next);
         self.next.granted.clear();
         self.next.recorded.clear();
-        self.sole = sole.cloned();
+        self.only_frontend = only_frontend.cloned();
     }
 }
 
-impl Record {
-    fn read(objects: &Objects, service: &Key) -> Self {
+impl HolderRecord {
+    fn from_endpoint_slices(objects: &Objects, service: &Key) -> Self {
         let mut record = Self::default();
-        let slices = objects.slices_of(service);
-        for slice in slices.iter().filter(|it| meta::label(it, SLICE_MANAGED_BY) == Some(NAME)) {
+        let slices = objects.endpoint_slices_of(service);
+        for slice in
+            slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME))
+        {
             if let Some(held) = meta::annotation(slice, HOLDS) {
                 record.held.extend(held.split_whitespace().map(str::to_owned));
                 continue;
             }
             let names = slice["ports"].list().iter().map(|port| port["name"].text().to_owned());
-            record.unshared.extend(
-                names.filter(|it| meta::annotation(slice, &format!("{UNAVAILABLE}{it}")).is_none()),
+            record.legacy_ports.extend(
+                names.filter(|name| {
+                    meta::annotation(slice, &format!("{UNAVAILABLE}{name}")).is_none()
+                }),
             );
         }
         record

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use skiff_gateway::table::{Listener, Serves, Share, Source, host_patterns};
 
-use super::{Holders, Member};
+use super::{PortAndHostHolders, PortRequest};
 use crate::gateway_api::GatewayApi;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
@@ -17,46 +17,58 @@ use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
 /// The claims to each pattern of [`host_patterns`] by frontend and namespace, the holder's first.
-pub(super) struct Hosts<'a>(BTreeMap<&'a str, Vec<Claim<'a>>>);
+pub(super) struct HostClaims<'a>(BTreeMap<&'a str, Vec<HostClaim<'a>>>);
 
-struct Claim<'a> {
+struct HostClaim<'a> {
     frontend: &'a Key,
     /// The Ingress or route; for a listener, the frontend.
     object: Key,
     /// A wildcard that covers one label.
-    is_shallow: bool,
+    is_single_label_wildcard: bool,
 }
 
-impl<'a> Hosts<'a> {
-    pub(super) fn elect(
+impl<'a> HostClaims<'a> {
+    pub(super) fn elect_host_holders(
         objects: &Objects,
         gateways: &GatewayApi,
-        members: &[Member<'a>],
-        holders: &mut Holders,
+        members: &[PortRequest<'a>],
+        holders: &mut PortAndHostHolders,
     ) -> Self {
         let mut hosts = Self(BTreeMap::new());
         for member in members {
-            member.port.listeners().iter().for_each(|listener| hosts.claim(*member, listener));
+            member
+                .port
+                .listeners()
+                .iter()
+                .for_each(|listener| hosts.add_listener_claims(*member, listener));
         }
         let created = |key: &Key| objects.get(key).map(|object| object.created);
         for (pattern, claims) in &mut hosts.0 {
             let item = ["@", *pattern].concat();
             if let [only] = &claims[..] {
-                holders.grant(only.frontend, &item, false);
+                holders.grant_to_frontend(only.frontend, &item, false);
                 continue;
             }
-            let tenant = |object: &Key| format!("{item}/{}", object.namespace);
+            let namespace_item = |object: &Key| format!("{item}/{}", object.namespace);
             let frontends = BTreeSet::from_iter(claims.iter().map(|claim| claim.frontend));
-            let route = claims.iter().filter(|claim| claim.is_route());
-            let route = route.min_by_key(|it| created(&it.object)).map(|it| it.object.clone());
+            let route_claims = claims.iter().filter(|claim| claim.is_route());
+            let oldest_claim = route_claims.min_by_key(|claim| created(&claim.object));
+            let oldest_route = oldest_claim.map(|claim| claim.object.clone());
             claims.sort_by_cached_key(|claim| {
-                let Claim { frontend, object, .. } = claim;
-                let yields = |to: &Key| !gateways.reserves(frontend, pattern, &to.namespace);
+                let HostClaim { frontend, object, .. } = claim;
+                let yields_to = |route: &Key| {
+                    !gateways.reserves_host_against(frontend, pattern, &route.namespace)
+                };
                 let gateway = created(frontend).filter(|_| frontend.kind == Kind::Gateway);
+                // The lowest key wins. A route goes before a listener that does not reserve the
+                // host. Next comes the current holder, and then the oldest object.
                 (
-                    !claim.is_route() && route.as_ref().is_some_and(yields),
-                    frontends.iter().map(|any| holders.rank(any, &tenant(object))).min(),
-                    holders.rank(frontend, &item),
+                    !claim.is_route() && oldest_route.as_ref().is_some_and(yields_to),
+                    frontends
+                        .iter()
+                        .map(|candidate| holders.rank_frontend(candidate, &namespace_item(object)))
+                        .min(),
+                    holders.rank_frontend(frontend, &item),
                     holders.rank_namespace(&describe_host(pattern), &object.namespace),
                     created(object).max(gateway),
                     object.clone(),
@@ -66,11 +78,14 @@ impl<'a> Hosts<'a> {
             claims.retain(|claim| seen.insert((claim.frontend, claim.object.namespace.clone())));
             let holder = &claims[0];
             let is_contested = frontends.len() > 1;
-            holders.grant(holder.frontend, &item, is_contested);
+            holders.grant_to_frontend(holder.frontend, &item, is_contested);
             if is_contested && holder.is_route() {
-                holders.grant(holder.frontend, &tenant(&holder.object), true);
-                if waiting(claims).any(|claim| claim.object.kind == Kind::Ingress) {
-                    holders.reserve(&describe_host(pattern), &holder.object.namespace);
+                holders.grant_to_frontend(holder.frontend, &namespace_item(&holder.object), true);
+                if waiting_route_claims(claims).any(|claim| claim.object.kind == Kind::Ingress) {
+                    holders.reserve_host_for_namespace(
+                        &describe_host(pattern),
+                        &holder.object.namespace,
+                    );
                 }
             }
         }
@@ -78,24 +93,34 @@ impl<'a> Hosts<'a> {
     }
 
     /// The receivers of all patterns among the members of one port.
-    pub(super) fn shares(&self, members: &[Member<'_>]) -> Vec<(&'a str, Share)> {
-        let share = |pattern: &str, holder: &Claim<'_>| {
-            let near = position(members, holder.frontend, pattern)
-                .or_else(|| self.receiver(members, pattern, false));
+    pub(super) fn receivers_by_pattern(
+        &self,
+        members: &[PortRequest<'_>],
+    ) -> Vec<(&'a str, Share)> {
+        let share = |pattern: &str, holder: &HostClaim<'_>| {
+            let near = listening_member_index(members, holder.frontend, pattern)
+                .or_else(|| self.find_receiver(members, pattern, false));
             let is_wildcard = pattern.starts_with('.');
-            Share::new(near, if is_wildcard { self.receiver(members, pattern, true) } else { near })
+            Share::new(
+                near,
+                if is_wildcard { self.find_receiver(members, pattern, true) } else { near },
+            )
         };
         self.0.iter().map(|(&pattern, claims)| (pattern, share(pattern, &claims[0]))).collect()
     }
 
     /// The holder of a host for which `frontend` has a route in vain.
-    pub(super) fn rival(&self, frontend: &Key) -> Option<&Key> {
-        Some(&self.0.values().find(|all| waiting(all).any(|it| it.frontend == frontend))?[0].object)
+    pub(super) fn competing_holder(&self, frontend: &Key) -> Option<&Key> {
+        let has_waiting_route = |claims: &&Vec<HostClaim<'a>>| {
+            waiting_route_claims(claims).any(|claim| claim.frontend == frontend)
+        };
+        let claims = self.0.values().find(has_waiting_route)?;
+        Some(&claims[0].object)
     }
 
     /// Tells both sides of a contested host, and of a host within another namespace's wildcard.
-    pub(super) fn warn(&self, warnings: &mut Warnings) {
-        let mut notify = |affected: &[&Claim<'_>], message: String| {
+    pub(super) fn warn_about_conflicts(&self, warnings: &mut Warnings) {
+        let mut notify = |affected: &[&HostClaim<'_>], message: String| {
             for claim in affected {
                 let problem = Problem::new("HostConflict", &*message);
                 warnings.entry(claim.object.clone()).or_default().push(problem);
@@ -103,38 +128,47 @@ impl<'a> Hosts<'a> {
         };
         for (pattern, claims) in &self.0 {
             let holder = &claims[0];
-            let serves = || {
+            let describe_holder = || {
                 let host = describe_host(pattern);
                 format!("{} has {host} on ports 80 and 443 of the nodes", holder.object)
             };
-            for waiting in waiting(claims) {
-                let rest = "takes over when the holder gives it up";
-                notify(&[holder, waiting], format!("{}; {} {rest}", serves(), waiting.object));
+            for waiting in waiting_route_claims(claims) {
+                let outcome = "takes over when the holder gives it up";
+                notify(
+                    &[holder, waiting],
+                    format!("{}; {} {outcome}", describe_holder(), waiting.object),
+                );
             }
-            let wider = self.covering(pattern, false).find(|(wider, _)| wider != pattern);
+            let wider = self.covering_claims(pattern, false).find(|(wider, _)| wider != pattern);
             if let Some((wider, other)) = wider
                 && (other.is_route() || !wider.is_empty())
                 && other.frontend != holder.frontend
                 && other.object.namespace != holder.object.namespace
             {
-                let rest = format!("{} for {} does not apply", other.object, describe_host(wider));
+                let outcome =
+                    format!("{} for {} does not apply", other.object, describe_host(wider));
                 // One rule without a host must not bring an Event to every site.
                 let affected = &[holder, other][usize::from(wider.is_empty())..];
-                notify(affected, format!("{}; {rest}", serves()));
+                notify(affected, format!("{}; {outcome}", describe_holder()));
             }
         }
     }
 
-    fn claim(&mut self, member: Member<'a>, listener: &'a Listener) {
-        let own = listener.hostname.trim_start_matches('*');
+    fn add_listener_claims(&mut self, member: PortRequest<'a>, listener: &'a Listener) {
+        let listener_host = listener.hostname.trim_start_matches('*');
         let mut add = |host: &'a str, source: Option<&Source>, single_label: bool| {
             // One of the two covers the other.
-            let pattern = if host.len() > own.len() { host } else { own };
-            let object = source.and_then(key_of).unwrap_or_else(|| member.key.clone());
+            let pattern = if host.len() > listener_host.len() { host } else { listener_host };
+            let object = source.and_then(key_of_source).unwrap_or_else(|| member.key.clone());
             let claims = self.0.entry(pattern).or_default();
-            if claims.last().is_none_or(|it| it.frontend != member.key || it.object != object) {
+            if claims.last().is_none_or(|last| last.frontend != member.key || last.object != object)
+            {
                 let is_shallow = single_label && pattern.starts_with('.');
-                claims.push(Claim { frontend: member.key, object, is_shallow });
+                claims.push(HostClaim {
+                    frontend: member.key,
+                    object,
+                    is_single_label_wildcard: is_shallow,
+                });
             }
         };
         match &listener.serves {
@@ -149,59 +183,78 @@ impl<'a> Hosts<'a> {
                 }
             }
         }
-        if !(member.is_closed && own.is_empty()) {
-            add(own, None, false);
+        if !(member.is_closed && listener_host.is_empty()) {
+            add(listener_host, None, false);
         }
     }
 
     /// The member that serves a pattern. If the holder does not listen for it on this port, only
     /// a frontend of its namespace, or one with only that namespace's routes, may stand in.
-    fn receiver(&self, members: &[Member<'_>], pattern: &str, is_deep: bool) -> Option<usize> {
-        let (held, holder) = self.covering(pattern, is_deep).next()?;
+    fn find_receiver(
+        &self,
+        members: &[PortRequest<'_>],
+        pattern: &str,
+        is_deep: bool,
+    ) -> Option<usize> {
+        let (held, holder) = self.covering_claims(pattern, is_deep).next()?;
         // A frontend would serve it by its most specific claim.
         let mut seen = HashSet::new();
-        let is_kin = |claim: &Claim<'_>| claim.object.namespace == holder.object.namespace;
-        let mut stand_ins = self.covering(pattern, is_deep).filter(|&(wider, claim)| {
-            let mut own = self.0[wider].iter().filter(|it| it.frontend == claim.frontend);
+        let is_in_holder_namespace =
+            |claim: &HostClaim<'_>| claim.object.namespace == holder.object.namespace;
+        let mut substitutes = self.covering_claims(pattern, is_deep).filter(|&(wider, claim)| {
+            let mut frontend_claims =
+                self.0[wider].iter().filter(|other| other.frontend == claim.frontend);
             seen.insert(claim.frontend)
                 && (held.is_empty()
                     || claim.frontend.namespace == holder.frontend.namespace
-                    || (is_kin(claim) && own.all(|it| is_kin(it) || !it.is_route())))
+                    || (is_in_holder_namespace(claim)
+                        && frontend_claims
+                            .all(|other| is_in_holder_namespace(other) || !other.is_route())))
         });
-        stand_ins.find_map(|(_, claim)| position(members, claim.frontend, pattern))
+        substitutes.find_map(|(_, claim)| listening_member_index(members, claim.frontend, pattern))
     }
 
     /// The claims that cover the hosts of a pattern, the most specific first.
-    fn covering<'b>(
+    fn covering_claims<'b>(
         &'b self,
         pattern: &'b str,
         is_deep: bool,
-    ) -> impl Iterator<Item = (&'b str, &'b Claim<'a>)> {
+    ) -> impl Iterator<Item = (&'b str, &'b HostClaim<'a>)> {
         host_patterns(pattern).flat_map(move |wider| {
             let is_deep = is_deep || pattern[..pattern.len() - wider.len()].contains('.');
             let claims = self.0.get(wider).into_iter().flatten();
-            claims.filter(move |it| !(is_deep && it.is_shallow)).map(move |claim| (wider, claim))
+            claims
+                .filter(move |claim| !(is_deep && claim.is_single_label_wildcard))
+                .map(move |claim| (wider, claim))
         })
     }
 }
 
-impl Claim<'_> {
+impl HostClaim<'_> {
     fn is_route(&self) -> bool {
         self.object != *self.frontend
     }
 }
 
 /// The member of a frontend, if it listens for the pattern.
-fn position(members: &[Member<'_>], frontend: &Key, pattern: &str) -> Option<usize> {
-    members.iter().position(|it| it.key == frontend && it.port.listener(pattern).is_some())
+fn listening_member_index(
+    members: &[PortRequest<'_>],
+    frontend: &Key,
+    pattern: &str,
+) -> Option<usize> {
+    members
+        .iter()
+        .position(|member| member.key == frontend && member.port.listener(pattern).is_some())
 }
 
 /// The routes of other frontends than the holder.
-fn waiting<'b, 'a>(claims: &'b [Claim<'a>]) -> impl Iterator<Item = &'b Claim<'a>> {
+fn waiting_route_claims<'b, 'a>(
+    claims: &'b [HostClaim<'a>],
+) -> impl Iterator<Item = &'b HostClaim<'a>> {
     claims.iter().filter(move |claim| claim.is_route() && claim.frontend != claims[0].frontend)
 }
 
-fn key_of(source: &Source) -> Option<Key> {
+fn key_of_source(source: &Source) -> Option<Key> {
     let kind = *Kind::ALL.iter().find(|kind| kind.name() == source.kind)?;
     Some(Key { kind, namespace: source.namespace.clone(), name: source.name.clone() })
 }

@@ -15,23 +15,23 @@ use skiff_api::untyped::Place as _;
 use skiff_api::{messages, reasons};
 use skiff_gateway::table::Port;
 
-use super::{Pod, View, Write, node_of};
-use crate::json::{Json as _, contains};
+use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
+use crate::json::{Json as _, has_desired_fields};
 use crate::kind::{Key, Kind};
 use crate::objects::{Objects, SERVICE_LABEL};
-use crate::ports::{BALANCED, HOLDS, port_name, transport};
+use crate::ports::{BALANCED, HOLDS, port_name, transport_protocol};
 use crate::problem::Problem;
-use crate::translation::{Frontend, UNAVAILABLE, service_key};
+use crate::translation::{Frontend, UNAVAILABLE, frontend_service_key};
 
 /// Annotation with a hash of the applied object, which shows that a field has to go.
-const APPLIED: &str = "skiff.dev/applied";
+const APPLIED_HASH_ANNOTATION: &str = "skiff.dev/applied";
 /// Start of the reason for a port that a Service holds.
-pub(crate) const BALANCER: &str = "the LoadBalancer";
+pub(crate) const BALANCER_REASON_PREFIX: &str = "the LoadBalancer";
 /// A Gateway's status has room for 16 addresses.
-const MAX_NODES: usize = 12;
+const MAX_NODE_ADDRESSES: usize = 12;
 
 /// The sockets of a frontend's port in this pod.
-pub(crate) struct Bound {
+pub(crate) struct BoundPort {
     pub(crate) frontend: Key,
     pub(crate) port: Arc<Port>,
     pub(crate) private: Vec<SocketAddr>,
@@ -41,7 +41,7 @@ pub(crate) struct Bound {
 
 /// The addresses at which a frontend answers.
 #[derive(Default, PartialEq)]
-pub(crate) struct Reach {
+pub(crate) struct Reachability {
     pub(super) balancer: Vec<String>,
     pub(super) cluster: Vec<String>,
     /// Nodes that serve all its ports.
@@ -52,9 +52,13 @@ pub(crate) struct Reach {
     pub(super) warnings: Vec<Problem>,
 }
 
-impl Reach {
-    pub(crate) fn of(objects: &Objects, pods: &[Pod], frontend: &Frontend) -> Self {
-        let key = service_key(&frontend.key);
+impl Reachability {
+    pub(crate) fn for_frontend(
+        objects: &Objects,
+        pods: &[GatewayPod],
+        frontend: &Frontend,
+    ) -> Self {
+        let key = frontend_service_key(&frontend.key);
         let pending = |reason, message: String| Self {
             pending: Some(Problem::new(reason, message)),
             ..Self::default()
@@ -68,14 +72,14 @@ impl Reach {
             );
         };
         let service = stored.value();
-        if !is_managed(&service) {
+        if !is_managed_by_gateway(&service) {
             return pending(
                 "AddressNotAssigned",
                 format!("{key} is not Skiff's; rename it or the Gateway"),
             );
         }
         let mut reach = pending("Pending", "waiting for a pod to listen".to_owned());
-        reach.balancer = balancer_of(objects, &key);
+        reach.balancer = load_balancer_addresses(objects, &key);
         let cluster_ip = service["spec"]["clusterIP"].text();
         reach.cluster.push(cluster_ip.to_owned());
         let mut unavailable: BTreeMap<(u16, String), Vec<&str>> = BTreeMap::new();
@@ -85,14 +89,13 @@ impl Reach {
                 continue;
             };
             reach.has_pods = true;
-            let has = |ports: &Value, port: &Port| {
-                ports.list().iter().any(|own| own["name"] == port_name(port))
+            let has_port = |ports: &Value, port: &Port| {
+                ports.list().iter().any(|entry| entry["name"] == port_name(port))
             };
-            if !frontend
-                .ports
-                .iter()
-                .all(|port| has(&slice["ports"], port) && has(&service["spec"]["ports"], port))
-            {
+            let serves_all_ports = frontend.ports.iter().all(|port| {
+                has_port(&slice["ports"], port) && has_port(&service["spec"]["ports"], port)
+            });
+            if !serves_all_ports {
                 continue;
             }
             reach.pending = None;
@@ -108,20 +111,23 @@ impl Reach {
             if reasons.is_empty() {
                 reach.nodes.extend(pod.addresses.iter().map(IpAddr::to_string));
             }
-            reasons
-                .into_iter()
-                .for_each(|reason| unavailable.entry(reason).or_default().push(&pod.node));
+            for reason in reasons {
+                unavailable.entry(reason).or_default().push(&pod.node);
+            }
         }
         reach.nodes.retain(|node| !reach.balancer.contains(node));
         reach.nodes.sort();
         reach.nodes.dedup();
-        reach.nodes.truncate(MAX_NODES);
+        reach.nodes.truncate(MAX_NODE_ADDRESSES);
         if !frontend.wants_node_ports(objects) {
             return reach;
         }
         for ((number, reason), nodes) in unavailable {
             if reason == BALANCED {
-                reach.balancer = balancer_of(objects, &service_key(&Frontend::ingress_key()));
+                reach.balancer = load_balancer_addresses(
+                    objects,
+                    &frontend_service_key(&Frontend::ingress_key()),
+                );
                 continue;
             }
             let port = service["spec"]["ports"].list().iter().find(|port| port["port"] == number);
@@ -129,12 +135,12 @@ impl Reach {
                 .and_then(|port| port.get("nodePort"))
                 .map(|port| format!(" or node port {port}"));
             let node_port = node_port.unwrap_or_default();
-            let other = cluster_ip
+            let cluster_address = cluster_ip
                 .parse()
                 .map(|ip| SocketAddr::new(ip, number).to_string())
                 .unwrap_or_default();
             let message = format!(
-                "{}: {reason}; use {other}{node_port}",
+                "{}: {reason}; use {cluster_address}{node_port}",
                 messages::port_unavailable(number, &nodes)
             );
             reach.warnings.push(Problem::new(reasons::PORT_UNAVAILABLE, message));
@@ -145,39 +151,44 @@ impl Reach {
 
 /// Names the holder of a port that the kernel refuses at a node's `addresses`. The agent reserves
 /// the ports of LoadBalancer Services with sockets that `ss` does not show.
-pub(crate) fn explain_in_use(objects: &Objects, addresses: &[IpAddr], port: &Port) -> String {
+pub(crate) fn explain_port_in_use(objects: &Objects, addresses: &[IpAddr], port: &Port) -> String {
     let is_here =
         |entry: &Value| entry["ip"].text().parse().is_ok_and(|ip| addresses.contains(&ip));
-    let is_same = |own: &Value| own["port"] == port.number && own["protocol"] == transport(port);
+    let is_same = |entry: &Value| {
+        entry["port"] == port.number && entry["protocol"] == transport_protocol(port)
+    };
     let balancer = objects.list(Kind::Service, "").find(|(_, service)| {
         service.status()["loadBalancer"]["ingress"].list().iter().any(is_here)
             && service.value()["spec"]["ports"].list().iter().any(is_same)
     });
     match balancer {
-        Some((service, _)) => format!("{BALANCER} {service} has it"),
+        Some((service, _)) => format!("{BALANCER_REASON_PREFIX} {service} has it"),
         None => "another program listens on it".to_owned(),
     }
 }
 
-impl View<'_> {
+impl WritePlanner<'_> {
     /// The writes for the Service and the EndpointSlices of a frontend. Only objects that the
     /// gateway manages are deleted.
-    pub(super) fn plan_address(&self, frontend: &Key) -> Vec<Write> {
-        let key = service_key(frontend);
+    pub(super) fn plan_service_and_slices(&self, frontend: &Key) -> Vec<PlannedWrite> {
+        let key = frontend_service_key(frontend);
         let service = self.objects.get(&key).map(|service| service.value());
-        if service.as_ref().is_some_and(|service| !is_managed(service)) {
-            return self.delete_records(&key);
+        if service.as_ref().is_some_and(|service| !is_managed_by_gateway(service)) {
+            return self.plan_ownership_record_deletions(&key);
         }
-        let mut writes = if service.is_none() { self.delete_records(&key) } else { Vec::new() };
-        let is_ours = self.model.gateway_api.gateways.get(frontend).is_some();
-        if self.leads() {
+        let mut writes =
+            if service.is_none() { self.plan_ownership_record_deletions(&key) } else { Vec::new() };
+        let is_skiff_gateway = self.model.gateway_api.gateways.get(frontend).is_some();
+        if self.is_leader() {
             match self.model.frontend(frontend) {
-                Some(frontend) => writes.extend(self.apply(key.clone(), self.service(frontend))),
+                Some(frontend) => writes.extend(
+                    self.plan_apply_if_changed(key.clone(), self.desired_service(frontend)),
+                ),
                 // A Gateway keeps its address while it is invalid.
-                None if is_ours || service.is_none() => {}
+                None if is_skiff_gateway || service.is_none() => {}
                 None => {
-                    writes.extend(self.delete_records(&key));
-                    writes.push(Write::Delete(key));
+                    writes.extend(self.plan_ownership_record_deletions(&key));
+                    writes.push(PlannedWrite::Delete(key));
                     return writes;
                 }
             }
@@ -185,15 +196,18 @@ impl View<'_> {
                 pod.addresses.iter().map(|address| slice_key(&key, pod, *address))
             }));
             live.extend(self.slices_of_predecessors(&key));
-            let slices = self.objects.slices_of(&key);
-            let own =
+            let slices = self.objects.endpoint_slices_of(&key);
+            let managed_slices =
                 slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
-            let keys = own.map(|slice| Key::of(Kind::EndpointSlice, slice));
-            writes.extend(keys.filter(|slice| !live.contains(slice)).map(Write::Delete));
+            let keys = managed_slices.map(|slice| Key::from_object(Kind::EndpointSlice, slice));
+            writes.extend(keys.filter(|slice| !live.contains(slice)).map(PlannedWrite::Delete));
         }
         let Some(service) = service else { return writes };
-        writes.extend(self.own.addresses.iter().filter_map(|&address| {
-            self.apply(slice_key(&key, self.own, address), self.slice(frontend, &service, address))
+        writes.extend(self.own_pod.addresses.iter().filter_map(|&address| {
+            self.plan_apply_if_changed(
+                slice_key(&key, self.own_pod, address),
+                self.desired_endpoint_slice(frontend, &service, address),
+            )
         }));
         writes
     }
@@ -201,7 +215,7 @@ impl View<'_> {
     /// The slices of old pods on nodes whose ready pod has not yet written its own slice. They
     /// are kept, because a node port leads only to the gateway on the same node.
     fn slices_of_predecessors(&self, service: &Key) -> Vec<Key> {
-        let lacks_slice = |pod: &&Pod| {
+        let lacks_slice = |pod: &&GatewayPod| {
             let mut slices = pod.addresses.iter().map(|address| slice_key(service, pod, *address));
             slices.any(|slice| self.objects.get(&slice).is_none())
         };
@@ -221,25 +235,28 @@ impl View<'_> {
 
     /// Deletes the slices with a record of holders that the leader cannot keep current. A tenant
     /// can relabel or orphan its Service, and an outdated record would take hosts back from others.
-    fn delete_records(&self, service: &Key) -> Vec<Write> {
-        let mut slices = self.objects.slices_of(service);
+    fn plan_ownership_record_deletions(&self, service: &Key) -> Vec<PlannedWrite> {
+        let mut slices = self.objects.endpoint_slices_of(service);
         slices.retain(|slice| {
-            self.leads()
+            self.is_leader()
                 && meta::label(slice, SLICE_MANAGED_BY) == Some(NAME)
-                && meta::annotation(slice, HOLDS).is_some_and(|held| !held.is_empty())
+                && meta::annotation(slice, HOLDS).is_some_and(|record| !record.is_empty())
         });
-        slices.iter().map(|slice| Write::Delete(Key::of(Kind::EndpointSlice, slice))).collect()
+        slices
+            .iter()
+            .map(|slice| PlannedWrite::Delete(Key::from_object(Kind::EndpointSlice, slice)))
+            .collect()
     }
 
-    fn service(&self, frontend: &Frontend) -> Value {
+    fn desired_service(&self, frontend: &Frontend) -> Value {
         let object = self.objects.value(&frontend.key);
-        let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport(port), "port": port.number}));
-        let of_type = frontend.service_type(self.objects);
+        let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport_protocol(port), "port": port.number}));
+        let service_type = frontend.service_type(self.objects);
         let mut service = json!({"spec": {
-            "type": of_type, "ipFamilyPolicy": "PreferDualStack",
+            "type": service_type, "ipFamilyPolicy": "PreferDualStack",
             "ports": Value::from_iter(ports), "externalIPs": frontend.addresses,
         }});
-        if of_type != "ClusterIP" || !frontend.addresses.is_empty() {
+        if service_type != "ClusterIP" || !frontend.addresses.is_empty() {
             // Keeps the client's address, which allow-lists and rate limits need.
             service.put(&["spec", "externalTrafficPolicy"], json!("Local"));
         }
@@ -250,7 +267,7 @@ impl View<'_> {
             );
         }
         service.put(&["metadata", "labels", MANAGED_BY], json!(NAME));
-        let mut owner = self.own.owner.clone();
+        let mut owner = self.own_pod.owner.clone();
         if frontend.key.kind == Kind::Gateway {
             owner = owner_reference(Kind::Gateway, &object);
             if frontend.key.name.len() <= 63 {
@@ -264,18 +281,20 @@ impl View<'_> {
         service
     }
 
-    fn slice(&self, frontend: &Key, service: &Value, address: IpAddr) -> Value {
+    fn desired_endpoint_slice(&self, frontend: &Key, service: &Value, address: IpAddr) -> Value {
         let bound = self.bound.iter().filter(|bound| bound.frontend == *frontend);
-        let ports = bound.clone().filter_map(|Bound { port, private, .. }| {
+        let ports = bound.clone().filter_map(|BoundPort { port, private, .. }| {
             let number = private.iter().find(|socket| socket.ip() == address)?.port();
-            Some(json!({"name": port_name(port), "protocol": transport(port), "port": number}))
+            Some(json!({"name": port_name(port), "protocol": transport_protocol(port), "port": number}))
         });
         let reasons = bound.filter_map(|bound| {
             Some((format!("{UNAVAILABLE}{}", port_name(&bound.port)), bound.unavailable.clone()?))
         });
-        let held = self.leads().then(|| self.model.node_ports.holders.record(frontend));
+        let ownership_record = self
+            .is_leader()
+            .then(|| self.model.node_ports.holders.holds_annotation_value(frontend));
         let annotations: BTreeMap<String, String> =
-            reasons.chain([(HOLDS.to_owned(), held.unwrap_or_default())]).collect();
+            reasons.chain([(HOLDS.to_owned(), ownership_record.unwrap_or_default())]).collect();
         json!({
             "metadata": {
                 "labels": {SERVICE_LABEL: meta::name(service), SLICE_MANAGED_BY: NAME},
@@ -283,38 +302,49 @@ impl View<'_> {
                 "ownerReferences": [owner_reference(Kind::Service, service)],
             },
             "addressType": if address.is_ipv4() { "IPv4" } else { "IPv6" },
-            "endpoints": [{"addresses": [address], "nodeName": self.own.node, "conditions": {"ready": true}}],
+            "endpoints": [{"addresses": [address], "nodeName": self.own_pod.node, "conditions": {"ready": true}}],
             "ports": Value::from_iter(ports),
         })
     }
 
     /// Applies an object unless it is as desired.
-    fn apply(&self, key: Key, mut desired: Value) -> Option<Write> {
+    fn plan_apply_if_changed(&self, key: Key, mut desired: Value) -> Option<PlannedWrite> {
         desired.put(&["metadata", "name"], json!(key.name));
-        desired.put(&["metadata", "annotations", APPLIED], json!(short_hash(&desired.to_string())));
-        if self.objects.get(&key).is_some_and(|observed| contains(&observed.value(), &desired)) {
+        desired.put(
+            &["metadata", "annotations", APPLIED_HASH_ANNOTATION],
+            json!(short_hash(&desired.to_string())),
+        );
+        if self
+            .objects
+            .get(&key)
+            .is_some_and(|observed| has_desired_fields(&observed.value(), &desired))
+        {
             return None;
         }
         desired.put(&["apiVersion"], json!(key.kind.api_version()));
         desired.put(&["kind"], json!(key.kind.name()));
-        Some(Write::Apply(key, desired))
+        Some(PlannedWrite::Apply(key, desired))
     }
 }
 
-fn balancer_of(objects: &Objects, service: &Key) -> Vec<String> {
+fn load_balancer_addresses(objects: &Objects, service: &Key) -> Vec<String> {
     let status = objects.get(service).map(|service| service.status()).unwrap_or_default();
-    let all = status["loadBalancer"]["ingress"].list().iter();
-    all.filter_map(|entry| entry["ip"].as_str()).take(3).map(str::to_owned).collect()
+    let entries = status["loadBalancer"]["ingress"].list().iter();
+    entries.filter_map(|entry| entry["ip"].as_str()).take(3).map(str::to_owned).collect()
 }
 
-fn is_managed(service: &Value) -> bool {
+fn is_managed_by_gateway(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
 }
 
 /// Whether the Service of any frontend still has an EndpointSlice of this pod.
-pub(crate) fn has_slices(objects: &Objects, frontends: &[Frontend], pod_name: &str) -> bool {
+pub(crate) fn pod_has_endpoint_slices(
+    objects: &Objects,
+    frontends: &[Frontend],
+    pod_name: &str,
+) -> bool {
     frontends.iter().any(|frontend| {
-        let slices = slice_keys(&service_key(&frontend.key), pod_name);
+        let slices = slice_keys(&frontend_service_key(&frontend.key), pod_name);
         slices.iter().any(|slice| objects.get(slice).is_some())
     })
 }
@@ -324,7 +354,7 @@ fn slice_keys(service: &Key, pod_name: &str) -> [Key; 2] {
     [true, false].map(|is_ipv4| slice_key_of_family(service, pod_name, is_ipv4))
 }
 
-fn slice_key(service: &Key, pod: &Pod, address: IpAddr) -> Key {
+fn slice_key(service: &Key, pod: &GatewayPod, address: IpAddr) -> Key {
     slice_key_of_family(service, &pod.name, address.is_ipv4())
 }
 

@@ -10,7 +10,7 @@ use crate::problem::Problem;
 
 pub(crate) struct Condition {
     name: &'static str,
-    holds: bool,
+    is_true: bool,
     reason: &'static str,
     message: String,
 }
@@ -18,15 +18,15 @@ pub(crate) struct Condition {
 impl Condition {
     pub(super) fn new(
         name: &'static str,
-        holds: bool,
+        is_true: bool,
         reason: &'static str,
         message: &str,
     ) -> Self {
-        Self { name, holds, reason, message: format!("{message:.1000}") }
+        Self { name, is_true, reason, message: format!("{message:.1000}") }
     }
 
     /// A condition that holds unless there is a problem.
-    pub(super) fn unless(name: &'static str, problem: Option<&Problem>) -> Self {
+    pub(super) fn true_unless_problem(name: &'static str, problem: Option<&Problem>) -> Self {
         match problem {
             Some(problem) => Self::new(name, false, problem.reason, &problem.message),
             None => Self::new(name, true, name, ""),
@@ -35,18 +35,18 @@ impl Condition {
 
     /// A condition whose message is read by a program, and therefore is never shortened.
     pub(super) fn with_data(name: &'static str, data: String) -> Self {
-        Self { name, holds: true, reason: "Recorded", message: data }
+        Self { name, is_true: true, reason: "Recorded", message: data }
     }
 
     /// A condition that holds because of a problem.
-    pub(super) fn because(name: &'static str, problem: &Problem) -> Self {
+    pub(super) fn true_because_of(name: &'static str, problem: &Problem) -> Self {
         Self::new(name, true, problem.reason, &problem.message)
     }
 }
 
 /// An object that gets a new status, and the time of that status.
 #[derive(Clone, Copy)]
-pub(crate) struct Subject<'a> {
+pub(crate) struct StatusSubject<'a> {
     pub(crate) key: &'a Key,
     pub(crate) object: &'a Value,
     /// The present status.
@@ -54,14 +54,14 @@ pub(crate) struct Subject<'a> {
     pub(crate) now: &'a str,
 }
 
-impl Subject<'_> {
+impl StatusSubject<'_> {
     /// The new `conditions` of `observed`. A condition keeps its time while its status
     /// stays. Those of other controllers, which have a domain in their type, are kept.
-    pub(super) fn conditions(self, observed: &Value, desired: Vec<Condition>) -> Value {
+    pub(super) fn merged_conditions(self, observed: &Value, desired: Vec<Condition>) -> Value {
         let observed = conditions::of(observed);
-        let own = desired.into_iter().map(|new| {
+        let updated = desired.into_iter().map(|new| {
             let new = json!({
-                "type": new.name, "status": conditions::status(new.holds), "reason": new.reason,
+                "type": new.name, "status": conditions::status(new.is_true), "reason": new.reason,
                 "message": new.message, "observedGeneration": self.object["metadata"]["generation"],
                 "lastTransitionTime": self.now,
             });
@@ -71,6 +71,6 @@ impl Subject<'_> {
             let name = old["type"].text();
             name.contains('/') && name != LAST_SELECTORS
         });
-        own.chain(foreign.cloned()).collect()
+        updated.chain(foreign.cloned()).collect()
     }
 }

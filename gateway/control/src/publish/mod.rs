@@ -18,12 +18,12 @@ use skiff_api::meta;
 use skiff_client::Event;
 use skiff_client::Severity::Warning;
 
-use self::address::{Bound, Reach};
-use self::conditions::Subject;
+use self::address::{BoundPort, Reachability};
+use self::conditions::StatusSubject;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::model::{HostPorts, Model};
-use crate::objects::{Object, Objects};
+use crate::model::{GatewayModel, HostPorts};
+use crate::objects::{CachedObject, Objects};
 use crate::problem::Problem;
 use crate::translation::Frontend;
 
@@ -32,7 +32,7 @@ const MAX_EVENTS: usize = 50;
 
 /// One request to the API server.
 #[derive(Debug)]
-pub(super) enum Write {
+pub(super) enum PlannedWrite {
     Apply(Key, Value),
     Delete(Key),
     /// A merge patch.
@@ -43,7 +43,7 @@ pub(super) enum Write {
 
 /// A ready pod of the gateway.
 #[derive(PartialEq)]
-pub(super) struct Pod {
+pub(super) struct GatewayPod {
     pub(super) name: String,
     /// Those of its node, one for each family.
     pub(super) addresses: Vec<IpAddr>,
@@ -53,17 +53,17 @@ pub(super) struct Pod {
 }
 
 /// The ready pods, oldest first.
-pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
-    let mut all = Vec::from_iter(objects.list(Kind::Pod, ""));
-    all.sort_by_key(|(_, object)| object.created);
-    let pods = all.into_iter().filter_map(|(key, object)| {
+pub(super) fn ready_pods(objects: &Objects) -> Vec<GatewayPod> {
+    let mut objects_by_age = Vec::from_iter(objects.list(Kind::Pod, ""));
+    objects_by_age.sort_by_key(|(_, object)| object.created);
+    let pods = objects_by_age.into_iter().filter_map(|(key, object)| {
         let pod = object.value();
         let status = object.status();
         let is_ready = skiff_api::conditions::is_true(status["conditions"].list(), "Ready");
         let addresses =
-            status["hostIPs"].list().iter().filter_map(|own| own["ip"].text().parse().ok());
+            status["hostIPs"].list().iter().filter_map(|entry| entry["ip"].text().parse().ok());
         let addresses: Vec<IpAddr> = addresses.collect();
-        (is_ready && !addresses.is_empty() && !meta::is_deleting(&pod)).then_some(Pod {
+        (is_ready && !addresses.is_empty() && !meta::is_deleting(&pod)).then_some(GatewayPod {
             name: key.name.to_string(),
             addresses,
             node: node_of(&pod).to_owned(),
@@ -87,26 +87,28 @@ pub(super) fn node_of(pod: &Value) -> &str {
 }
 
 /// The state from which writes are planned.
-pub(super) struct View<'a> {
+pub(super) struct WritePlanner<'a> {
     pub(super) objects: &'a Objects,
-    pub(super) model: &'a Model,
-    pub(super) pods: &'a [Pod],
-    pub(super) own: &'a Pod,
-    pub(super) bound: &'a [Bound],
+    pub(super) model: &'a GatewayModel,
+    pub(super) pods: &'a [GatewayPod],
+    pub(super) own_pod: &'a GatewayPod,
+    pub(super) bound: &'a [BoundPort],
     /// The addresses that all Ingresses share.
-    pub(super) ingress_reach: &'a Reach,
+    pub(super) ingress_reach: &'a Reachability,
     pub(super) now: String,
 }
 
-impl View<'_> {
+impl WritePlanner<'_> {
     /// The writes that one object or frontend needs.
-    pub(super) fn plan_writes(&self, key: &Key) -> Vec<Write> {
+    pub(super) fn plan_writes(&self, key: &Key) -> Vec<PlannedWrite> {
         let is_frontend = key.kind == Kind::Gateway || *key == Frontend::ingress_key();
-        let mut writes = if is_frontend { self.plan_address(key) } else { Vec::new() };
-        let Some(stored) = self.objects.get(key).filter(|_| self.leads()) else { return writes };
+        let mut writes = if is_frontend { self.plan_service_and_slices(key) } else { Vec::new() };
+        let Some(stored) = self.objects.get(key).filter(|_| self.is_leader()) else {
+            return writes;
+        };
         let object = stored.value();
         let observed = stored.status();
-        let subject = Subject { key, object: &object, observed: &observed, now: &self.now };
+        let subject = StatusSubject { key, object: &object, observed: &observed, now: &self.now };
         let mut warnings = self.model.warnings.get(key).cloned().unwrap_or_default();
         let desired = match key.kind {
             Kind::Ingress => self.ingress_status(key, &mut warnings),
@@ -115,8 +117,8 @@ impl View<'_> {
             Kind::BackendTlsPolicy => self.backend_tls_status(subject),
             Kind::TrafficPolicy => {
                 let plan = self.model.policies.traffic.get(key);
-                let plan = plan.filter(|plan| !route::is_of_mesh(self.objects, plan));
-                plan.map(|plan| route::traffic_status(self.objects, plan, subject, None))
+                let plan = plan.filter(|plan| !route::mesh_writes_status(self.objects, plan));
+                plan.map(|plan| route::traffic_policy_status(self.objects, plan, subject, None))
             }
             Kind::ConfigMap => {
                 warnings.extend_from_slice(&self.objects.settings.warnings);
@@ -124,24 +126,25 @@ impl View<'_> {
             }
             _ => self.route_status(subject),
         };
-        writes.extend(status_write(key, stored, desired));
-        writes.extend(events(NAME, key, &object, &warnings, &self.now));
+        writes.extend(plan_status_write(key, stored, desired));
+        writes.extend(plan_warning_events(NAME, key, &object, &warnings, &self.now));
         writes
     }
 
-    fn leads(&self) -> bool {
-        self.pods.first() == Some(self.own)
+    fn is_leader(&self) -> bool {
+        self.pods.first() == Some(self.own_pod)
     }
 
     fn ingress_status(&self, key: &Key, warnings: &mut Vec<Problem>) -> Option<Value> {
         let reach = self.ingress_reach;
-        let Some(own) = self.model.ingresses.warnings(key) else {
-            // Only an Ingress that was ours is cleared: its controller may use the same nodes.
-            let is_left =
+        let Some(ingress_warnings) = self.model.ingresses.warnings(key) else {
+            // Skiff does not serve this Ingress. Clear its addresses only if it has just left
+            // Skiff's class, because another controller may publish the same node addresses.
+            let was_just_released =
                 self.model.ingresses.released.get(key) == Some(&self.objects.get(key)?.revision);
-            return is_left.then(|| json!({"loadBalancer": {"ingress": null}}));
+            return was_just_released.then(|| json!({"loadBalancer": {"ingress": null}}));
         };
-        warnings.extend(own);
+        warnings.extend(ingress_warnings);
         warnings.extend(reach.warnings.iter().cloned());
         let addresses = [&reach.balancer, &reach.nodes, &reach.cluster]
             .into_iter()
@@ -152,20 +155,24 @@ impl View<'_> {
 }
 
 /// The write of a status, unless the object has it.
-pub(super) fn status_write(key: &Key, stored: &Object, desired: Option<Value>) -> Option<Write> {
-    let status = desired.filter(|desired| differs(&stored.status(), desired))?;
+pub(super) fn plan_status_write(
+    key: &Key,
+    stored: &CachedObject,
+    desired: Option<Value>,
+) -> Option<PlannedWrite> {
+    let status = desired.filter(|desired| status_differs(&stored.status(), desired))?;
     let patch = json!({"metadata": {"resourceVersion": stored.revision}, "status": status});
-    Some(Write::Status(key.clone(), patch))
+    Some(PlannedWrite::Status(key.clone(), patch))
 }
 
 /// One Event for each warning about an object.
-pub(super) fn events(
+pub(super) fn plan_warning_events(
     component: &'static str,
     key: &Key,
     object: &Value,
     warnings: &[Problem],
     now: &str,
-) -> Vec<Write> {
+) -> Vec<PlannedWrite> {
     let event = |warning: &Problem| {
         let hash = short_hash(&format!("{}{}", object["metadata"], warning.message));
         let regarding = ObjectReference {
@@ -180,13 +187,13 @@ pub(super) fn events(
         let message = format!("{:.1000}", warning.message);
         let event =
             Event { component, regarding, severity: Warning, reason, message, action: None };
-        Write::Event(event.unique(&hash, now.parse().unwrap_or_default()))
+        PlannedWrite::Event(event.unique(&hash, now.parse().unwrap_or_default()))
     };
     warnings.iter().take(MAX_EVENTS).map(event).collect()
 }
 
 /// Whether a field of `desired` has another value. An empty list equals a missing one.
-fn differs(observed: &Value, desired: &Value) -> bool {
+fn status_differs(observed: &Value, desired: &Value) -> bool {
     desired.entries().any(|(field, value)| match value {
         Value::Array(items) => observed[field].list() != items,
         _ => observed[field] != *value,

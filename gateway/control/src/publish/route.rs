@@ -5,60 +5,67 @@ use skiff_api::gateway::{CONTROLLER, GROUP};
 use skiff_api::mesh::LAST_SELECTORS;
 use skiff_api::messages::DOES_NOT_EXIST;
 
-use super::View;
-use super::conditions::{Condition, Subject};
-use crate::gateway_api::route::Rules;
+use super::WritePlanner;
+use super::conditions::{Condition, StatusSubject};
+use crate::gateway_api::route::RouteRules;
 use crate::json::Json as _;
 
 use crate::objects::Objects;
-use crate::policies::{Traffic, has_section};
+use crate::policies::{TrafficPolicyPlan, has_section};
 use crate::problem::Problem;
 
 /// The API's limit of ancestors in a policy's status.
 const MAX_ANCESTORS: usize = 16;
 
-impl View<'_> {
-    pub(super) fn route_status(&self, subject: Subject<'_>) -> Option<Value> {
+impl WritePlanner<'_> {
+    pub(super) fn route_status(&self, subject: StatusSubject<'_>) -> Option<Value> {
         let desired = self.model.gateway_api.routes.get(subject.key)?.iter().map(|parent| {
             let list = route_conditions(parent.refused.as_ref(), &parent.rules);
             (subject.object["spec"]["parentRefs"][parent.index].clone(), list)
         });
         Some(
-            json!({"parents": merge_entries(CONTROLLER, subject, "parents", "parentRef", desired.collect())}),
+            json!({"parents": merge_status_entries(CONTROLLER, subject, "parents", "parentRef", desired.collect())}),
         )
     }
 
-    pub(super) fn backend_tls_status(&self, subject: Subject<'_>) -> Option<Value> {
+    pub(super) fn backend_tls_status(&self, subject: StatusSubject<'_>) -> Option<Value> {
         let policy = self.model.policies.backend_tls.get(subject.key)?;
-        let gateways = self.model.gateway_api.ancestors.get(subject.key).into_iter().flatten();
+        let gateways =
+            self.model.gateway_api.backend_tls_ancestors.get(subject.key).into_iter().flatten();
         let desired = gateways.map(|gateway| {
             let list = vec![
-                Condition::unless("Accepted", policy.refused.as_ref()),
-                Condition::unless("ResolvedRefs", policy.unresolved.as_ref()),
+                Condition::true_unless_problem("Accepted", policy.refused.as_ref()),
+                Condition::true_unless_problem("ResolvedRefs", policy.unresolved.as_ref()),
             ];
             (json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name}), list)
         });
-        let mut ancestors =
-            merge_entries(CONTROLLER, subject, "ancestors", "ancestorRef", desired.collect());
+        let mut ancestors = merge_status_entries(
+            CONTROLLER,
+            subject,
+            "ancestors",
+            "ancestorRef",
+            desired.collect(),
+        );
         ancestors.truncate(MAX_ANCESTORS);
         Some(json!({"ancestors": ancestors}))
     }
 }
 
 /// The conditions of a route under one parent.
-pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &Rules) -> Vec<Condition> {
-    let mut list = vec![
-        Condition::unless("Accepted", refused),
-        Condition::unless("ResolvedRefs", rules.unresolved.as_ref()),
+pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &RouteRules) -> Vec<Condition> {
+    let mut conditions = vec![
+        Condition::true_unless_problem("Accepted", refused),
+        Condition::true_unless_problem("ResolvedRefs", rules.unresolved.as_ref()),
     ];
     let invalid = rules.invalid.as_ref().filter(|_| refused.is_none());
-    list.extend(invalid.map(|problem| Condition::because("PartiallyInvalid", problem)));
-    list
+    conditions
+        .extend(invalid.map(|problem| Condition::true_because_of("PartiallyInvalid", problem)));
+    conditions
 }
 
 /// Whether a policy's status is the mesh's to write. Only the gateway reads Secrets, so the two
 /// may disagree, and would overwrite each other forever.
-pub(crate) fn is_of_mesh(objects: &Objects, plan: &Traffic) -> bool {
+pub(crate) fn mesh_writes_status(objects: &Objects, plan: &TrafficPolicyPlan) -> bool {
     let has_only_services = |route: Value| {
         let parents = route["spec"]["parentRefs"].list();
         !parents.is_empty() && parents.iter().all(|parent| parent["kind"] == "Service")
@@ -66,42 +73,48 @@ pub(crate) fn is_of_mesh(objects: &Objects, plan: &Traffic) -> bool {
     let mut targets = plan.targets.iter().map(|(key, _)| objects.get(key));
     plan.mesh.is_some()
         || (targets.len() > 0
-            && targets.all(|it| it.is_some_and(|route| has_only_services(route.value()))))
+            && targets.all(|target| target.is_some_and(|route| has_only_services(route.value()))))
 }
 
 /// The status of a TrafficPolicy. `last_selectors` is the message of [`LAST_SELECTORS`].
-pub(crate) fn traffic_status(
+pub(crate) fn traffic_policy_status(
     objects: &Objects,
-    plan: &Traffic,
-    subject: Subject<'_>,
+    plan: &TrafficPolicyPlan,
+    subject: StatusSubject<'_>,
     last_selectors: Option<String>,
 ) -> Value {
     let problem = match &plan.mesh {
         Some(attachment) => attachment.problem.clone(),
-        None => traffic_problem(objects, plan),
+        None => traffic_policy_problem(objects, plan),
     };
-    let mut desired = vec![Condition::unless("Accepted", problem.as_ref())];
+    let mut desired = vec![Condition::true_unless_problem("Accepted", problem.as_ref())];
     desired.extend(last_selectors.map(|data| Condition::with_data(LAST_SELECTORS, data)));
-    json!({"conditions": subject.conditions(subject.observed, desired)})
+    json!({"conditions": subject.merged_conditions(subject.observed, desired)})
 }
 
-fn traffic_problem(objects: &Objects, plan: &Traffic) -> Option<Problem> {
+fn traffic_policy_problem(objects: &Objects, plan: &TrafficPolicyPlan) -> Option<Problem> {
     let missing = plan.targets.iter().find_map(|(target, section)| {
         let Some(object) = objects.get(target) else {
             return Some(format!("{target} {DOES_NOT_EXIST}"));
         };
         let object = object.value();
-        let named =
-            object["spec"]["listeners"].list().iter().find(|it| it["name"].text() == section);
-        if let Some(protocol @ ("TCP" | "TLS" | "UDP")) = named.map(|it| it["protocol"].text())
-            && (plan.guards_requests || !plan.lists_addresses)
+        let listener = object["spec"]["listeners"]
+            .list()
+            .iter()
+            .find(|listener| listener["name"].text() == section);
+        if let Some(protocol @ ("TCP" | "TLS" | "UDP")) =
+            listener.map(|listener| listener["protocol"].text())
+            && (plan.has_http_access_rule || !plan.lists_addresses)
         {
             return Some(format!(
                 "only allow and deny apply to the {protocol} listener {section} of {target}"
             ));
         }
-        let effect =
-            if plan.is_guard { "; all of it is guarded until you correct sectionName" } else { "" };
+        let effect = if plan.is_access_rule {
+            "; all of it is guarded until you correct sectionName"
+        } else {
+            ""
+        };
         (!has_section(&object, section))
             .then(|| format!("{target} has no listener or rule {section}{effect}"))
     });
@@ -111,20 +124,26 @@ fn traffic_problem(objects: &Objects, plan: &Traffic) -> Option<Problem> {
 
 /// Replaces one controller's entries in a list that controllers share. The order stays, or two
 /// controllers would take turns at changing it.
-pub(crate) fn merge_entries(
+pub(crate) fn merge_status_entries(
     controller: &str,
-    subject: Subject<'_>,
-    name: &str,
-    field: &str,
+    subject: StatusSubject<'_>,
+    list_name: &str,
+    reference_field: &str,
     mut desired: Vec<(Value, Vec<Condition>)>,
 ) -> Vec<Value> {
-    let entry = |old: &Value, (reference, list): (Value, Vec<Condition>)| json!({field: reference, "controllerName": controller, "conditions": subject.conditions(old, list)});
+    let entry = |old: &Value, (reference, conditions): (Value, Vec<Condition>)| {
+        json!({
+            reference_field: reference,
+            "controllerName": controller,
+            "conditions": subject.merged_conditions(old, conditions),
+        })
+    };
     let mut entries = Vec::new();
-    for old in subject.observed[name].list() {
+    for old in subject.observed[list_name].list() {
         if old["controllerName"] != controller {
             entries.push(old.clone());
         } else if let Some(index) =
-            desired.iter().position(|(reference, _)| *reference == old[field])
+            desired.iter().position(|(reference, _)| *reference == old[reference_field])
         {
             entries.push(entry(old, desired.remove(index)));
         }

@@ -8,29 +8,33 @@ use skiff_gateway::server::Edge;
 
 use super::Settings;
 
-const RANGES: &str = "proxy-real-ip-cidr";
+const TRUSTED_PROXIES_KEY: &str = "proxy-real-ip-cidr";
 /// ingress-nginx trusts every address by default, so that any client can pass an address list.
-const DEFAULT_PROXIES: [IpAddr; 2] =
+const DEFAULT_TRUSTED_PROXIES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 impl Settings {
     /// The proxy's share of the settings, and a warning if they do less than they seem to.
-    pub(crate) fn edge(&self) -> (Edge, Option<String>) {
-        let on = |name| self.flag(name) == Some(true);
+    pub(crate) fn front_proxy_settings(&self) -> (Edge, Option<String>) {
+        let is_on = |name| self.flag(name) == Some(true);
         let mut edge = Edge::default();
-        edge.proxy_protocol = on("use-proxy-protocol");
-        edge.forwarded_origin = on("use-forwarded-headers");
+        edge.proxy_protocol = is_on("use-proxy-protocol");
+        edge.forwarded_origin = is_on("use-forwarded-headers");
         edge.forwarded_address =
-            edge.forwarded_origin || on("enable-real-ip") && !edge.proxy_protocol;
-        edge.full_chain = edge.forwarded_origin && on("compute-full-forwarded-for");
-        edge.original_uri = on("proxy-add-original-uri-header");
+            edge.forwarded_origin || is_on("enable-real-ip") && !edge.proxy_protocol;
+        edge.full_chain = edge.forwarded_origin && is_on("compute-full-forwarded-for");
+        edge.original_uri = is_on("proxy-add-original-uri-header");
         edge.drop_underscores = self.flag("enable-underscores-in-headers") == Some(false);
         let headers = ["forwarded-for-header", "forwarded-host-header"];
         [edge.address_header, edge.host_header] = headers.map(|name| self.parsed(name));
         let is_invalid =
             |name: &&str| self.text(name).is_some() && self.parsed::<HeaderName>(name).is_none();
         let is_used = edge.proxy_protocol || edge.forwarded_address;
-        let problem = match (headers.into_iter().find(is_invalid), self.ranges(RANGES), is_used) {
+        let problem = match (
+            headers.into_iter().find(is_invalid),
+            self.ip_ranges(TRUSTED_PROXIES_KEY),
+            is_used,
+        ) {
             (Some(name), ..) => {
                 Some(format!("{name}: it is not a header's name; no proxy is trusted"))
             }
@@ -39,14 +43,14 @@ impl Settings {
                 None
             }
             (None, None, true) => {
-                edge.trusted = DEFAULT_PROXIES.map(IpNet::from).into();
+                edge.trusted = DEFAULT_TRUSTED_PROXIES.map(IpNet::from).into();
                 Some(format!(
-                    "{RANGES}: only 127.0.0.1 and ::1 are trusted until it lists your proxies"
+                    "{TRUSTED_PROXIES_KEY}: only 127.0.0.1 and ::1 are trusted until it lists your proxies"
                 ))
             }
-            (None, Some(_), false) => {
-                Some(format!("{RANGES}: it needs use-forwarded-headers or use-proxy-protocol"))
-            }
+            (None, Some(_), false) => Some(format!(
+                "{TRUSTED_PROXIES_KEY}: it needs use-forwarded-headers or use-proxy-protocol"
+            )),
             (None, None, false) => None,
         };
         (edge, problem)
@@ -68,11 +72,11 @@ mod tests {
             ("true", "", "", "[127.0.0.1/32, ::1/128]", 1),
             ("false", "10.0.0.0/8", "", "[]", 1),
         ] {
-            let data = json!({"use-forwarded-headers": switch, RANGES: ranges, "forwarded-for-header": header});
+            let data = json!({"use-forwarded-headers": switch, TRUSTED_PROXIES_KEY: ranges, "forwarded-for-header": header});
             let settings = Settings::new(&json!({"data": data}), &Value::Null);
-            let found = format!("{:?}", settings.edge().0.trusted);
+            let found = format!("{:?}", settings.front_proxy_settings().0.trusted);
             assert_eq!((&*found, settings.warnings.len()), (trusted, warnings), "{data}");
-            assert_eq!(settings.closed().is_some(), header == "a b", "{data}");
+            assert_eq!(settings.rejection_reason().is_some(), header == "a b", "{data}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The keys of the settings, and the forms of their values.
 
-use super::{flag, ranges};
+use super::{parse_flag, parse_ip_ranges};
 
 /// The form of a value.
 #[derive(Clone, Copy)]
@@ -76,28 +76,28 @@ const GUARDS: &str = "whitelist-source-range allowlist-source-range denylist-sou
     proxy-real-ip-cidr use-forwarded-headers enable-real-ip allow-snippet-annotations bind-address";
 
 /// Beginnings of nginx's directives that can refuse a request.
-const GUARDING: &str =
+const REJECTING_DIRECTIVES: &str =
     "deny return auth_ internal limit_except ssl_verify access_by rewrite_by modsecurity include";
 
 impl Form {
     /// The form of a key; `None` for one that is not supported.
-    pub(super) fn of(name: &str, value: &str) -> Option<Self> {
+    pub(super) fn for_setting(name: &str, value: &str) -> Option<Self> {
         let obeyed = OBEYED.iter().find(|(_, keys)| keys.split(' ').any(|key| key == name));
-        let is_harmless = begins(name, HARMLESS) || FIXED.contains(&(name, value));
+        let is_harmless = starts_with_any(name, HARMLESS) || FIXED.contains(&(name, value));
         obeyed.map(|(form, _)| *form).or(is_harmless.then_some(Self::Text))
     }
 
     /// Describes a valid value, if this one is not valid.
-    pub(super) fn unmet_by(self, value: &str) -> Option<&'static str> {
+    pub(super) fn expected_if_invalid(self, value: &str) -> Option<&'static str> {
         let (is_valid, expected) = match self {
-            Self::Flag => (flag(value).is_some(), "true or false"),
+            Self::Flag => (parse_flag(value).is_some(), "true or false"),
             Self::Number => (value.parse::<u32>().is_ok(), "a whole number"),
             Self::Size => {
                 let number = value.strip_suffix(['k', 'K', 'm', 'M', 'g', 'G']).unwrap_or(value);
                 (number.parse::<u64>().is_ok(), "a size such as 8m")
             }
             Self::Ranges => (
-                ranges(value).is_some_and(|all| !all.is_empty()),
+                parse_ip_ranges(value).is_some_and(|list| !list.is_empty()),
                 "a list of addresses or ranges with commas",
             ),
             Self::Text => return None,
@@ -107,14 +107,18 @@ impl Form {
 }
 
 /// Whether ignoring this setting could admit a request that it refuses.
-pub(super) fn is_guard(name: &str, value: &str) -> bool {
+pub(super) fn affects_access_control(name: &str, value: &str) -> bool {
     if name == "http-snippet" {
         let mut directives = value.split([';', '{', '}', '\n']).map(str::trim_start);
-        return directives.any(|it| begins(it.trim_start_matches(['"', '\'']), GUARDING));
+        return directives.any(|directive| {
+            starts_with_any(directive.trim_start_matches(['"', '\'']), REJECTING_DIRECTIVES)
+        });
     }
-    GUARDS.split(' ').any(|key| key == name) && !value.is_empty() && flag(value) != Some(false)
+    GUARDS.split(' ').any(|key| key == name)
+        && !value.is_empty()
+        && parse_flag(value) != Some(false)
 }
 
-fn begins(text: &str, beginnings: &str) -> bool {
-    beginnings.split(' ').any(|beginning| text.starts_with(beginning))
+fn starts_with_any(text: &str, prefixes: &str) -> bool {
+    prefixes.split(' ').any(|prefix| text.starts_with(prefix))
 }

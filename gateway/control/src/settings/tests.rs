@@ -3,11 +3,11 @@
 use serde_json::json;
 
 use super::*;
-use crate::publish::Write;
+use crate::publish::PlannedWrite;
 use crate::tests::{Cluster, key};
 
 #[test]
-fn unusable_settings_are_reported_and_guards_close() {
+fn unusable_settings_are_reported_and_unusable_access_rules_reject_requests() {
     for (name, value, reason, closes) in [
         ("hsts", " True ", "", false),
         ("hsts", "yes", "InvalidSetting", false),
@@ -31,13 +31,17 @@ fn unusable_settings_are_reported_and_guards_close() {
     ] {
         let settings = Settings::new(&json!({"data": {name: value}}), &Value::Null);
         let found = settings.warnings.first().map_or("", |warning| warning.reason);
-        assert_eq!((found, settings.closed().is_some()), (reason, closes), "{name}: {value}");
-        assert_eq!(settings.raw(name).is_some(), reason.is_empty(), "{name}: {value}");
+        assert_eq!(
+            (found, settings.rejection_reason().is_some()),
+            (reason, closes),
+            "{name}: {value}"
+        );
+        assert_eq!(settings.text_or_empty(name).is_some(), reason.is_empty(), "{name}: {value}");
     }
 }
 
 #[test]
-fn the_setting_goes_before_the_mark_of_a_new_cluster() {
+fn the_setting_overrides_the_annotation_of_a_new_cluster() {
     use Dialect::{Nginx, Skiff};
     for (setting, mark, expected) in [
         ("", "", [Skiff, Skiff, Skiff]),
@@ -49,7 +53,8 @@ fn the_setting_goes_before_the_mark_of_a_new_cluster() {
             &json!({"data": {"ingress-nginx-defaults": setting}}),
             &json!({"metadata": {"annotations": {NGINX_DEFAULTS: mark}}}),
         );
-        let found = [Some("nginx"), Some("skiff"), None].map(|class| settings.dialect(class));
+        let found =
+            [Some("nginx"), Some("skiff"), None].map(|class| settings.defaults_for_class(class));
         assert_eq!(found, expected, "{setting:?} {mark:?}");
     }
 }
@@ -58,12 +63,12 @@ fn the_setting_goes_before_the_mark_of_a_new_cluster() {
 fn a_change_applies_at_once() {
     let mut cluster = Cluster::new();
     let path = "kube-system/skiff-gateway";
-    cluster.ingress("a/i", "", "/");
+    cluster.put_ingress("a/i", "", "/");
     let mark = format!("metadata: {{annotations: {{{NGINX_DEFAULTS}: 'true'}}}}");
     for (kind, path, yaml) in
         [(Kind::ConfigMap, path, "data: {hsst: 'true'}"), (Kind::Namespace, "/kube-system", &*mark)]
     {
         assert!(cluster.put(kind, path, yaml).contains(&key(Kind::Ingress, "a/i")), "{path}");
     }
-    assert!(matches!(cluster.writes(Kind::ConfigMap, path)[..], [Write::Event(_)]));
+    assert!(matches!(cluster.planned_writes(Kind::ConfigMap, path)[..], [PlannedWrite::Event(_)]));
 }

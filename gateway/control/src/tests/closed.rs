@@ -20,11 +20,11 @@ use skiff_gateway::telemetry::{Question, explain};
 
 use super::Cluster;
 use crate::kind::Kind;
-use crate::ports::tests::restart;
+use crate::ports::tests::restart_gateway;
 
 /// The fate of a request without credentials.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum RequestOutcome {
     /// The gateway's own answer; 0 without a listener.
     Status(u16),
     Forwarded {
@@ -45,29 +45,29 @@ impl Cluster {
 }
 
 /// Follows a request through a table whose backends are all named `web`.
-pub(crate) fn answer(table: &Table, url: &str) -> Answer {
+pub(crate) fn simulate_request(table: &Table, url: &str) -> RequestOutcome {
     let question = Question { method: "GET".into(), url: url.into(), headers: Vec::new() };
     let explanation = explain(table, &question).unwrap().remove(0);
     let step = |stage: &str| {
         explanation.steps.iter().find(|step| step.0 == stage).map(|step| step.1.as_str())
     };
-    let guards = ["authentication", "client addresses", "client certificate"];
+    let access_checks = ["authentication", "client addresses", "client certificate"];
     match step("Backend").and_then(|backend| backend.split_once("/web:80,")) {
-        Some((namespace, _)) => Answer::Forwarded {
+        Some((namespace, _)) => RequestOutcome::Forwarded {
             route: step("Route").unwrap().split([' ', ',']).nth(1).unwrap().to_owned(),
             namespace: namespace.to_owned(),
             is_guarded: explanation
                 .steps
                 .iter()
-                .any(|step| guards.iter().any(|guard| step.1.contains(guard))),
+                .any(|step| access_checks.iter().any(|check| step.1.contains(check))),
         },
-        None => Answer::Status(explanation.outcome[..3].parse().unwrap_or(0)),
+        None => RequestOutcome::Status(explanation.outcome[..3].parse().unwrap_or(0)),
     }
 }
 
 /// An Ingress or HTTPRoute with one rule.
 #[derive(Clone, Debug)]
-struct Rule {
+struct GeneratedRule {
     /// The class of an Ingress, or the namespace of a route's Gateway.
     parent: &'static str,
     namespace: &'static str,
@@ -129,35 +129,36 @@ prop_compose! {
         path in select(&["/", "/", "/admin", "/admin/", "/admin/a", "/admin/.*", "/ad.*", "/.*"][..]),
         path_type in select(&["Prefix", "Prefix", "ImplementationSpecific", "Exact"][..]),
         traits in prop::collection::vec(select(TRAITS), 0..3),
-    ) -> Rule {
-        Rule { parent, namespace, host, path, path_type, traits }
+    ) -> GeneratedRule {
+        GeneratedRule { parent, namespace, host, path, path_type, traits }
     }
 }
 
-type Object = (Kind, String, Value);
+type TestObject = (Kind, String, Value);
 
-impl Rule {
-    fn objects(&self, name: usize) -> Vec<Object> {
+impl GeneratedRule {
+    fn to_objects(&self, name: usize) -> Vec<TestObject> {
         let path = format!("{}/{name}", self.namespace);
         let (kind, object) = match self.parent {
-            "skiff" | "nginx" => (Kind::Ingress, self.ingress()),
-            _ => (Kind::HttpRoute, self.route()),
+            "skiff" | "nginx" => (Kind::Ingress, self.to_ingress()),
+            _ => (Kind::HttpRoute, self.to_http_route()),
         };
         let target = json!({"kind": kind.name(), "name": name.to_string()});
-        let policy = self.has("policy").then(|| policy(&path, &target));
+        let policy = self.has_trait("policy").then(|| basic_auth_policy(&path, &target));
         let fixed = json!({"spec": {"targetRefs": [target], "fixedResponse": {"status": 403}}});
-        let fixed = self.has("fixed").then(|| (Kind::TrafficPolicy, format!("{path}-f"), fixed));
+        let fixed =
+            self.has_trait("fixed").then(|| (Kind::TrafficPolicy, format!("{path}-f"), fixed));
         policy.into_iter().chain(fixed).chain([(kind, path, object)]).collect()
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn has_trait(&self, name: &str) -> bool {
         self.traits.contains(&name)
     }
 
-    fn ingress(&self) -> Value {
+    fn to_ingress(&self) -> Value {
         let pairs = self.traits.iter().filter_map(|text| text.split_once('='));
         let pairs = pairs
-            .chain(self.has("auth-secret=users").then_some(("auth-type", "basic")))
+            .chain(self.has_trait("auth-secret=users").then_some(("auth-type", "basic")))
             .chain(self.path.contains('*').then_some(("use-regex", "true")));
         let annotations: Value = pairs
             .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value))
@@ -167,18 +168,18 @@ impl Rule {
         json!({"metadata": {"annotations": annotations}, "spec": {
             "ingressClassName": self.parent,
             "rules": [{"host": self.host, "http": {"paths": [path]}}],
-            "defaultBackend": self.has("default").then_some(&backend),
-            "tls": self.has("tls").then(|| json!([{"secretName": "cert"}])),
+            "defaultBackend": self.has_trait("default").then_some(&backend),
+            "tls": self.has_trait("tls").then(|| json!([{"secretName": "cert"}])),
         }})
     }
 
-    fn route(&self) -> Value {
+    fn to_http_route(&self) -> Value {
         let path_type = match self.path_type {
             _ if self.path.contains('*') => "RegularExpression",
             "Exact" => "Exact",
             _ => "PathPrefix",
         };
-        let namespace = if self.has("foreign") { "b" } else { self.namespace };
+        let namespace = if self.has_trait("foreign") { "b" } else { self.namespace };
         json!({"spec": {
             "parentRefs": [{"namespace": self.parent, "name": "gw"}],
             "hostnames": Vec::from_iter(self.host.split_whitespace()),
@@ -192,13 +193,13 @@ impl Rule {
     }
 }
 
-fn policy(path: &str, target: &Value) -> Object {
+fn basic_auth_policy(path: &str, target: &Value) -> TestObject {
     let spec = json!({"targetRefs": [target], "basicAuth": {"secretRef": {"name": "users"}}});
     (Kind::TrafficPolicy, path.to_owned(), json!({"spec": spec}))
 }
 
 /// A Gateway for all hosts, with a guarded listener for one.
-fn gateway(namespace: &str, host: &str) -> [Object; 2] {
+fn gateway_with_policy(namespace: &str, host: &str) -> [TestObject; 2] {
     let listener = |name: &str, host: &str, protocol: &str, port: u16| {
         json!({
             "name": format!("{name}-{port}"), "hostname": host, "protocol": protocol, "port": port,
@@ -214,19 +215,19 @@ fn gateway(namespace: &str, host: &str) -> [Object; 2] {
     let spec = json!({"gatewayClassName": "skiff", "addresses": [], "listeners": listeners});
     let path = format!("{namespace}/gw");
     let target = json!({"kind": "Gateway", "name": "gw", "sectionName": "inner-443"});
-    [policy(&path, &target), (Kind::Gateway, path, json!({"spec": spec}))]
+    [basic_auth_policy(&path, &target), (Kind::Gateway, path, json!({"spec": spec}))]
 }
 
 /// The objects, oldest first.
-fn objects(rules: &[Rule], inner_host: &str) -> Vec<Object> {
-    let made = rcgen::generate_simple_self_signed(["*.x".to_owned()]).unwrap();
+fn build_all_objects(rules: &[GeneratedRule], inner_host: &str) -> Vec<TestObject> {
+    let generated = rcgen::generate_simple_self_signed(["*.x".to_owned()]).unwrap();
     let [chain, key, users] =
-        [made.cert.pem(), made.signing_key.serialize_pem(), "ann:{PLAIN}pw".to_owned()]
+        [generated.cert.pem(), generated.signing_key.serialize_pem(), "ann:{PLAIN}pw".to_owned()]
             .map(|text| BASE64_STANDARD.encode(text));
     let secret =
         json!({"data": {"tls.crt": chain, "tls.key": key, "ca.crt": chain, "auth": users}});
     let from = json!({"group": Kind::HttpRoute.group(), "kind": "HTTPRoute", "namespace": "a"});
-    let mut all: Vec<Object> = vec![
+    let mut objects: Vec<TestObject> = vec![
         (
             Kind::Namespace,
             "/kube-system".into(),
@@ -244,12 +245,12 @@ fn objects(rules: &[Rule], inner_host: &str) -> Vec<Object> {
         ),
     ];
     for namespace in ["a", "b"] {
-        all.push((
+        objects.push((
             Kind::Service,
             format!("{namespace}/web"),
             json!({"spec": {"ports": [{"port": 80}]}}),
         ));
-        all.extend(
+        objects.extend(
             ["users", "cert", "inner"]
                 .map(|name| (Kind::Secret, format!("{namespace}/{name}"), secret.clone())),
         );
@@ -258,60 +259,64 @@ fn objects(rules: &[Rule], inner_host: &str) -> Vec<Object> {
         if matches!(rule.parent, "a" | "b")
             && rules[..index].iter().all(|older| older.parent != rule.parent)
         {
-            all.extend(gateway(rule.parent, inner_host));
+            objects.extend(gateway_with_policy(rule.parent, inner_host));
         }
-        all.extend(rule.objects(index));
+        objects.extend(rule.to_objects(index));
     }
-    for (year, (_, _, object)) in (1980..).zip(&mut all) {
+    for (year, (_, _, object)) in (1980..).zip(&mut objects) {
         object["metadata"]["creationTimestamp"] = json!(format!("{year}-01-01T00:00:00Z"));
     }
-    all
+    objects
 }
 
 /// The answers by URL, for a client that follows redirects to HTTPS.
-fn answers(cluster: &mut Cluster, restarts: bool) -> BTreeMap<String, Answer> {
+fn outcomes_by_url(cluster: &mut Cluster, restarts: bool) -> BTreeMap<String, RequestOutcome> {
     if restarts {
-        restart(cluster);
+        restart_gateway(cluster);
     }
     let table = cluster.node_table();
     let sites = ["http://h.x", "https://h.x", "https://o.x", "https://w.x", "http://deep.h.x"];
     let paths = ["/", "/admin", "/admin.php", "/admin/a", "/admin%2Fa", "/ADMIN/b", "/ads"];
     let urls = sites.into_iter().flat_map(|site| paths.map(|path| format!("{site}{path}")));
-    let follow = |url: &str| match answer(&table, url) {
-        Answer::Status(308) => answer(&table, &url.replace("http:", "https:")),
+    let follow = |url: &str| match simulate_request(&table, url) {
+        RequestOutcome::Status(308) => simulate_request(&table, &url.replace("http:", "https:")),
         other => other,
     };
     urls.map(|url| (url.clone(), follow(&url))).collect()
 }
 
-fn stays_closed(before: &BTreeMap<String, Answer>, url: &str, after: &Answer) -> bool {
-    let Answer::Forwarded { route, namespace, is_guarded } = after else { return true };
+fn stays_protected(
+    before: &BTreeMap<String, RequestOutcome>,
+    url: &str,
+    after: &RequestOutcome,
+) -> bool {
+    let RequestOutcome::Forwarded { route, namespace, is_guarded } = after else { return true };
     match &before[url] {
         // An ambiguous path is also refused for a body limit, which goes with its route.
-        Answer::Status(400) => matches!(
+        RequestOutcome::Status(400) => matches!(
             &before[&url.replace("%2F", "/")],
-            Answer::Forwarded { is_guarded: was_guarded, .. } if is_guarded >= was_guarded
+            RequestOutcome::Forwarded { is_guarded: was_guarded, .. } if is_guarded >= was_guarded
         ),
-        Answer::Status(_) => false,
-        Answer::Forwarded { route: old, namespace: reached, is_guarded: was_guarded } => {
+        RequestOutcome::Status(_) => false,
+        RequestOutcome::Forwarded { route: old, namespace: reached, is_guarded: was_guarded } => {
             old[..1] == route[..1] && reached == namespace && is_guarded >= was_guarded
         }
     }
 }
 
 /// Finds a request for `h.x` that a namespace gets although only the other one names that host.
-fn stray<'a>(
-    rules: &[Rule],
+fn find_misrouted_request<'a>(
+    rules: &[GeneratedRule],
     inner_host: &str,
-    answers: &'a BTreeMap<String, Answer>,
-) -> Option<(&'a String, &'a Answer)> {
+    answers: &'a BTreeMap<String, RequestOutcome>,
+) -> Option<(&'a String, &'a RequestOutcome)> {
     // A route also has the name of its listener.
-    let inherits = |rule: &Rule| inner_host == "h.x" && matches!(rule.parent, "a" | "b");
-    let names = |rule: &&Rule| rule.host == "h.x" || inherits(rule);
+    let inherits = |rule: &GeneratedRule| inner_host == "h.x" && matches!(rule.parent, "a" | "b");
+    let specifies_host = |rule: &&GeneratedRule| rule.host == "h.x" || inherits(rule);
     rules.iter().find(|rule| rule.host == "h.x")?;
     answers.iter().filter(|(url, _)| url.contains("//h.x")).find(|(_, answer)| {
-        matches!(answer, Answer::Forwarded { route, .. }
-            if !rules.iter().filter(names).any(|rule| route.starts_with(rule.namespace)))
+        matches!(answer, RequestOutcome::Forwarded { route, .. }
+            if !rules.iter().filter(specifies_host).any(|rule| route.starts_with(rule.namespace)))
     })
 }
 
@@ -329,24 +334,25 @@ proptest! {
         inner_host in select(&["o.x", "h.x", "*.x"][..]),
         restarts in prop::bool::weighted(0.25),
     ) {
-        let (mut cluster, objects) = (Cluster::default(), objects(&rules, inner_host));
+        let mut cluster = Cluster::default();
+        let objects = build_all_objects(&rules, inner_host);
         for (kind, path, object) in &objects {
             cluster.put(*kind, path, &object.to_string());
         }
-        let before = answers(&mut cluster, restarts);
-        prop_assert_eq!(stray(&rules, inner_host, &before), None);
+        let before = outcomes_by_url(&mut cluster, restarts);
+        prop_assert_eq!(find_misrouted_request(&rules, inner_host, &before), None);
         for (kind, path, object) in &objects {
             let valid = object.to_string();
             for &(from, to) in FAULTS.iter().filter(|fault| valid.contains(fault.0)) {
                 cluster.put(*kind, path, &valid.replace(from, to));
-                for (url, new) in answers(&mut cluster, restarts) {
+                for (url, new) in outcomes_by_url(&mut cluster, restarts) {
                     let old = &before[&url];
-                    prop_assert!(stays_closed(&before, &url, &new), "{kind:?} {path} with {to}: {url} was {old:?}, is {new:?}");
+                    prop_assert!(stays_protected(&before, &url, &new), "{kind:?} {path} with {to}: {url} was {old:?}, is {new:?}");
                 }
             }
             cluster.put(*kind, path, &valid);
         }
-        prop_assert_eq!(answers(&mut cluster, restarts), before, "the repair restores every answer");
+        prop_assert_eq!(outcomes_by_url(&mut cluster, restarts), before, "the repair restores every answer");
     }
 }
 
@@ -358,7 +364,7 @@ fn the_generated_objects_are_valid() {
             (vec!["policy"], true),
             (vec!["auth-tls-secret=users"], parent != "a"),
         ] {
-            let rule = Rule {
+            let rule = GeneratedRule {
                 parent,
                 namespace: "b",
                 host: "h.x",
@@ -367,12 +373,19 @@ fn the_generated_objects_are_valid() {
                 traits,
             };
             let mut cluster = Cluster::default();
-            for (kind, path, object) in objects(&[rule], "o.x") {
+            for (kind, path, object) in build_all_objects(&[rule], "o.x") {
                 cluster.put(kind, &path, &object.to_string());
             }
-            let expected =
-                Answer::Forwarded { route: "b/0".into(), namespace: "b".into(), is_guarded };
-            assert_eq!(answer(&cluster.node_table(), "https://h.x/"), expected, "{parent}");
+            let expected = RequestOutcome::Forwarded {
+                route: "b/0".into(),
+                namespace: "b".into(),
+                is_guarded,
+            };
+            assert_eq!(
+                simulate_request(&cluster.node_table(), "https://h.x/"),
+                expected,
+                "{parent}"
+            );
         }
     }
 }

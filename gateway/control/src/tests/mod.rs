@@ -11,15 +11,15 @@ use skiff_client::Change;
 
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::model::Model;
+use crate::model::GatewayModel;
 use crate::objects::Objects;
-use crate::publish::address::{Reach, explain_in_use};
-use crate::publish::{View, Write, ready_pods};
+use crate::publish::address::{Reachability, explain_port_in_use};
+use crate::publish::{PlannedWrite, WritePlanner, ready_pods};
 
 #[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) objects: Objects,
-    pub(crate) model: Model,
+    pub(crate) model: GatewayModel,
     pub(crate) now: i64,
 }
 
@@ -46,7 +46,7 @@ impl Cluster {
             "status: {hostIPs: [{ip: 192.0.2.1}, {ip: '2001:db8::1'}], conditions: [{type: Ready, status: 'True'}]}",
         );
         cluster.put(Kind::GatewayClass, "/skiff", "spec: {controllerName: skiff.dev/gateway}");
-        cluster.gateway("a/gw", "{name: l, protocol: HTTP, port: 80, hostname: '*.test'}");
+        cluster.put_gateway("a/gw", "{name: l, protocol: HTTP, port: 80, hostname: '*.test'}");
         for service in ["a/web", "b/web"] {
             cluster.put(Kind::Service, service, "spec: {ports: [{port: 80}]}");
         }
@@ -55,16 +55,16 @@ impl Cluster {
 
     /// Writes an object, and returns the objects that were translated again.
     pub(crate) fn put(&mut self, kind: Kind, path: &str, yaml: &str) -> Vec<Key> {
-        self.event(kind, Change::Put(named_object(path, yaml)))
+        self.apply_event(kind, Change::Put(named_object(path, yaml)))
     }
 
-    pub(crate) fn event(&mut self, kind: Kind, event: Change<Value, Key>) -> Vec<Key> {
-        self.objects.apply(kind, event);
+    pub(crate) fn apply_event(&mut self, kind: Kind, event: Change<Value, Key>) -> Vec<Key> {
+        self.objects.apply_event(kind, event);
         let changes = std::mem::take(&mut self.objects.changes);
         self.model.update(&self.objects, &changes, self.now)
     }
 
-    pub(crate) fn gateway(&mut self, path: &str, listeners: &str) {
+    pub(crate) fn put_gateway(&mut self, path: &str, listeners: &str) {
         self.put(
             Kind::Gateway,
             path,
@@ -72,7 +72,7 @@ impl Cluster {
         );
     }
 
-    pub(crate) fn ingress(&mut self, path: &str, annotations: &str, url: &str) -> String {
+    pub(crate) fn put_ingress(&mut self, path: &str, annotations: &str, url: &str) -> String {
         let pairs = annotations.split(' ').filter_map(|pair| pair.split_once('='));
         let annotations: Value = pairs
             .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value))
@@ -85,36 +85,37 @@ impl Cluster {
         warnings.into_iter().map(|warning| warning.message).collect()
     }
 
-    pub(crate) fn writes(&self, kind: Kind, path: &str) -> Vec<Write> {
+    pub(crate) fn planned_writes(&self, kind: Kind, path: &str) -> Vec<PlannedWrite> {
         let Self { objects, model, .. } = self;
         let pods = &ready_pods(&self.objects);
         let now = jiff::Timestamp::now().to_string();
-        View {
+        WritePlanner {
             objects,
             model,
             pods,
-            own: &pods[0],
+            own_pod: &pods[0],
             bound: &[],
-            ingress_reach: &Reach::default(),
+            ingress_reach: &Reachability::default(),
             now,
         }
         .plan_writes(&key(kind, path))
     }
 
-    pub(crate) fn status(&self, kind: Kind, path: &str) -> Value {
-        match self.writes(kind, path).pop() {
-            Some(Write::Status(_, patch)) => patch["status"].clone(),
+    pub(crate) fn planned_status(&self, kind: Kind, path: &str) -> Value {
+        match self.planned_writes(kind, path).pop() {
+            Some(PlannedWrite::Status(_, patch)) => patch["status"].clone(),
             _ => Value::Null,
         }
     }
 
     pub(crate) fn route_reasons(&self, path: &str) -> String {
-        reasons(&self.status(Kind::HttpRoute, path)["parents"][0])
+        condition_reasons(&self.planned_status(Kind::HttpRoute, path)["parents"][0])
     }
 }
 
-pub(crate) fn reasons(status: &Value) -> String {
-    Vec::from_iter(status["conditions"].list().iter().map(|is| is["reason"].text())).join(" ")
+pub(crate) fn condition_reasons(status: &Value) -> String {
+    Vec::from_iter(status["conditions"].list().iter().map(|condition| condition["reason"].text()))
+        .join(" ")
 }
 
 const ROUTE: &str = "spec: {parentRefs: [{name: gw}], rules: [{backendRefs: [{namespace: b, name: web, port: 80}]}]}";
@@ -122,7 +123,7 @@ const ROUTE: &str = "spec: {parentRefs: [{name: gw}], rules: [{backendRefs: [{na
 #[test]
 fn a_change_translates_only_its_readers() {
     let mut cluster = Cluster::new();
-    cluster.ingress("a/i", "", "/");
+    cluster.put_ingress("a/i", "", "/");
     for service in ["a/web", "b/web"] {
         cluster.put(Kind::Service, service, "spec: {selector: {a: b}, ports: [{port: 80}]}");
     }
@@ -142,7 +143,7 @@ fn a_change_translates_only_its_readers() {
         []
     );
     // The grant was deleted while the watch was interrupted.
-    assert_eq!(cluster.event(Kind::ReferenceGrant, Change::Listed([].into())), route);
+    assert_eq!(cluster.apply_event(Kind::ReferenceGrant, Change::Listed([].into())), route);
     assert_eq!(cluster.route_reasons("a/r"), "Accepted RefNotPermitted");
 }
 
@@ -154,17 +155,17 @@ fn a_status_is_written_once_and_keeps_foreign_entries() {
         "a/r",
         &format!("{ROUTE}\nstatus: {{parents: [{{controllerName: other}}]}}"),
     );
-    let status = cluster.status(Kind::HttpRoute, "a/r");
+    let status = cluster.planned_status(Kind::HttpRoute, "a/r");
     assert_eq!(status["parents"][0], json!({"controllerName": "other"}));
     assert_eq!(status["parents"][1]["parentRef"]["name"], "gw");
     assert_eq!(cluster.put(Kind::HttpRoute, "a/r", &format!("{ROUTE}\nstatus: {status}")), []);
-    assert!(cluster.writes(Kind::HttpRoute, "a/r").is_empty());
+    assert!(cluster.planned_writes(Kind::HttpRoute, "a/r").is_empty());
 }
 
 #[test]
-fn routes_name_their_problems() {
+fn routes_report_their_problems() {
     let slow = "{matches: [{path: {type: RegularExpression, value: '((a{999}){999}){999}'}}]}";
-    for (path, parent, rest, expected) in [
+    for (path, parent, fields, expected) in [
         ("a/r", "port: 81", "", "NoMatchingParent ResolvedRefs"),
         ("b/r", "namespace: a", "", "NotAllowedByListeners ResolvedRefs"),
         ("a/r", "", "hostnames: [test]", "NoMatchingListenerHostname ResolvedRefs"),
@@ -176,9 +177,9 @@ fn routes_name_their_problems() {
         cluster.put(
             Kind::HttpRoute,
             path,
-            &format!("spec: {{parentRefs: [{{name: gw, {parent}}}], {rest}}}"),
+            &format!("spec: {{parentRefs: [{{name: gw, {parent}}}], {fields}}}"),
         );
-        assert_eq!(cluster.route_reasons(path), expected, "{parent} {rest}");
+        assert_eq!(cluster.route_reasons(path), expected, "{parent} {fields}");
     }
 }
 
@@ -186,7 +187,7 @@ fn routes_name_their_problems() {
 fn a_port_of_the_node_has_one_holder() {
     let mut cluster = Cluster::new();
     let listeners = [("TCP", 80), ("UDP", 80), ("TCP", 22), ("TCP", 8080), ("HTTP", 8080)];
-    cluster.gateway(
+    cluster.put_gateway(
         "b/gw",
         &listeners
             .map(|(protocol, port)| format!("{{protocol: {protocol}, port: {port}}}"))
@@ -194,14 +195,14 @@ fn a_port_of_the_node_has_one_holder() {
     );
     let (_, placements) =
         cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()], &[].into());
-    let found = Vec::from_iter(
+    let actual = Vec::from_iter(
         placements
             .iter()
             .map(|placed| (&*placed.frontend.namespace, placed.port.number, placed.node.is_ok())),
     );
-    assert_eq!(found, [("a", 80, true), ("b", 22, false), ("b", 80, false), ("b", 80, true)]);
+    assert_eq!(actual, [("a", 80, true), ("b", 22, false), ("b", 80, false), ("b", 80, true)]);
     assert!(
-        reasons(&cluster.status(Kind::Gateway, "b/gw")["listeners"][3])
+        condition_reasons(&cluster.planned_status(Kind::Gateway, "b/gw")["listeners"][3])
             .starts_with("ProtocolConflict")
     );
 }
@@ -215,16 +216,16 @@ fn each_family_has_its_sockets_and_its_slice() {
     assert_eq!(sockets, ["0.0.0.0:80", "[::]:80", "192.0.2.1:0", "[2001:db8::1]:0"]);
     let labels = "metadata: {labels: {app.kubernetes.io/managed-by: skiff-gateway}}";
     cluster.put(Kind::Service, "a/gw-skiff", labels);
-    let writes = cluster.writes(Kind::Gateway, "a/gw");
+    let writes = cluster.planned_writes(Kind::Gateway, "a/gw");
     let families = writes.iter().filter_map(|write| match write {
-        Write::Apply(_, object) => object["addressType"].as_str(),
+        PlannedWrite::Apply(_, object) => object["addressType"].as_str(),
         _ => None,
     });
     assert_eq!(Vec::from_iter(families), ["IPv4", "IPv6"]);
 }
 
 #[test]
-fn a_busy_port_names_the_load_balancer_that_has_it() {
+fn the_message_for_a_busy_port_mentions_the_load_balancer_that_uses_it() {
     let mut cluster = Cluster::new();
     let node = [[192, 0, 2, 1].into()];
     let (_, placements) = cluster.model.plan_table(&cluster.objects, &node, &[].into());
@@ -236,15 +237,15 @@ fn a_busy_port_names_the_load_balancer_that_has_it() {
         let service = json!({"spec": {"ports": [{"port": port, "protocol": "TCP"}]},
             "status": {"loadBalancer": {"ingress": [{"ip": ip}]}}});
         cluster.put(Kind::Service, "b/lb", &service.to_string());
-        let said = explain_in_use(&cluster.objects, &node, &placements[0].port);
-        assert!(said.contains(holder), "{said}");
+        let message = explain_port_in_use(&cluster.objects, &node, &placements[0].port);
+        assert!(message.contains(holder), "{message}");
     }
 }
 
 #[test]
 fn a_load_balancer_gets_the_ports_of_the_node() {
     let mut cluster = Cluster::new();
-    cluster.ingress("a/i", "", "/");
+    cluster.put_ingress("a/i", "", "/");
     let class = "{metadata: {annotations: {skiff.dev/service-type: LoadBalancer}}, spec: {controller: skiff.dev/gateway}}";
     assert_ne!(cluster.put(Kind::IngressClass, "/skiff", class), [], "the table is planned anew");
     let (table, _) =
@@ -253,7 +254,7 @@ fn a_load_balancer_gets_the_ports_of_the_node() {
 }
 
 #[test]
-fn certificates_that_clients_refuse_are_named() {
+fn certificates_that_clients_reject_are_reported() {
     use base64::prelude::*;
 
     for (host, now, expected) in [
@@ -262,16 +263,20 @@ fn certificates_that_clients_refuse_are_named() {
         ("a.test", i64::MAX, "has expired"),
     ] {
         let mut cluster = Cluster { now, ..Cluster::new() };
-        let made = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
-        let [certificate, private_key] = [made.cert.pem(), made.signing_key.serialize_pem()]
-            .map(|pem| BASE64_STANDARD.encode(pem));
+        let generated = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let [certificate, private_key] =
+            [generated.cert.pem(), generated.signing_key.serialize_pem()]
+                .map(|pem| BASE64_STANDARD.encode(pem));
         let secret = json!({"type": "kubernetes.io/tls", "data": {"tls.crt": certificate, "tls.key": private_key}});
         cluster.put(Kind::Secret, "a/tls", &secret.to_string());
         let ingress = format!("spec: {{tls: [{{hosts: [{host}], secretName: tls}}]}}");
         cluster.put(Kind::Ingress, "a/i", &ingress);
         let warnings = cluster.model.ingresses.warnings(&key(Kind::Ingress, "a/i")).unwrap();
-        let found: String = warnings.into_iter().map(|warning| warning.message).collect();
-        assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{found}");
+        let messages: String = warnings.into_iter().map(|warning| warning.message).collect();
+        assert!(
+            messages.contains(expected) && messages.is_empty() == expected.is_empty(),
+            "{messages}"
+        );
     }
 }
 
@@ -306,7 +311,8 @@ fn the_api_server_sends_exactly_the_data_that_translations_read() {
         let kind = Kind::ALL.iter().find(|kind| kind.names().contains(plural)).unwrap();
         cluster.objects.list(*kind, "").map(|(_, object)| summarize(&object.value()))
     }));
-    let read = BTreeSet::from_iter(cluster.model.missing.values().flatten().map(Key::object));
+    let read =
+        BTreeSet::from_iter(cluster.model.missing.values().flatten().map(Key::to_reference_object));
     assert_eq!(named(&Vec::from_iter(&summaries)), read.iter().collect());
     assert_eq!(read.len(), 13);
 
@@ -318,19 +324,22 @@ fn the_api_server_sends_exactly_the_data_that_translations_read() {
 fn a_users_service_is_not_taken_over() {
     let mut cluster = Cluster::new();
     assert!(matches!(
-        cluster.writes(Kind::Gateway, "a/gw")[..],
-        [Write::Apply(..), Write::Status(..)]
+        cluster.planned_writes(Kind::Gateway, "a/gw")[..],
+        [PlannedWrite::Apply(..), PlannedWrite::Status(..)]
     ));
     cluster.put(Kind::Service, "a/gw-skiff", "spec: {}");
-    assert!(matches!(cluster.writes(Kind::Gateway, "a/gw")[..], [Write::Status(..)]));
+    assert!(matches!(
+        cluster.planned_writes(Kind::Gateway, "a/gw")[..],
+        [PlannedWrite::Status(..)]
+    ));
     assert_eq!(
-        reasons(&cluster.status(Kind::Gateway, "a/gw")),
+        condition_reasons(&cluster.planned_status(Kind::Gateway, "a/gw")),
         "Accepted AddressNotAssigned ResolvedRefs"
     );
 }
 
 #[test]
-fn ingresses_name_their_problems() {
+fn ingresses_report_their_problems() {
     for (path, annotations, url, expected) in [
         ("a/z", "canary=true canary-weight=30 canary-by-cookie=c", "/", ""),
         ("a/z", "backend-protocol=GRPCS proxy-body-size=8M proxy-read-timeout=5", "/z", ""),
@@ -353,11 +362,11 @@ fn ingresses_name_their_problems() {
         ("a/z", "auth-type=basic auth-secret=b/users", "/z", "in another namespace"),
     ] {
         let mut cluster = Cluster::new();
-        cluster.ingress("a/main", "", "/");
-        let found = cluster.ingress(path, annotations, url);
+        cluster.put_ingress("a/main", "", "/");
+        let warnings = cluster.put_ingress(path, annotations, url);
         assert!(
-            found.contains(expected) && found.is_empty() == expected.is_empty(),
-            "{annotations}: {found}"
+            warnings.contains(expected) && warnings.is_empty() == expected.is_empty(),
+            "{annotations}: {warnings}"
         );
     }
 }
@@ -372,10 +381,10 @@ fn the_slice_of_a_deleted_pod_is_kept_until_its_ready_successor_has_one() {
     cluster.put(Kind::Service, "a/gw-skiff", service);
     cluster.put(Kind::EndpointSlice, "a/gw-skiff-old", slice);
     let deletes_slice = |cluster: &Cluster| {
-        let writes = cluster.writes(Kind::Gateway, "a/gw");
+        let writes = cluster.planned_writes(Kind::Gateway, "a/gw");
         writes
             .iter()
-            .any(|write| matches!(write, Write::Delete(key) if &*key.name == "gw-skiff-old"))
+            .any(|write| matches!(write, PlannedWrite::Delete(key) if &*key.name == "gw-skiff-old"))
     };
     assert!(deletes_slice(&cluster), "the slice's pod does not exist");
 

@@ -4,67 +4,82 @@ use std::net::IpAddr;
 
 use http::StatusCode;
 
-use super::{Grant, State, external_auth, issuers};
-use crate::message::{self, Refusal, digest, headers};
+use super::{FilterState, GrantedResources, external_auth, issuers};
+use crate::message::{self, Refusal, headers, truncated_sha256};
 use crate::request::Request;
 use crate::table::Policy;
 use crate::table::traffic::{Addresses, ApiKeys, Subrequest};
 
 pub(super) async fn authenticate(
-    state: &State,
+    state: &FilterState,
     policy: &Policy,
     request: &mut Request,
-    grant: &mut Grant,
+    grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
-    let Some(traffic) = &policy.traffic else { return password(state, policy, request).await };
+    let Some(traffic) = &policy.traffic else {
+        return check_basic_auth(state, policy, request).await;
+    };
     if let Some(certificate) = &traffic.access.client_certificate {
         certificate.authenticate(request)?;
     }
     let external = traffic.access.external.as_deref();
     match &traffic.access.satisfy_any {
-        Some(addresses) => any(state, policy, addresses, external, request, grant).await?,
-        None => password(state, policy, request).await?,
+        Some(addresses) => {
+            satisfy_any_method(state, policy, addresses, external, request, grant).await?
+        }
+        None => check_basic_auth(state, policy, request).await?,
     }
     if let Some(keys) = &traffic.api_keys {
         keys.authenticate(request)?;
     }
     if !traffic.access.issuers.is_empty() {
-        issuers::authenticate(&traffic.access.issuers, &state.key_sets, request).await?;
+        issuers::verify_optional_token(&traffic.access.issuers, &state.key_sets, request).await?;
     }
     if let Some(jwt) = &traffic.jwt {
         jwt.authenticate(traffic.digest, &state.key_sets, request).await?;
     }
     if let Some(external) = external.filter(|_| traffic.access.satisfy_any.is_none()) {
         let auth = (&external.service, &external.options);
-        Box::pin(external_auth::check(&state.answers, traffic.digest, auth, request, grant))
-            .await?;
+        Box::pin(external_auth::authenticate(
+            &state.auth_responses,
+            traffic.digest,
+            auth,
+            request,
+            grant,
+        ))
+        .await?;
     }
     Ok(())
 }
 
-async fn password(state: &State, policy: &Policy, request: &mut Request) -> Result<(), Refusal> {
+async fn check_basic_auth(
+    state: &FilterState,
+    policy: &Policy,
+    request: &mut Request,
+) -> Result<(), Refusal> {
     if let Some(auth) = &policy.basic_auth {
-        request.user = Some(state.passwords.authenticate(auth, &request.head.headers).await?);
+        request.user =
+            Some(state.verified_passwords.authenticate(auth, &request.head.headers).await?);
     }
     Ok(())
 }
 
 /// nginx's `satisfy any`: the address, the password and the service are tried in this order.
-async fn any(
-    state: &State,
+async fn satisfy_any_method(
+    state: &FilterState,
     policy: &Policy,
     addresses: &Addresses,
     external: Option<&Subrequest>,
     request: &mut Request,
-    grant: &mut Grant,
+    grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
-    let local = match &policy.basic_auth {
-        _ if addresses.contain(request.client) => Ok(()),
-        Some(_) => password(state, policy, request).await,
-        None => Err(policy.excludes_client()),
+    let local_result = match &policy.basic_auth {
+        _ if addresses.allow_client(request.client) => Ok(()),
+        Some(_) => check_basic_auth(state, policy, request).await,
+        None => Err(policy.excluded_client_refusal()),
     };
-    let Some(external) = external else { return local };
-    let Err(local) = local else {
+    let Some(external) = external else { return local_result };
+    let Err(local_refusal) = local_result else {
         // The backend takes these headers for the service's, although it was not asked.
         for name in &external.service.response_headers {
             headers::remove_all_spellings(&mut request.head.headers, name);
@@ -72,35 +87,35 @@ async fn any(
         return Ok(());
     };
     let auth = (&external.service, &external.options);
-    let remote = Box::pin(external_auth::check(&state.answers, 0, auth, request, grant));
+    let remote_check =
+        Box::pin(external_auth::authenticate(&state.auth_responses, 0, auth, request, grant));
     // The browser should still prompt for the password.
-    let prompts = local.status == StatusCode::UNAUTHORIZED;
-    remote.await.map_err(|remote| match remote.status.as_u16() {
-        401 | 403 if prompts => local,
-        _ => remote,
+    let prompts_for_password = local_refusal.status == StatusCode::UNAUTHORIZED;
+    remote_check.await.map_err(|remote_refusal| match remote_refusal.status.as_u16() {
+        401 | 403 if prompts_for_password => local_refusal,
+        _ => remote_refusal,
     })
 }
 
 impl Addresses {
-    fn contain(&self, client: IpAddr) -> bool {
-        let listed = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
-        listed(&self.allow) && !listed(&self.deny)
+    fn allow_client(&self, client: IpAddr) -> bool {
+        let is_listed_in =
+            |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
+        is_listed_in(&self.allow) && !is_listed_in(&self.deny)
     }
 }
 
 impl ApiKeys {
     fn authenticate(&self, request: &mut Request) -> Result<(), Refusal> {
-        let in_header = message::text(&request.head.headers, &self.header)
+        let in_header = message::header_text(&request.head.headers, &self.header)
             .map(|key| key.trim_start_matches("Bearer ").into());
         let key = in_header
             .or_else(|| message::query_parameter(&request.target, self.parameter.as_ref()?));
-        let name = key.and_then(|key| self.names_by_digest.get(&digest(key.as_bytes())));
-        request.user = Some(
-            name.ok_or_else(|| {
-                Refusal::new(StatusCode::UNAUTHORIZED, "missing or unknown API key")
-            })?
-            .clone(),
-        );
+        let name = key.and_then(|key| self.names_by_digest.get(&truncated_sha256(key.as_bytes())));
+        let Some(name) = name else {
+            return Err(Refusal::new(StatusCode::UNAUTHORIZED, "missing or unknown API key"));
+        };
+        request.user = Some(name.clone());
         Ok(())
     }
 }

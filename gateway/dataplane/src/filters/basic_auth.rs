@@ -11,51 +11,51 @@ use sha_crypt::{PasswordVerifier as _, ShaCrypt};
 use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::Semaphore;
 
-use super::digest;
+use super::truncated_sha256;
 use crate::message::{self, Refusal};
-use crate::request::Remembered;
+use crate::request::ResultCache;
 use crate::table::BasicAuth;
 
 const MAX_CREDENTIAL_BYTES: usize = 1024;
 
 /// Digests of hashes together with their correct passwords.
 #[derive(Default)]
-pub(super) struct Verified(Remembered<()>);
+pub(super) struct VerifiedPasswords(ResultCache<()>);
 
-impl Verified {
+impl VerifiedPasswords {
     pub(super) async fn authenticate(
         &self,
         auth: &BasicAuth,
         headers: &HeaderMap,
     ) -> Result<String, Refusal> {
-        self.user(auth, headers).await.ok_or_else(|| {
+        self.authenticated_user(auth, headers).await.ok_or_else(|| {
             let challenge = format!("Basic realm={:?}", auth.realm);
             Refusal::new(StatusCode::UNAUTHORIZED, "missing or wrong password")
-                .with(http::header::WWW_AUTHENTICATE, challenge)
+                .with_header(http::header::WWW_AUTHENTICATE, challenge)
         })
     }
 
-    async fn user(&self, auth: &BasicAuth, headers: &HeaderMap) -> Option<String> {
+    async fn authenticated_user(&self, auth: &BasicAuth, headers: &HeaderMap) -> Option<String> {
         static HASHING: Semaphore = Semaphore::const_new(2);
-        let encoded = message::credentials(headers, "Basic")
+        let encoded = message::authorization_credentials(headers, "Basic")
             .filter(|text| text.len() <= MAX_CREDENTIAL_BYTES)?;
         let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
         let (user, password) = decoded.split_once(':')?;
         // An unknown user takes as long as a wrong password.
         let (name, hash) =
             auth.users.iter().find(|(name, _)| name == user).or(auth.users.first())?;
-        let key = digest(format!("{hash}:{decoded}").as_bytes());
+        let key = truncated_sha256(format!("{hash}:{decoded}").as_bytes());
         if self.0.get(key).is_none() {
-            let turn = HASHING.acquire().await;
+            let permit = HASHING.acquire().await;
             let password = password.to_owned();
             let hash = hash.clone();
-            let (correct, _turn) =
+            let (is_correct, _permit) =
                 spawn_blocking(Work::Connection, "a password check", move || {
-                    (verify(&password, &hash), turn)
+                    (password_matches_hash(&password, &hash), permit)
                 })
                 .await
                 .ok()?;
-            if !correct || name != user {
+            if !is_correct || name != user {
                 return None;
             }
             self.0.insert(key, (), Duration::MAX, 0);
@@ -64,7 +64,7 @@ impl Verified {
     }
 }
 
-fn verify(password: &str, hash: &str) -> bool {
+fn password_matches_hash(password: &str, hash: &str) -> bool {
     let computed = match hash.split('$').collect::<Vec<_>>()[..] {
         ["", scheme @ ("apr1" | "1"), salt, _] => {
             md5_crypt(password.as_bytes(), &format!("${scheme}$"), salt)
@@ -80,7 +80,7 @@ fn verify(password: &str, hash: &str) -> bool {
         }
         _ => format!("{{PLAIN}}{password}"),
     };
-    digest(computed.as_bytes()) == digest(hash.as_bytes())
+    truncated_sha256(computed.as_bytes()) == truncated_sha256(hash.as_bytes())
 }
 
 fn salted_sha1(password: &str, salt: &[u8]) -> String {
@@ -132,8 +132,11 @@ mod tests {
             "{SSHA}Gg84+yaSu1DDy81DklryEagDefZzYWx0",
             "{PLAIN}open sesame, at length",
         ] {
-            assert!(verify("open sesame, at length", hash), "{hash}");
-            assert!(!verify("", hash) && !verify(hash, hash), "{hash}");
+            assert!(password_matches_hash("open sesame, at length", hash), "{hash}");
+            assert!(
+                !password_matches_hash("", hash) && !password_matches_hash(hash, hash),
+                "{hash}"
+            );
         }
     }
 }

@@ -17,21 +17,25 @@ struct Circuit {
 }
 
 impl Circuits {
-    pub(super) fn admits(&self, name: &str, settings: &CircuitBreaker, now: Instant) -> bool {
+    pub(super) fn allows_request(
+        &self,
+        name: &str,
+        settings: &CircuitBreaker,
+        now: Instant,
+    ) -> bool {
         let mut circuits = self.0.lock();
-        let Some(open) =
-            circuits.get_mut(name).filter(|c| c.failures >= settings.consecutive_failures)
-        else {
+        let is_open = |circuit: &&mut Circuit| circuit.failures >= settings.consecutive_failures;
+        let Some(open) = circuits.get_mut(name).filter(is_open) else {
             return true;
         };
-        let due = now >= open.next_trial;
-        if due {
+        let is_trial_due = now >= open.next_trial;
+        if is_trial_due {
             open.next_trial = skiff_clock::after(now, settings.open_for);
         }
-        due
+        is_trial_due
     }
 
-    pub(crate) fn record(
+    pub(crate) fn record_outcome(
         &self,
         name: String,
         settings: &CircuitBreaker,
@@ -72,14 +76,14 @@ mod tests {
         let now = Instant::now();
         let later = skiff_clock::after(now, settings.open_for);
         for failed in [true, false, true, true] {
-            assert!(circuits.admits("a", &settings, now));
-            circuits.record("a".into(), &settings, failed, now);
+            assert!(circuits.allows_request("a", &settings, now));
+            circuits.record_outcome("a".into(), &settings, failed, now);
         }
         assert_eq!(
-            [now, later, later].map(|time| circuits.admits("a", &settings, time)),
+            [now, later, later].map(|time| circuits.allows_request("a", &settings, time)),
             [false, true, false]
         );
-        circuits.record("a".into(), &settings, false, later);
-        assert!(circuits.admits("a", &settings, later));
+        circuits.record_outcome("a".into(), &settings, false, later);
+        assert!(circuits.allows_request("a", &settings, later));
     }
 }

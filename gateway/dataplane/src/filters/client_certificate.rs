@@ -11,31 +11,38 @@ use rustls::{CertificateError, Error};
 
 use crate::message::{self, Refusal, headers};
 use crate::request::Request;
-use crate::request::certificate::{Verdict, checks, verdict};
+use crate::request::certificate::{CertificateVerdict, certificate_checks, verify_chain_cached};
 use crate::table::Route;
 use crate::table::traffic::ClientCertificate;
 
 /// Withholds an early answer, such as a snippet's, from a client whose certificate fails.
-pub(super) fn withhold(route: &Route, request: &Request, answer: Refusal) -> Refusal {
+pub(super) fn reject_unless_certificate_passes(
+    route: &Route,
+    request: &Request,
+    early_response: Refusal,
+) -> Refusal {
     // Plain HTTP may still lead to HTTPS.
-    if !request.tls && answer.status.is_redirection() {
-        return answer;
+    if !request.tls && early_response.status.is_redirection() {
+        return early_response;
     }
-    refusal(route, request).unwrap_or(answer)
+    certificate_refusal(route, request).unwrap_or(early_response)
 }
 
 /// Returns the answer for a client whose certificate fails.
-pub(super) fn refusal(route: &Route, request: &Request) -> Option<Refusal> {
-    checks(route).find_map(|(policy, check)| {
-        policy.check_client(request.client).and_then(|()| check.judge(request)).err()
+pub(super) fn certificate_refusal(route: &Route, request: &Request) -> Option<Refusal> {
+    certificate_checks(route).find_map(|(policy, check)| {
+        policy
+            .check_client_address(request.client)
+            .and_then(|()| check.check_certificate(request))
+            .err()
     })
 }
 
 impl ClientCertificate {
     pub(super) fn authenticate(&self, request: &mut Request) -> Result<(), Refusal> {
-        let verdict = self.judge(request)?;
+        let verdict = self.check_certificate(request)?;
         let chain = &request.peer.certificates;
-        request.proofs.keep(self.authorities.id, verdict.clone());
+        request.auth_results.store_result(self.authorities.id, verdict.clone());
         for (name, variable) in [
             ("ssl-client-verify", Some("verify")),
             ("ssl-client-subject-dn", Some("s_dn")),
@@ -44,8 +51,10 @@ impl ClientCertificate {
         ] {
             let name = HeaderName::from_static(name);
             headers::remove_all_spellings(&mut request.head.headers, &name);
-            if let Some(value) = variable.and_then(|variable| verdict.value(chain, variable)) {
-                request.head.headers.insert(name, message::value(value));
+            if let Some(value) =
+                variable.and_then(|variable| verdict.variable_value(chain, variable))
+            {
+                request.head.headers.insert(name, message::header_value_or_empty(value));
             }
         }
         if verdict.verified.is_ok() {
@@ -57,21 +66,22 @@ impl ClientCertificate {
         Ok(())
     }
 
-    fn judge(&self, request: &Request) -> Result<Arc<Verdict>, Refusal> {
+    fn check_certificate(&self, request: &Request) -> Result<Arc<CertificateVerdict>, Refusal> {
         let peer = &request.peer;
         if !peer.server_name.is_empty() && peer.server_name != request.host {
             // Browsers share a connection among the hosts of a certificate. This makes them stop.
             let reason = "client certificates need a connection with the host as SNI";
             return Err(Refusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
         }
-        let earlier = request.proofs.recall(self.authorities.id);
-        let verdict = earlier.unwrap_or_else(|| verdict(&self.authorities, &peer.certificates));
+        let earlier_verdict = request.auth_results.earlier_result(self.authorities.id);
+        let verdict = earlier_verdict
+            .unwrap_or_else(|| verify_chain_cached(&self.authorities, &peer.certificates));
         match &verdict.verified {
             Ok(()) => {}
             Err(Error::NoCertificatesPresented) if self.is_optional => {}
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer))
                 if self.admits_unknown_issuers => {}
-            Err(err) => return Err(self.refusal(err, request)),
+            Err(err) => return Err(self.invalid_certificate_refusal(err, request)),
         }
         if self.subject.as_ref().is_some_and(|pattern| !pattern.is_match(&verdict.subject)) {
             let reason = "the subject of the client's certificate does not match";
@@ -80,10 +90,10 @@ impl ClientCertificate {
         Ok(verdict)
     }
 
-    fn refusal(&self, err: &Error, request: &Request) -> Refusal {
+    fn invalid_certificate_refusal(&self, err: &Error, request: &Request) -> Refusal {
         let refusal = Refusal::bad_request(format!("client certificate: {err}"));
         let Some(page) = &self.error_page else { return refusal };
         Refusal { status: StatusCode::FOUND, ..refusal }
-            .with(http::header::LOCATION, request.render_url(page))
+            .with_header(http::header::LOCATION, request.render_url(page))
     }
 }

@@ -16,81 +16,89 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Policies;
 use crate::message;
-use crate::message::body::{Body, BodyError, Polled};
+use crate::message::body::{Body, BodyError, PolledFrame};
 use crate::table::traffic::Compression;
 
 /// Each encoder takes about 400 KiB. Further responses pass uncompressed.
-static ENCODERS: Semaphore = Semaphore::const_new(128);
+static ENCODER_PERMITS: Semaphore = Semaphore::const_new(128);
 /// The input after which the worker's other connections get a turn.
-const TURN_BYTES: usize = 64 << 10;
+const YIELD_AFTER_BYTES: usize = 64 << 10;
 
 /// The settings for one request, and the client's wish before filters edit its headers.
 pub(crate) struct Compressor {
     settings: Arc<Compression>,
-    is_accepted: bool,
+    client_accepts_gzip: bool,
 }
 
 impl Compressor {
-    pub(crate) fn of(policies: Policies<'_>, head: &http::request::Parts) -> Option<Self> {
-        let (_, settings) = policies
-            .closest(|traffic| traffic.compression.as_ref())
-            .or_else(|| policies.closest(|traffic| traffic.edits.compression.as_ref()))?;
-        let is_accepted = head.method != Method::HEAD
+    pub(crate) fn for_request(policies: Policies<'_>, head: &http::request::Parts) -> Option<Self> {
+        let (_, settings) =
+            policies.most_specific_setting(|traffic| traffic.compression.as_ref()).or_else(
+                || policies.most_specific_setting(|traffic| traffic.edits.compression.as_ref()),
+            )?;
+        let client_accepts_gzip = head.method != Method::HEAD
             && head.version >= Version::HTTP_11
             && accepts_gzip(&head.headers);
-        (settings.level > 0).then(|| Self { settings: settings.clone(), is_accepted })
+        (settings.level > 0).then(|| Self { settings: settings.clone(), client_accepts_gzip })
     }
 
-    pub(crate) fn apply(&self, response: &mut Response<Body>) {
-        if !self.suits(response) {
+    pub(crate) fn compress_if_suitable(&self, response: &mut Response<Body>) {
+        if !self.is_compressible(response) {
             return;
         }
         let headers = response.headers_mut();
-        if !lists(headers, VARY, "accept-encoding") {
+        if !header_has_item(headers, VARY, "accept-encoding") {
             headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
         }
-        let Some(Ok(_permit)) = self.is_accepted.then(|| ENCODERS.try_acquire()) else { return };
+        let Some(Ok(_permit)) = self.client_accepts_gzip.then(|| ENCODER_PERMITS.try_acquire())
+        else {
+            return;
+        };
         for name in
             ["content-length", "accept-ranges", "content-md5", "content-digest", "repr-digest"]
         {
             headers.remove(name);
         }
-        if let Some(tag) = message::text(headers, ETAG).filter(|tag| !tag.starts_with("W/")) {
-            let weak = message::value(format!("W/{tag}"));
+        if let Some(tag) = message::header_text(headers, ETAG).filter(|tag| !tag.starts_with("W/"))
+        {
+            let weak = message::header_value_or_empty(format!("W/{tag}"));
             headers.insert(ETAG, weak);
         }
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        let gzip = Gzip {
+        let gzip = GzipBody {
             body: Some(std::mem::replace(response.body_mut(), Body::empty())),
             encoder: GzEncoder::new(Vec::new(), flate2::Compression::new(self.settings.level)),
             input: Bytes::new(),
             is_flushed: true,
-            turn_bytes: 0,
+            bytes_since_yield: 0,
             trailers: None,
             _permit,
         };
         *response.body_mut() = Body::Stream(Box::pin(gzip));
     }
 
-    fn suits(&self, response: &Response<Body>) -> bool {
+    fn is_compressible(&self, response: &Response<Body>) -> bool {
         let headers = response.headers();
-        let length = message::text(headers, CONTENT_LENGTH).and_then(|text| text.parse().ok());
+        let length =
+            message::header_text(headers, CONTENT_LENGTH).and_then(|text| text.parse().ok());
         let length: Option<u64> = length.or(response.body().size_hint().exact());
         !matches!(response.status().as_u16(), ..200 | 204..=206 | 304)
             && length.is_none_or(|length| length >= self.settings.min_bytes.max(1))
             && !headers.contains_key(CONTENT_ENCODING)
-            && !lists(headers, CACHE_CONTROL, "no-transform")
-            && self.settings.covers(message::text(headers, CONTENT_TYPE).unwrap_or_default())
+            && !header_has_item(headers, CACHE_CONTROL, "no-transform")
+            && self.settings.applies_to_content_type(
+                message::header_text(headers, CONTENT_TYPE).unwrap_or_default(),
+            )
     }
 }
 
-fn lists(headers: &HeaderMap, name: HeaderName, item: &str) -> bool {
-    message::items(headers, name).any(|own| own.eq_ignore_ascii_case(item))
+fn header_has_item(headers: &HeaderMap, name: HeaderName, item: &str) -> bool {
+    message::comma_separated_items(headers, name).any(|listed| listed.eq_ignore_ascii_case(item))
 }
 
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepts = |coding: &str| {
-        message::items(headers, ACCEPT_ENCODING).find_map(|item| {
+        message::comma_separated_items(headers, ACCEPT_ENCODING).find_map(|item| {
             let (name, weight) = item.split_once(';').unwrap_or((item, "q=1"));
             let weight = weight.split_once('=').and_then(|(_, q)| q.trim().parse::<f32>().ok());
             name.trim().eq_ignore_ascii_case(coding).then(|| weight.is_some_and(|q| q > 0.0))
@@ -99,38 +107,39 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
     accepts("gzip").or_else(|| accepts("*")).unwrap_or(false)
 }
 
-struct Gzip {
+struct GzipBody {
     /// `None` after its end.
     body: Option<Body>,
     encoder: GzEncoder<Vec<u8>>,
     /// The rest of the last frame.
     input: Bytes,
     is_flushed: bool,
-    turn_bytes: usize,
+    bytes_since_yield: usize,
     trailers: Option<Frame<Bytes>>,
     _permit: SemaphorePermit<'static>,
 }
 
-impl HttpBody for Gzip {
+impl HttpBody for GzipBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let this = self.get_mut();
         let broken = |_: std::io::Error| BodyError::Broken;
         while this.encoder.get_ref().is_empty() {
             let Some(body) = &mut this.body else {
                 return Poll::Ready(this.trailers.take().map(Ok));
             };
-            if this.turn_bytes >= TURN_BYTES {
-                this.turn_bytes = 0;
+            if this.bytes_since_yield >= YIELD_AFTER_BYTES {
+                this.bytes_since_yield = 0;
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             if !this.input.is_empty() {
-                let piece = this.input.split_to(this.input.len().min(TURN_BYTES));
+                let piece = this.input.split_to(this.input.len().min(YIELD_AFTER_BYTES));
                 this.encoder.write_all(&piece).map_err(broken)?;
-                (this.is_flushed, this.turn_bytes) = (false, this.turn_bytes + piece.len());
+                this.is_flushed = false;
+                this.bytes_since_yield += piece.len();
                 continue;
             }
             match Pin::new(body).poll_frame(cx)? {
@@ -145,7 +154,8 @@ impl HttpBody for Gzip {
                 }
                 Poll::Ready(trailers) => {
                     this.encoder.try_finish().map_err(broken)?;
-                    (this.body, this.trailers) = (None, trailers);
+                    this.body = None;
+                    this.trailers = trailers;
                 }
             }
         }
@@ -166,7 +176,7 @@ mod tests {
         let (frames_tx, frames_rx) = mpsc::unbounded::<Result<Frame<Bytes>, BodyError>>();
         let mut response = Response::new(Body::Stream(Box::pin(StreamBody::new(frames_rx))));
         let settings = Arc::new(Compression::new(None, None, Some("*")));
-        Compressor { settings, is_accepted: true }.apply(&mut response);
+        Compressor { settings, client_accepts_gzip: true }.compress_if_suitable(&mut response);
         let mut body = response.into_body();
         let mut sent = Vec::<u8>::new();
         let mut decoder = flate2::write::GzDecoder::new(Vec::<u8>::new());
@@ -184,7 +194,7 @@ mod tests {
         }
         let trailers = HeaderMap::from_iter([(AGE, HeaderValue::from(1))]);
         frames_tx.unbounded_send(Ok(Frame::trailers(trailers.clone()))).unwrap();
-        let (rest, received) = body.read().await.unwrap();
+        let (rest, received) = body.read_to_end().await.unwrap();
         decoder.write_all(&rest).unwrap();
         assert!(decoder.finish().unwrap() == sent && received == trailers);
     }

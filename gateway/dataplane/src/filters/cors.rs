@@ -18,8 +18,11 @@ pub(super) fn add_headers(cors: &Cors, request: &Parts, response: &mut HeaderMap
     response.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
     response.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
     response.append(VARY, HeaderValue::from_static("Origin"));
-    let allowed = |origin: &&str| cors.origins.iter().any(|pattern| covers(pattern, origin));
-    let Some(origin) = message::text(&request.headers, ORIGIN).filter(allowed) else { return };
+    let is_allowed =
+        |origin: &&str| cors.origins.iter().any(|pattern| matches_origin(pattern, origin));
+    let Some(origin) = message::header_text(&request.headers, ORIGIN).filter(is_allowed) else {
+        return;
+    };
     let is_wildcard = |list: &[String]| list.iter().any(|item| item == "*");
     // Browsers take `*` literally in requests with credentials, so wildcards are spelled out.
     let exposed = if cors.credentials && is_wildcard(&cors.expose) {
@@ -27,22 +30,23 @@ pub(super) fn add_headers(cors: &Cors, request: &Parts, response: &mut HeaderMap
     } else {
         cors.expose.join(", ")
     };
-    let granted = |list: &[String], asked| {
+    let granted = |list: &[String], request_header| {
         if is_wildcard(list) {
-            message::joined(&request.headers, &asked).unwrap_or_default().into()
+            message::joined_header_values(&request.headers, &request_header)
+                .unwrap_or_default()
+                .into()
         } else {
             list.join(", ")
         }
     };
     let mut set = |name: HeaderName, value: String| {
         if !value.is_empty() {
-            response.insert(name, message::value(value));
+            response.insert(name, message::header_value_or_empty(value));
         }
     };
-    set(
-        ACCESS_CONTROL_ALLOW_ORIGIN,
-        if is_wildcard(&cors.origins) && !cors.credentials { "*" } else { origin }.into(),
-    );
+    let allows_any_origin = is_wildcard(&cors.origins) && !cors.credentials;
+    let allowed_origin = if allows_any_origin { "*" } else { origin };
+    set(ACCESS_CONTROL_ALLOW_ORIGIN, allowed_origin.into());
     set(ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
     if cors.credentials {
         set(ACCESS_CONTROL_ALLOW_CREDENTIALS, "true".into());
@@ -54,7 +58,7 @@ pub(super) fn add_headers(cors: &Cors, request: &Parts, response: &mut HeaderMap
     }
 }
 
-fn covers(pattern: &str, origin: &str) -> bool {
+fn matches_origin(pattern: &str, origin: &str) -> bool {
     let default_port = if pattern.starts_with("https:") { ":443" } else { ":80" };
     let pattern = pattern.strip_suffix(default_port).unwrap_or(pattern);
     let Some((before, after)) = pattern.split_once('*') else {

@@ -10,13 +10,14 @@ use crate::request::Request;
 use crate::table::{Filter, HeaderEdits, Match, PathRewrite, Redirect, Route};
 
 /// Answers the requests that must not be asked for credentials.
-pub(crate) fn before_policies(route: &Route, request: &Request) -> Result<(), Refusal> {
-    early_answer(route, request)
-        .map_err(|answer| client_certificate::withhold(route, request, answer))
+pub(crate) fn respond_before_policies(route: &Route, request: &Request) -> Result<(), Refusal> {
+    check_early_response(route, request).map_err(|response| {
+        client_certificate::reject_unless_certificate_passes(route, request, response)
+    })
 }
 
-fn early_answer(route: &Route, request: &Request) -> Result<(), Refusal> {
-    request.check_answer()?;
+fn check_early_response(route: &Route, request: &Request) -> Result<(), Refusal> {
+    request.check_snippet_response()?;
     for filter in &route.filters {
         match filter {
             // ACME validates over HTTP, before the certificate exists.
@@ -24,8 +25,8 @@ fn early_answer(route: &Route, request: &Request) -> Result<(), Refusal> {
                 if !request.tls
                     && !request.target.path().starts_with("/.well-known/acme-challenge/") =>
             {
-                let location = format!("https://{}{}", request.public_host(), request.sent);
-                let status = route.edits().find_map(|edits| edits.https_status);
+                let location = format!("https://{}{}", request.public_host(), request.sent_target);
+                let status = route.edit_settings().find_map(|edits| edits.https_status);
                 return Err(Refusal::redirect(
                     status.unwrap_or(StatusCode::PERMANENT_REDIRECT),
                     location,
@@ -40,7 +41,7 @@ fn early_answer(route: &Route, request: &Request) -> Result<(), Refusal> {
     Ok(())
 }
 
-pub(crate) fn request(
+pub(crate) fn apply_request_filter(
     filter: &Filter,
     matched: &Match,
     request: &mut Request,
@@ -49,9 +50,14 @@ pub(crate) fn request(
         Filter::RequestHeaders(edits) => edit_headers(edits, &mut request.head.headers),
         Filter::RewriteHost(host) => _ = request.head.headers.insert(HOST, host.clone()),
         Filter::RewritePath(_) if request.snippets.as_ref().is_some_and(|run| run.is_final) => {}
-        Filter::RewritePath(rewrite) => request.set_path(new_path(rewrite, matched, request))?,
+        Filter::RewritePath(rewrite) => {
+            request.set_path(rewritten_path(rewrite, matched, request))?
+        }
         Filter::Redirect(redirect) => {
-            return Err(Refusal::redirect(redirect.status, location(redirect, matched, request)));
+            return Err(Refusal::redirect(
+                redirect.status,
+                redirect_location(redirect, matched, request),
+            ));
         }
         Filter::RedirectTo(status, url) => {
             return Err(Refusal::redirect(*status, request.render_url(url)));
@@ -67,7 +73,7 @@ pub(crate) fn request(
 }
 
 /// Edits any response of a route, also one of the gateway's own.
-pub(crate) fn finish(
+pub(crate) fn finish_response_headers(
     route: &Route,
     request: &mut Request,
     status: StatusCode,
@@ -75,15 +81,19 @@ pub(crate) fn finish(
 ) {
     // A proxy that ends TLS decides about HSTS itself.
     if request.peer.tls
-        && let Some(hsts) = route.edits().find_map(|edits| edits.hsts.as_ref())
+        && let Some(hsts) = route.edit_settings().find_map(|edits| edits.hsts.as_ref())
     {
         headers.insert(STRICT_TRANSPORT_SECURITY, hsts.clone());
     }
-    response(&route.filters, request, headers);
-    snippet::response(request, status, headers);
+    apply_response_filters(&route.filters, request, headers);
+    snippet::edit_response_headers(request, status, headers);
 }
 
-pub(crate) fn response(filters: &[Filter], request: &Request, headers: &mut HeaderMap) {
+pub(crate) fn apply_response_filters(
+    filters: &[Filter],
+    request: &Request,
+    headers: &mut HeaderMap,
+) {
     for filter in filters {
         match filter {
             Filter::ResponseHeaders(edits) => edit_headers(edits, headers),
@@ -106,28 +116,32 @@ fn edit_headers(edits: &HeaderEdits, headers: &mut HeaderMap) {
     }
 }
 
-fn new_path(rewrite: &PathRewrite, matched: &Match, request: &Request) -> String {
+fn rewritten_path(rewrite: &PathRewrite, matched: &Match, request: &Request) -> String {
     let path = match rewrite {
         PathRewrite::Full(path) => path.clone(),
         PathRewrite::Template(template) => request.render_url(template),
-        PathRewrite::Prefix(replacement) => {
-            [replacement.trim_end_matches('/'), matched.path.rest(request.target.path())].concat()
-        }
+        PathRewrite::Prefix(replacement) => [
+            replacement.trim_end_matches('/'),
+            matched.path.path_after_prefix(request.target.path()),
+        ]
+        .concat(),
     };
     if path.starts_with('/') { path } else { format!("/{path}") }
 }
 
-fn location(redirect: &Redirect, matched: &Match, request: &Request) -> String {
+fn redirect_location(redirect: &Redirect, matched: &Match, request: &Request) -> String {
     let scheme = redirect.scheme.as_deref().unwrap_or(request.scheme());
     let host = redirect.hostname.as_deref().unwrap_or(request.public_host());
-    let port = match (scheme, redirect.port.or(redirect.scheme.is_none().then_some(request.port))) {
+    // The listener's port is kept only if the redirect does not specify a scheme.
+    let listener_port = redirect.scheme.is_none().then_some(request.port);
+    let port = match (scheme, redirect.port.or(listener_port)) {
         (_, None) | ("http", Some(80)) | ("https", Some(443)) => String::new(),
         (_, Some(port)) => format!(":{port}"),
     };
-    let path = redirect
-        .path
-        .as_ref()
-        .map_or_else(|| request.target.path().into(), |path| new_path(path, matched, request));
+    let path = redirect.path.as_ref().map_or_else(
+        || request.target.path().into(),
+        |path| rewritten_path(path, matched, request),
+    );
     let query = request.target.query().map(|query| format!("?{query}")).unwrap_or_default();
     format!("{scheme}://{host}{port}{path}{query}")
 }

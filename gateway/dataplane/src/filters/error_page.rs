@@ -12,37 +12,45 @@ use http::{HeaderMap, Response, StatusCode};
 use crate::message::body::Body;
 use crate::message::{self, Refusal};
 use crate::request::Request;
-use crate::table::template::Name;
+use crate::table::template::TemplateVariable;
 use crate::table::traffic::Edits;
 use crate::table::{Route, Upstream};
 use crate::upstream;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const ERROR_PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Outcome = Result<Response<Body>, Refusal>;
+type ResponseOrRefusal = Result<Response<Body>, Refusal>;
 
-/// Returns the default backend while it has endpoints and `own` has none, and else `own`.
-pub(crate) fn upstream<'a>(
+/// Returns the default backend while it has endpoints and `route_upstream` has none, and else `route_upstream`.
+pub(crate) fn upstream_or_default_backend<'a>(
     route: &'a Arc<Route>,
-    own: &'a Upstream,
+    route_upstream: &'a Upstream,
     request: &mut Request,
 ) -> &'a Upstream {
-    let Some(default) = route.edits().find_map(|edits| edits.default_backend.as_ref()) else {
-        return own;
+    let Some(default) = route.edit_settings().find_map(|edits| edits.default_backend.as_ref())
+    else {
+        return route_upstream;
     };
     let mut traffic = route.policies.iter().flat_map(|policy| &policy.traffic);
-    let waits = traffic.any(|one| one.scale_to_zero.is_some() || one.wait_for_backend.is_some());
-    if waits || !own.endpoints.get().is_empty() || default.endpoints.get().is_empty() {
-        return own;
+    let waits_for_endpoint = traffic
+        .any(|settings| settings.scale_to_zero.is_some() || settings.wait_for_backend.is_some());
+    if waits_for_endpoint
+        || !route_upstream.endpoints.get().is_empty()
+        || default.endpoints.get().is_empty()
+    {
+        return route_upstream;
     }
-    let headers = describe(route, request, StatusCode::SERVICE_UNAVAILABLE);
+    let headers = headers_for_default_backend(route, request, StatusCode::SERVICE_UNAVAILABLE);
     request.head.headers.extend(headers);
     default
 }
 
 /// Finds the settings that replace an outcome.
-pub(crate) fn wanted<'a>(route: &'a Route, outcome: &Outcome) -> Option<&'a Edits> {
-    route.edits().find(|edits| match outcome {
+pub(crate) fn find_error_page_settings<'a>(
+    route: &'a Route,
+    outcome: &ResponseOrRefusal,
+) -> Option<&'a Edits> {
+    route.edit_settings().find(|edits| match outcome {
         Ok(response) => {
             !edits.keeps_backend_errors && edits.error_statuses.contains(&response.status())
         }
@@ -51,34 +59,36 @@ pub(crate) fn wanted<'a>(route: &'a Route, outcome: &Outcome) -> Option<&'a Edit
 }
 
 /// Answers with the default backend's page and status, or else with the gateway's plain page.
-pub(crate) async fn replace(
+pub(crate) async fn replace_with_error_page(
     edits: &Edits,
     route: &Arc<Route>,
     request: &Request,
-    outcome: Outcome,
+    outcome: ResponseOrRefusal,
 ) -> Refusal {
-    let mut error = outcome.map_or_else(std::convert::identity, |response| {
-        let kept = response
-            .headers()
-            .iter()
-            .filter(|(name, _)| [WWW_AUTHENTICATE, RETRY_AFTER].contains(name));
-        let headers = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
-        Refusal {
-            headers,
-            ..Refusal::new(response.status(), format!("the backend answered {}", response.status()))
+    let mut error = match outcome {
+        Err(refusal) => refusal,
+        Ok(response) => {
+            let kept_headers = response
+                .headers()
+                .iter()
+                .filter(|(name, _)| [WWW_AUTHENTICATE, RETRY_AFTER].contains(name));
+            let headers = kept_headers.map(|(name, value)| (name.clone(), value.clone())).collect();
+            let reason = format!("the backend answered {}", response.status());
+            Refusal { headers, ..Refusal::new(response.status(), reason) }
         }
-    });
+    };
     let Some(default) = &edits.default_backend else { return error };
-    if super::client_certificate::refusal(route, request).is_some() {
+    if super::client_certificate::certificate_refusal(route, request).is_some() {
         return error;
     }
-    match fetch(default, route, request, error.status).await {
+    match fetch_error_page(default, route, request, error.status).await {
         Ok(page) => {
             error.headers.retain(|(name, _)| !name.as_str().starts_with("content-"));
             error
                 .headers
                 .extend(page.headers().iter().map(|(name, value)| (name.clone(), value.clone())));
-            (error.status, error.body) = (page.status(), Some(page.into_body()));
+            error.status = page.status();
+            error.body = Some(page.into_body());
         }
         Err(failure) => error.reason = format!("{}; error page: {}", error.reason, failure.reason),
     }
@@ -86,24 +96,32 @@ pub(crate) async fn replace(
 }
 
 /// The request may have been refused, so neither its path nor its credentials are sent.
-async fn fetch(
+async fn fetch_error_page(
     default: &Upstream,
     route: &Arc<Route>,
     request: &Request,
     status: StatusCode,
 ) -> Result<Response<Bytes>, Refusal> {
-    let mut head = upstream::get(default, "/")?;
-    head.headers = describe(route, request, status);
+    let mut head = upstream::build_get_request(default, "/")?;
+    head.headers = headers_for_default_backend(route, request, status);
     head.headers.insert(HOST, request.authority.clone());
-    head.headers.insert("x-forwarded-for", message::value(request.client.to_string()));
+    head.headers
+        .insert("x-forwarded-for", message::header_value_or_empty(request.client.to_string()));
     for name in [ACCEPT, ACCEPT_ENCODING, ACCEPT_LANGUAGE, USER_AGENT] {
         head.headers.extend(request.head.headers.get(&name).map(|value| (name, value.clone())));
     }
-    upstream::fetch(default, &request.dialler, &head, Bytes::new(), TIMEOUT).await
+    upstream::fetch_whole_response(
+        default,
+        &request.dialler,
+        &head,
+        Bytes::new(),
+        ERROR_PAGE_TIMEOUT,
+    )
+    .await
 }
 
 /// The headers that describe the request to the default backend, each with its variable.
-static DESCRIPTION: LazyLock<[(&str, Name); 7]> = LazyLock::new(|| {
+static DESCRIBING_HEADERS: LazyLock<[(&str, TemplateVariable); 7]> = LazyLock::new(|| {
     [
         ("x-format", "http_accept"),
         ("x-original-uri", "request_uri"),
@@ -113,15 +131,22 @@ static DESCRIPTION: LazyLock<[(&str, Name); 7]> = LazyLock::new(|| {
         ("x-service-port", "service_port"),
         ("x-request-id", "req_id"),
     ]
-    .map(|(header, variable)| (header, Name::of_snippet(variable)))
+    .map(|(header, variable)| (header, TemplateVariable::from_snippet_name(variable)))
 });
 
-fn describe(route: &Arc<Route>, request: &Request, status: StatusCode) -> HeaderMap {
-    let variables = request.variables(route);
+fn headers_for_default_backend(
+    route: &Arc<Route>,
+    request: &Request,
+    status: StatusCode,
+) -> HeaderMap {
+    let variables = request.snippet_variables_or_new(route);
     let mut headers = HeaderMap::new();
     headers.insert("x-code", status.as_u16().into());
-    for (name, variable) in DESCRIPTION.iter() {
-        headers.insert(*name, message::value(variables.value(request, variable, None)));
+    for (name, variable) in DESCRIBING_HEADERS.iter() {
+        headers.insert(
+            *name,
+            message::header_value_or_empty(variables.variable_value(request, variable, None)),
+        );
     }
     headers
 }

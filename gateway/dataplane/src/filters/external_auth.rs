@@ -9,62 +9,75 @@ use http::header::*;
 use http::request::Parts;
 use http::{Response, StatusCode};
 
-use super::Grant;
-use crate::message::{self, Refusal, digest, headers};
-use crate::request::{Remembered, Request, escape};
+use super::GrantedResources;
+use crate::message::{self, Refusal, headers, truncated_sha256};
+use crate::request::{Request, ResultCache, percent_encode_all};
 use crate::table::traffic::{AuthCache, SubrequestOptions};
 use crate::table::{AuthTarget, Dialler, ExternalAuth, Variable};
 use crate::upstream;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const SUBREQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts the subrequests that have led to a request, since the service may be behind this
 /// gateway. A client that sends it only gets itself refused.
-const DEPTH: HeaderName = HeaderName::from_static("x-skiff-auth-depth");
+const DEPTH_HEADER: HeaderName = HeaderName::from_static("x-skiff-auth-depth");
 const MAX_DEPTH: u16 = 3;
 
-pub(super) type Answers = Remembered<Arc<Response<Bytes>>>;
+pub(super) type AuthResponseCache = ResultCache<Arc<Response<Bytes>>>;
 
-/// Asks the service, unless the request or the cache has its answer. `policy` is a digest, or 0.
-pub(super) async fn check(
-    answers: &Answers,
-    policy: u128,
+/// Asks the service, unless the request or the cache has its answer. `policy_digest` is a digest, or 0.
+pub(super) async fn authenticate(
+    response_cache: &AuthResponseCache,
+    policy_digest: u128,
     (auth, options): (&ExternalAuth, &SubrequestOptions),
     request: &mut Request,
-    grant: &mut Grant,
+    grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
     let server = (&auth.upstream.name, auth.upstream.tls.as_ref().map(|tls| tls.fingerprint));
-    let question = (&auth.target, &auth.request_headers, &options.method, &options.headers);
-    let settings = digest(format!("{policy}{server:?}{question:?}").as_bytes());
-    let head = subrequest(auth, options, request)?;
-    let cached = options.cache.as_ref().and_then(|cache| Some((cache, cache.key(&head, request)?)));
-    let response = match request.proofs.recall(settings).or_else(|| answers.get(cached?.1)) {
-        Some(known) => known,
+    let subrequest_settings =
+        (&auth.target, &auth.request_headers, &options.method, &options.headers);
+    let settings_digest =
+        truncated_sha256(format!("{policy_digest}{server:?}{subrequest_settings:?}").as_bytes());
+    let head = build_subrequest(auth, options, request)?;
+    let cache_and_key =
+        options.cache.as_ref().and_then(|cache| Some((cache, cache.cache_key(&head, request)?)));
+    let earlier_response = request.auth_results.earlier_result(settings_digest);
+    let response = match earlier_response.or_else(|| response_cache.get(cache_and_key?.1)) {
+        Some(known_response) => known_response,
         None => {
-            let (response, size_bytes) = detached(&ask(auth, &request.dialler, &head).await?);
-            if let Some((cache, key)) = cached
-                && let Some(lifetime) = cache.lifetime(&response)
+            let (response, size_bytes) =
+                copy_response(&send_subrequest(auth, &request.dialler, &head).await?);
+            if let Some((cache, key)) = cache_and_key
+                && let Some(lifetime) = cache.cache_lifetime(&response)
             {
-                answers.insert(key, response.clone(), lifetime, size_bytes);
+                response_cache.insert(key, response.clone(), lifetime, size_bytes);
             }
             response
         }
     };
-    request.proofs.keep(settings, response.clone());
-    obey(auth, options, &response, request, grant)
+    request.auth_results.store_result(settings_digest, response.clone());
+    apply_auth_response(auth, options, &response, request, grant)
 }
 
-async fn ask(
+async fn send_subrequest(
     auth: &ExternalAuth,
     dialler: &Dialler,
     head: &Parts,
 ) -> Result<Response<Bytes>, Refusal> {
-    let response = upstream::fetch(&auth.upstream, dialler, head, Bytes::new(), TIMEOUT).await;
+    let response = upstream::fetch_whole_response(
+        &auth.upstream,
+        dialler,
+        head,
+        Bytes::new(),
+        SUBREQUEST_TIMEOUT,
+    )
+    .await;
     response.map_err(|err| Refusal::internal(format!("external authentication: {}", err.reason)))
 }
 
-fn next_depth(request: &Request) -> Result<u16, Refusal> {
-    let depth = message::text(&request.head.headers, DEPTH).and_then(|text| text.parse().ok());
+fn next_subrequest_depth(request: &Request) -> Result<u16, Refusal> {
+    let depth = message::header_text(&request.head.headers, DEPTH_HEADER)
+        .and_then(|text| text.parse().ok());
     let depth: u16 = depth.unwrap_or(0);
     if depth >= MAX_DEPTH {
         let reason =
@@ -74,30 +87,31 @@ fn next_depth(request: &Request) -> Result<u16, Refusal> {
     Ok(depth + 1)
 }
 
-fn obey(
+fn apply_auth_response(
     auth: &ExternalAuth,
     options: &SubrequestOptions,
     response: &Response<Bytes>,
     request: &mut Request,
-    grant: &mut Grant,
+    grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
     let cookies = response.headers().get_all(SET_COOKIE).iter();
     grant.cookies.extend(cookies.map(|cookie| (cookie.clone(), options.drops_cookies_on_errors)));
     if !response.status().is_success() {
-        return Err(denial(auth, options, request, response));
+        return Err(refusal_from_auth_response(auth, options, request, response));
     }
     // In the Gateway API's filter an empty list stands for all.
-    let takes_all =
+    let copies_all =
         auth.response_headers.is_empty() && matches!(auth.target, AuthTarget::Prefix(_));
-    let all = response.headers().keys().filter(|name| takes_all && is_for_backend(name.as_str()));
-    for name in auth.response_headers.iter().chain(all) {
+    let all_names =
+        response.headers().keys().filter(|name| copies_all && is_for_backend(name.as_str()));
+    for name in auth.response_headers.iter().chain(all_names) {
         // The backend trusts these headers, so the client's own never pass.
         headers::remove_all_spellings(&mut request.head.headers, name);
         for value in response.headers().get_all(name) {
             request.head.headers.append(name, value.clone());
         }
     }
-    super::snippet::authenticated(request, response.headers());
+    super::snippet::set_auth_variables(request, response.headers());
     request.user.get_or_insert_default();
     Ok(())
 }
@@ -109,29 +123,33 @@ fn is_for_backend(name: &str) -> bool {
         || headers::is_hop_by_hop(name))
 }
 
-fn subrequest(
+fn build_subrequest(
     auth: &ExternalAuth,
     options: &SubrequestOptions,
     request: &Request,
 ) -> Result<Parts, Refusal> {
     let mut head = match &auth.target {
-        AuthTarget::Fixed(target) => {
-            upstream::get(&auth.upstream, &request.render_url_with(target, Request::normalized))?
-        }
+        AuthTarget::Fixed(target) => upstream::build_get_request(
+            &auth.upstream,
+            &request.render_url_with(target, Request::normalized_variable_value),
+        )?,
         AuthTarget::Prefix(prefix) => {
-            let mut head = upstream::get(
+            let mut head = upstream::build_get_request(
                 &auth.upstream,
-                &format!("{}{}", prefix.trim_end_matches('/'), request.asked()),
+                &format!("{}{}", prefix.trim_end_matches('/'), request.original_target()),
             )?;
             head.method = request.head.method.clone();
             head.headers.insert(HOST, request.authority.clone());
             head
         }
     };
-    for (name, value) in &*super::vouched::headers(request) {
-        let wanted = name == AUTHORIZATION
+    for (name, value) in &*super::vouched::trusted_headers(request) {
+        let is_wanted = name == AUTHORIZATION
             || auth.request_headers.as_ref().is_none_or(|names| names.contains(name));
-        if wanted && name != HOST && name != CONTENT_TYPE && !headers::is_hop_by_hop(name.as_str())
+        if is_wanted
+            && name != HOST
+            && name != CONTENT_TYPE
+            && !headers::is_hop_by_hop(name.as_str())
         {
             head.headers.append(name, value.clone());
         }
@@ -142,22 +160,22 @@ fn subrequest(
     }
     // Services differ in the names that they read. Setting all leaves none to the client.
     for (names, value) in [
-        (&["x-original-url"][..], request.url()),
+        (&["x-original-url"][..], request.original_url()),
         (&["x-original-method", "x-forwarded-method"], request.head.method.to_string()),
         (
             &["x-original-uri", "x-forwarded-uri", "x-auth-request-redirect"],
-            request.asked().to_string(),
+            request.original_target().to_string(),
         ),
     ] {
         for name in names.iter().copied().map(HeaderName::from_static) {
             headers::remove_all_spellings(&mut head.headers, &name);
-            head.headers.insert(name, message::value(value.clone()));
+            head.headers.insert(name, message::header_value_or_empty(value.clone()));
         }
     }
     let mut variables = request.snippet_variables().map(Cow::Borrowed);
     for (name, text) in &options.headers {
         headers::remove_all_spellings(&mut head.headers, name);
-        let value = message::value(match &mut variables {
+        let value = message::header_value_or_empty(match &mut variables {
             Some(variables) if !text.0.is_literal() => {
                 variables.to_mut().render(request, text, None)
             }
@@ -168,11 +186,11 @@ fn subrequest(
         }
     }
     head.method = options.method.clone().unwrap_or(head.method);
-    head.headers.insert(DEPTH, next_depth(request)?.into());
+    head.headers.insert(DEPTH_HEADER, next_subrequest_depth(request)?.into());
     Ok(head)
 }
 
-fn denial(
+fn refusal_from_auth_response(
     auth: &ExternalAuth,
     options: &SubrequestOptions,
     request: &Request,
@@ -184,51 +202,55 @@ fn denial(
         let mut url = request.render_url(signin);
         let name = options.redirect_parameter.as_deref().unwrap_or("rd");
         if !url.contains(&format!("?{name}=")) && !url.contains(&format!("&{name}=")) {
-            let mark = if url.contains('?') { '&' } else { '?' };
-            let back = if options.escapes_only_target {
-                let host = request.variable(&Variable::Header(HOST));
-                let target = request.variable(&Variable::EscapedTarget);
+            let separator = if url.contains('?') { '&' } else { '?' };
+            let return_url = if options.escapes_only_target {
+                let host = request.variable_value(&Variable::Header(HOST));
+                let target = request.variable_value(&Variable::EscapedTarget);
                 format!("{}://{host}{target}", request.scheme())
             } else {
-                escape(&request.url())
+                percent_encode_all(&request.original_url())
             };
-            url = format!("{url}{mark}{name}={back}");
+            url = format!("{url}{separator}{name}={return_url}");
         }
         return Refusal::redirect(StatusCode::FOUND, url);
     }
     if !matches!(status.as_u16(), 302 | 303 | 307 | 401 | 403 | 429) {
         return Refusal::internal(reason);
     }
-    let passed = [WWW_AUTHENTICATE, LOCATION, RETRY_AFTER, CONTENT_TYPE, CONTENT_ENCODING];
-    let headers = response.headers().iter().filter(|(name, _)| passed.contains(name));
+    let passed_names = [WWW_AUTHENTICATE, LOCATION, RETRY_AFTER, CONTENT_TYPE, CONTENT_ENCODING];
+    let headers = response.headers().iter().filter(|(name, _)| passed_names.contains(name));
     let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
     Refusal { loss: None, status, reason, headers, body: Some(response.body().clone()) }
 }
 
 impl AuthCache {
     /// Always includes the host, the service's URL and `Authorization`.
-    fn key(&self, subrequest: &Parts, request: &Request) -> Option<u128> {
+    fn cache_key(&self, subrequest: &Parts, request: &Request) -> Option<u128> {
         let headers = &request.head.headers;
         // Variables cannot tell values apart that are not text.
         if headers.values().any(|value| str::from_utf8(value.as_bytes()).is_err()) {
             return None;
         }
         let variables = request.snippet_variables()?;
-        let values =
-            Vec::from_iter(self.names.iter().map(|name| variables.value(request, name, None)));
+        let values = Vec::from_iter(
+            self.key_variables.iter().map(|name| variables.variable_value(request, name, None)),
+        );
         // Many services take `api_key` for `api-key`, which alone is in `$http_api_key`.
-        let counts = |name: &HeaderName| name == AUTHORIZATION || name.as_str().contains('_');
-        let credentials = headers.iter().filter(|(name, _)| counts(name));
+        let is_part_of_key =
+            |name: &HeaderName| name == AUTHORIZATION || name.as_str().contains('_');
+        let credentials = headers.iter().filter(|(name, _)| is_part_of_key(name));
         let credentials = Vec::from_iter(credentials.map(|(name, value)| (name, value.as_bytes())));
-        let all = (self.id, &request.host, &subrequest.uri, credentials, values);
-        Some(digest(format!("{all:?}").as_bytes()))
+        let key_parts = (self.id, &request.host, &subrequest.uri, credentials, values);
+        Some(truncated_sha256(format!("{key_parts:?}").as_bytes()))
     }
 
     /// As in nginx, the response's own headers go before the settings.
-    fn lifetime(&self, response: &Response<Bytes>) -> Option<Duration> {
+    fn cache_lifetime(&self, response: &Response<Bytes>) -> Option<Duration> {
         let headers = response.headers();
-        let rules = message::joined(headers, &CACHE_CONTROL).unwrap_or_default().to_lowercase();
-        if ["no-cache", "no-store", "private"].iter().any(|rule| rules.contains(rule))
+        let cache_control = message::joined_header_values(headers, &CACHE_CONTROL)
+            .unwrap_or_default()
+            .to_lowercase();
+        if ["no-cache", "no-store", "private"].iter().any(|rule| cache_control.contains(rule))
             || [SET_COOKIE, VARY, EXPIRES].iter().any(|name| headers.contains_key(name))
         {
             return None;
@@ -236,8 +258,9 @@ impl AuthCache {
         let mut listed = self.lifetimes.iter();
         let (_, default) =
             listed.find(|(only, _)| only.is_none_or(|only| only == response.status()))?;
-        let stated = |name: &str| rules.split(',').find_map(|rule| rule.trim().strip_prefix(name));
-        match stated("s-maxage=").or_else(|| stated("max-age=")) {
+        let directive_value =
+            |name: &str| cache_control.split(',').find_map(|rule| rule.trim().strip_prefix(name));
+        match directive_value("s-maxage=").or_else(|| directive_value("max-age=")) {
             Some(seconds) => seconds.parse().ok().map(Duration::from_secs),
             None => Some(*default),
         }
@@ -245,7 +268,7 @@ impl AuthCache {
 }
 
 /// Copies a response out of its connection's buffer, and returns its size.
-fn detached(response: &Response<Bytes>) -> (Arc<Response<Bytes>>, usize) {
+fn copy_response(response: &Response<Bytes>) -> (Arc<Response<Bytes>>, usize) {
     // Only the body of a refusal reaches the client.
     let body = if response.status().is_success() { &[][..] } else { response.body() };
     let mut copy = Response::new(Bytes::copy_from_slice(body));

@@ -13,38 +13,42 @@ use crate::message::{self, Refusal};
 
 const TRAILERS_FLAG: u8 = 0x80;
 
-pub(crate) struct Call {
+pub(crate) struct GrpcWebCall {
     /// Both bodies are in base64.
-    text: bool,
+    is_base64: bool,
     /// For example `+proto`.
     format: String,
 }
 
-impl Call {
-    pub(crate) fn of(head: &Parts) -> Option<Self> {
-        let suffix =
-            message::text(&head.headers, CONTENT_TYPE)?.strip_prefix("application/grpc-web")?;
+impl GrpcWebCall {
+    pub(crate) fn from_request(head: &Parts) -> Option<Self> {
+        let suffix = message::header_text(&head.headers, CONTENT_TYPE)?
+            .strip_prefix("application/grpc-web")?;
         Some(Self {
-            text: suffix.starts_with("-text"),
+            is_base64: suffix.starts_with("-text"),
             format: suffix.trim_start_matches("-text").to_owned(),
         })
     }
 
-    pub(crate) async fn request(&self, head: &mut Parts, body: Body) -> Result<Body, Refusal> {
-        declare_grpc(&mut head.headers, &self.format);
-        if !self.text {
+    pub(crate) async fn convert_request(
+        &self,
+        head: &mut Parts,
+        body: Body,
+    ) -> Result<Body, Refusal> {
+        set_grpc_headers(&mut head.headers, &self.format);
+        if !self.is_base64 {
             return Ok(body);
         }
         // Padding may follow each message, so every group of four is decoded alone.
         let mut decoded = Vec::new();
-        for group in body.read().await?.0.chunks(4) {
+        for group in body.read_to_end().await?.0.chunks(4) {
             BASE64_STANDARD.decode_vec(group, &mut decoded).map_err(Refusal::bad_request)?;
         }
         Ok(Body::Full(decoded.into()))
     }
 
-    pub(crate) fn response(self, mut response: Response<Body>) -> Response<Body> {
-        let Self { text, format } = self;
+    pub(crate) fn convert_response(self, mut response: Response<Body>) -> Response<Body> {
+        let Self { is_base64, format } = self;
         let headers = response.headers_mut();
         if !message::is_grpc(headers) {
             return response;
@@ -53,9 +57,9 @@ impl Call {
         headers.remove(TRAILER);
         headers.insert(
             CONTENT_TYPE,
-            message::value(format!(
+            message::header_value_or_empty(format!(
                 "application/grpc-web{}{format}",
-                if text { "-text" } else { "" }
+                if is_base64 { "-text" } else { "" }
             )),
         );
         let convert = move |frame: Frame<Bytes>| {
@@ -64,9 +68,9 @@ impl Call {
                 let lines: Vec<&[u8]> = trailers
                     .flat_map(|(name, value)| [name.as_ref(), &b":"[..], value.as_bytes(), b"\r\n"])
                     .collect();
-                framed(TRAILERS_FLAG, &lines.concat())
+                grpc_frame(TRAILERS_FLAG, &lines.concat())
             });
-            Frame::data(if text { BASE64_STANDARD.encode(data).into() } else { data })
+            Frame::data(if is_base64 { BASE64_STANDARD.encode(data).into() } else { data })
         };
         // The detour through a stream forgets the original length.
         response.map(|body| {
@@ -75,12 +79,13 @@ impl Call {
     }
 }
 
-pub(super) fn declare_grpc(headers: &mut HeaderMap, format: &str) {
-    headers.insert(CONTENT_TYPE, message::value(format!("application/grpc{format}")));
+pub(super) fn set_grpc_headers(headers: &mut HeaderMap, format: &str) {
+    headers
+        .insert(CONTENT_TYPE, message::header_value_or_empty(format!("application/grpc{format}")));
     headers.insert(TE, HeaderValue::from_static("trailers"));
 }
 
 /// Adds gRPC's prefix of flags and length.
-pub(super) fn framed(flags: u8, payload: &[u8]) -> Bytes {
+pub(super) fn grpc_frame(flags: u8, payload: &[u8]) -> Bytes {
     [&[flags][..], &(payload.len() as u32).to_be_bytes(), payload].concat().into()
 }

@@ -8,7 +8,7 @@ use crate::message::{self, Refusal};
 use crate::request::Request;
 use crate::table::Policy;
 
-pub(super) async fn authenticate(
+pub(super) async fn verify_optional_token(
     issuers: &[Policy],
     key_sets: &KeySets,
     request: &mut Request,

@@ -13,8 +13,8 @@ use skiff_panics::{Work, guard};
 use crate::message::{self, Refusal};
 use crate::request::Request;
 use crate::table::Dialler;
-use crate::table::traffic::jwt_keys::{self, Key};
-use crate::table::traffic::{Jwt, KeySource, Keys, Requirement};
+use crate::table::traffic::jwt_keys::{self, VerificationKey};
+use crate::table::traffic::{ClaimRequirement, JwksSource, JwtKeys, JwtSettings};
 use crate::upstream;
 
 const CLOCK_SKEW_SECONDS: f64 = 5.0;
@@ -29,44 +29,44 @@ pub(super) struct KeySets(Mutex<HashMap<u128, Arc<KeySet>>>);
 #[derive(Default)]
 struct KeySet {
     /// The last good download, or the cause of the failure if there was none.
-    keys: Mutex<Option<Result<Arc<[Key]>, Refusal>>>,
+    keys: Mutex<Option<Result<Arc<[VerificationKey]>, Refusal>>>,
     /// The time of the last attempt; locked during a download.
-    attempted: Arc<tokio::sync::Mutex<Option<Instant>>>,
+    last_attempt: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
-impl Jwt {
-    /// `policy` is the digest of the policy.
+impl JwtSettings {
+    /// `policy_digest` is the digest of the policy.
     pub(super) async fn authenticate(
         &self,
-        policy: u128,
+        policy_digest: u128,
         key_sets: &KeySets,
         request: &mut Request,
     ) -> Result<(), Refusal> {
-        let claims = match request.proofs.recall(policy) {
+        let claims = match request.auth_results.earlier_result(policy_digest) {
             Some(claims) => claims,
-            None => Arc::new(self.verify(key_sets, request).await?),
+            None => Arc::new(self.verify_token(key_sets, request).await?),
         };
-        (request.user, request.claims) =
-            (Some(message::json_text(&claims["sub"])), Value::clone(&claims));
-        request.proofs.keep(policy, claims);
+        request.user = Some(message::json_to_plain_text(&claims["sub"]));
+        request.claims = Value::clone(&claims);
+        request.auth_results.store_result(policy_digest, claims);
         Ok(())
     }
 
-    async fn verify(&self, key_sets: &KeySets, request: &Request) -> Result<Value, Refusal> {
+    async fn verify_token(&self, key_sets: &KeySets, request: &Request) -> Result<Value, Refusal> {
         let headers = &request.head.headers;
-        let token = message::credentials(headers, "Bearer")
+        let token = message::authorization_credentials(headers, "Bearer")
             .or_else(|| message::cookie(headers, self.cookie.as_ref()?));
-        let token = token.ok_or_else(|| unauthorized("no bearer token"))?;
+        let token = token.ok_or_else(|| unauthorized_refusal("no bearer token"))?;
         let claims = match &self.keys {
-            Keys::Fixed(keys) => jwt_keys::verify(keys, token),
-            Keys::Url(source) => key_sets.verify(source, &request.dialler, token).await?,
+            JwtKeys::Fixed(keys) => jwt_keys::verify_signed_token(keys, token),
+            JwtKeys::Url(source) => {
+                key_sets.verify_with_downloaded_keys(source, &request.dialler, token).await?
+            }
         };
-        let claims = claims.ok_or_else(|| unauthorized("no key verifies the token"))?;
-        self.validate(&claims, jiff::Timestamp::now().as_second() as f64)?;
-        if let Some(unmet) = self
-            .required
-            .iter()
-            .find(|required| !required.holds(&claims, request.head.method.as_str()))
+        let claims = claims.ok_or_else(|| unauthorized_refusal("no key verifies the token"))?;
+        self.check_standard_claims(&claims, jiff::Timestamp::now().as_second() as f64)?;
+        let method = request.head.method.as_str();
+        if let Some(unmet) = self.required.iter().find(|required| !required.is_met(&claims, method))
         {
             return Err(Refusal::new(
                 StatusCode::FORBIDDEN,
@@ -76,27 +76,29 @@ impl Jwt {
         Ok(claims)
     }
 
-    fn validate(&self, claims: &Value, now: f64) -> Result<(), Refusal> {
+    fn check_standard_claims(&self, claims: &Value, now: f64) -> Result<(), Refusal> {
         // A time that is not a number fails its test.
         let fails = |claim, test: &dyn Fn(f64) -> bool| {
             claims.get(claim).is_some_and(|time: &Value| time.as_f64().is_none_or(test))
         };
         if fails("exp", &|time| time + CLOCK_SKEW_SECONDS <= now) {
-            Err(unauthorized("the token has expired"))
+            Err(unauthorized_refusal("the token has expired"))
         } else if fails("nbf", &|time| time - CLOCK_SKEW_SECONDS > now) {
-            Err(unauthorized("the token is not valid yet"))
+            Err(unauthorized_refusal("the token is not valid yet"))
         } else if self.issuer.as_ref().is_some_and(|issuer| claims["iss"] != *issuer) {
-            Err(unauthorized("the token has another issuer"))
-        } else if !self.audiences.is_empty() && !has_any(&claims["aud"], &self.audiences) {
-            Err(unauthorized("the token has another audience"))
+            Err(unauthorized_refusal("the token has another issuer"))
+        } else if !self.audiences.is_empty()
+            && !claim_has_any_value(&claims["aud"], &self.audiences)
+        {
+            Err(unauthorized_refusal("the token has another audience"))
         } else {
             Ok(())
         }
     }
 }
 
-impl Requirement {
-    fn holds(&self, claims: &Value, method: &str) -> bool {
+impl ClaimRequirement {
+    fn is_met(&self, claims: &Value, method: &str) -> bool {
         // Backends answer HEAD with their GET handler, and some ignore the method's case.
         let covers = |listed: &String| {
             listed.eq_ignore_ascii_case(method)
@@ -105,88 +107,96 @@ impl Requirement {
         if !self.methods.is_empty() && !self.methods.iter().any(covers) {
             return true;
         }
-        match (self.claim.as_str(), message::json_field(claims, &self.claim)) {
+        match (self.claim.as_str(), message::json_value_at_path(claims, &self.claim)) {
             ("scope" | "scp", Value::String(scopes)) => {
-                has_any(&scopes.split(' ').collect(), &self.values)
+                claim_has_any_value(&scopes.split(' ').collect(), &self.values)
             }
-            (_, claim) => has_any(claim, &self.values),
+            (_, claim) => claim_has_any_value(claim, &self.values),
         }
     }
 }
 
-fn unauthorized(reason: &str) -> Refusal {
-    Refusal::new(StatusCode::UNAUTHORIZED, reason).with(WWW_AUTHENTICATE, "Bearer".into())
+fn unauthorized_refusal(reason: &str) -> Refusal {
+    Refusal::new(StatusCode::UNAUTHORIZED, reason).with_header(WWW_AUTHENTICATE, "Bearer".into())
 }
 
-fn has_any(claim: &Value, wanted: &[String]) -> bool {
+fn claim_has_any_value(claim: &Value, wanted: &[String]) -> bool {
     let values = claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice);
-    values.iter().any(|value| !value.is_null() && wanted.contains(&message::json_text(value)))
+    values
+        .iter()
+        .any(|value| !value.is_null() && wanted.contains(&message::json_to_plain_text(value)))
 }
 
 impl KeySets {
-    async fn verify(
+    async fn verify_with_downloaded_keys(
         &self,
-        source: &KeySource,
+        source: &JwksSource,
         dialler: &Dialler,
         token: &str,
     ) -> Result<Option<Value>, Refusal> {
         let fence_id = source.upstream.endpoints.fence().map_or(0, |fence| fence.id());
-        let set = self.0.lock().entry(source.id ^ fence_id).or_default().clone();
-        let known = set.current().ok();
-        let claims = known.as_ref().and_then(|keys| jwt_keys::verify(keys, token));
+        let key_set = self.0.lock().entry(source.id ^ fence_id).or_default().clone();
+        let known_keys = key_set.current_keys().ok();
+        let claims =
+            known_keys.as_ref().and_then(|keys| jwt_keys::verify_signed_token(keys, token));
         let period = if claims.is_some() { REFRESH_PERIOD } else { MIN_REFRESH_PERIOD };
-        set.refresh(source, dialler, period);
+        key_set.refresh_if_due(source, dialler, period);
         if claims.is_some() {
             return Ok(claims);
         }
         // The issuer may have a new key. Wait for the download, if one is running.
-        drop(set.attempted.lock().await);
-        let keys = set.current().map_err(|cause| {
+        drop(key_set.last_attempt.lock().await);
+        let keys = key_set.current_keys().map_err(|cause| {
             Refusal::unavailable(format!("cannot get keys from {}: {}", source.url, cause.reason))
         })?;
-        Ok(if known.is_some_and(|known| Arc::ptr_eq(&known, &keys)) {
-            None
-        } else {
-            jwt_keys::verify(&keys, token)
-        })
+        // If the keys have not changed, they have already failed to verify this token.
+        if known_keys.is_some_and(|known_keys| Arc::ptr_eq(&known_keys, &keys)) {
+            return Ok(None);
+        }
+        Ok(jwt_keys::verify_signed_token(&keys, token))
     }
 }
 
 impl KeySet {
-    fn current(&self) -> Result<Arc<[Key]>, Refusal> {
+    fn current_keys(&self) -> Result<Arc<[VerificationKey]>, Refusal> {
         self.keys.lock().clone().unwrap_or_else(|| Err(Refusal::unavailable("not downloaded yet")))
     }
 
     /// Downloads in a task of its own, which a departing client cannot cancel.
-    fn refresh(self: &Arc<Self>, source: &KeySource, dialler: &Dialler, period: Duration) {
-        let Ok(mut attempted) = self.attempted.clone().try_lock_owned() else { return };
+    fn refresh_if_due(self: &Arc<Self>, source: &JwksSource, dialler: &Dialler, period: Duration) {
+        let Ok(mut attempted) = self.last_attempt.clone().try_lock_owned() else { return };
         if attempted.is_none_or(|time| time.elapsed() >= period) {
-            let set = self.clone();
+            let key_set = self.clone();
             let source = source.clone();
             let dialler = dialler.clone();
             let name = || "a download of JWT keys".to_owned();
             tokio::spawn(guard(Work::Connection, name, async move {
-                let keys = download(&source, &dialler).await.inspect_err(|error| {
+                let keys = download_keys(&source, &dialler).await.inspect_err(|error| {
                     tracing::warn!(url = source.url, error = error.reason, "cannot get JWT keys")
                 });
-                let keys = keys.or_else(|cause| set.current().map_err(|_| cause));
-                *set.keys.lock() = Some(keys);
+                let keys = keys.or_else(|cause| key_set.current_keys().map_err(|_| cause));
+                *key_set.keys.lock() = Some(keys);
                 *attempted = Some(Instant::now());
             }));
         }
     }
 }
 
-async fn download(
-    KeySource { upstream, target, .. }: &KeySource,
+async fn download_keys(
+    JwksSource { upstream, target, .. }: &JwksSource,
     dialler: &Dialler,
-) -> Result<Arc<[Key]>, Refusal> {
-    let head = upstream::get(upstream, target)?;
-    let response =
-        upstream::fetch(upstream, dialler, &head, Default::default(), Duration::from_secs(5))
-            .await?;
+) -> Result<Arc<[VerificationKey]>, Refusal> {
+    let head = upstream::build_get_request(upstream, target)?;
+    let response = upstream::fetch_whole_response(
+        upstream,
+        dialler,
+        &head,
+        Default::default(),
+        Duration::from_secs(5),
+    )
+    .await?;
     if !response.status().is_success() {
         return Err(Refusal::bad_gateway(format!("the server answered {}", response.status())));
     }
-    Ok(Key::from_jwks(response.body()).map_err(Refusal::bad_gateway)?.into())
+    Ok(VerificationKey::from_jwks(response.body()).map_err(Refusal::bad_gateway)?.into())
 }

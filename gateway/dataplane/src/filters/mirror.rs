@@ -15,10 +15,10 @@ use crate::table::{Filter, Route, Upstream};
 use crate::upstream;
 
 /// Marks a copy for a URL, which may lead back to this gateway.
-const MARK: &str = "x-skiff-mirrored";
+const MIRRORED_HEADER: &str = "x-skiff-mirrored";
 
 /// Sends a copy to each mirror once the body has passed.
-pub(crate) fn tee(
+pub(crate) fn mirror_request(
     route: &Arc<Route>,
     backend_filters: &[Filter],
     request: &Request,
@@ -29,56 +29,74 @@ pub(crate) fn tee(
             && rand::random::<f64>() < *fraction
         {
             let mut head = request.head.clone();
-            if route.policies.iter().flat_map(|it| &it.traffic).any(|it| it.delivery.shadows_host) {
-                shadow_host(&mut head);
+            let mut settings = route.policies.iter().flat_map(|policy| &policy.traffic);
+            if settings.any(|traffic| traffic.delivery.shadows_host) {
+                add_shadow_suffix(&mut head);
             }
             let mut upstream = upstream.clone();
             if request.origin.is_some() {
                 // A hop keeps the client's version.
                 upstream.http2 = head.version == http::Version::HTTP_2;
             }
-            body = body.tee(sender(request, upstream, head));
+            body = body.tee(mirror_sender(request, upstream, head));
         }
     }
-    let mirror = route.edits().find_map(|edits| edits.mirror.as_ref());
-    let Some(mirror) = mirror.filter(|_| !request.head.headers.contains_key(MARK)) else {
+    let mirror = route.edit_settings().find_map(|edits| edits.mirror.as_ref());
+    let Some(mirror) = mirror.filter(|_| !request.head.headers.contains_key(MIRRORED_HEADER))
+    else {
         return body;
     };
-    let mut variables = request.variables(route);
+    let mut variables = request.snippet_variables_or_new(route);
     let mut head = request.head.clone();
     let Ok(target) = variables.render_target(request, &mirror.target).parse() else { return body };
     head.uri = target;
-    head.headers.insert(HOST, message::value(variables.render(request, &mirror.host, None)));
-    head.headers.insert(MARK, 1_u16.into());
+    head.headers.insert(
+        HOST,
+        message::header_value_or_empty(variables.render(request, &mirror.host, None)),
+    );
+    head.headers.insert(MIRRORED_HEADER, 1_u16.into());
     if mirror.omits_body {
         head.headers.remove(CONTENT_LENGTH);
-        sender(request, mirror.upstream.clone(), head)(Bytes::new());
+        mirror_sender(request, mirror.upstream.clone(), head)(Bytes::new());
         return body;
     }
-    body.tee(sender(request, mirror.upstream.clone(), head))
+    body.tee(mirror_sender(request, mirror.upstream.clone(), head))
 }
 
 /// Turns `web:80` into `web-shadow:80`.
-fn shadow_host(head: &mut Parts) {
-    if let Some(host) = message::text(&head.headers, HOST).filter(|host| !host.starts_with('[')) {
+fn add_shadow_suffix(head: &mut Parts) {
+    if let Some(host) =
+        message::header_text(&head.headers, HOST).filter(|host| !host.starts_with('['))
+    {
         let (name, port) = host.split_at(host.find(':').unwrap_or(host.len()));
-        head.headers.insert(HOST, message::value(format!("{name}-shadow{port}")));
+        head.headers.insert(HOST, message::header_value_or_empty(format!("{name}-shadow{port}")));
     }
 }
 
-fn sender(request: &Request, upstream: Upstream, mut head: Parts) -> Box<dyn FnOnce(Bytes) + Send> {
-    const UNIT_BYTES: usize = 64 << 10;
+fn mirror_sender(
+    request: &Request,
+    upstream: Upstream,
+    mut head: Parts,
+) -> Box<dyn FnOnce(Bytes) + Send> {
+    const BYTES_PER_PERMIT: usize = 64 << 10;
     static IN_FLIGHT: Semaphore = Semaphore::const_new(1024);
     head.extensions.clear();
     let dialler = request.dialler.clone();
     Box::new(move |body| {
-        let Ok(permit) = IN_FLIGHT.try_acquire_many(1 + (body.len() / UNIT_BYTES) as u32) else {
+        let Ok(permit) = IN_FLIGHT.try_acquire_many(1 + (body.len() / BYTES_PER_PERMIT) as u32)
+        else {
             return;
         };
         let name = || "a mirrored request".to_owned();
         tokio::spawn(guard(Work::Connection, name, async move {
-            let _ =
-                upstream::fetch(&upstream, &dialler, &head, body, Duration::from_secs(10)).await;
+            let _ = upstream::fetch_whole_response(
+                &upstream,
+                &dialler,
+                &head,
+                body,
+                Duration::from_secs(10),
+            )
+            .await;
             drop(permit);
         }));
     })

@@ -37,25 +37,25 @@ pub use scale::Scale;
 use tokio::sync::mpsc;
 
 use crate::message::body::BodyError;
-use crate::message::headers::dashed;
-use crate::message::{Refusal, digest};
+use crate::message::headers::underscores_to_dashes;
+use crate::message::{Refusal, truncated_sha256};
 use crate::peers::Peers;
 use crate::request::Request;
 use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
 use crate::table::{Filter, Match, Policy, RateLimit, Upstream, Variable};
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct FilterState {
     pub(crate) peers: Peers,
     scale_tx: Option<mpsc::Sender<Scale>>,
     pub(crate) counters: rate_limit::Counters,
     pub(crate) cache: cache::Cache,
     pub(crate) circuits: breaker::Circuits,
-    pub(crate) sleepers: scale::Sleepers,
-    slots: slots::Slots,
-    passwords: basic_auth::Verified,
+    pub(crate) sleepers: scale::IdleTimers,
+    slots: slots::ConcurrencySlots,
+    verified_passwords: basic_auth::VerifiedPasswords,
     key_sets: jwt::KeySets,
-    answers: external_auth::Answers,
+    auth_responses: external_auth::AuthResponseCache,
 }
 
 /// The policies of one request.
@@ -69,9 +69,9 @@ pub(crate) struct Policies<'a> {
 
 /// The resources that a request holds until its response ends, and headers for that response.
 #[derive(Default)]
-pub(crate) struct Grant {
-    slots: Vec<slots::Slot>,
-    awake: Option<scale::Awake>,
+pub(crate) struct GrantedResources {
+    slots: Vec<slots::ConcurrencySlot>,
+    awake: Option<scale::OpenRequestGuard>,
     /// The rate limit with the fewest requests left.
     quota: Option<rate_limit::Verdict>,
     /// Cookies of authentication services; `true` leaves one out of an error response.
@@ -80,95 +80,113 @@ pub(crate) struct Grant {
 
 /// Judges a request by its policies and filters: at its start, and with each new table while it
 /// is open. Only the first judgement counts against limits.
-pub(crate) async fn judge(
-    state: &State,
+pub(crate) async fn apply_policies_and_filters(
+    state: &FilterState,
     policies: Policies<'_>,
     (filters, matched): ([&[Filter]; 2], &Match),
     body_bytes: u64,
     request: &mut Request,
-    grant: &mut Grant,
+    grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
-    snippet::input(request);
+    snippet::edit_client_headers(request);
     // Rules judge the authenticated request. If authentication cannot change their verdict, they
     // give it at once, so that refused clients use up no limits.
     let guards = Guards(policies.gateway);
-    let rules_wait = guards.uses(|attribute| policies.vouch_for(attribute));
-    if !rules_wait {
-        authorization::check(guards, request)?;
+    let authenticates_first =
+        guards.uses_attribute(|attribute| policies.authentication_sets(attribute));
+    if !authenticates_first {
+        authorization::check_access_rules(guards, request)?;
     }
     for policy in policies.iter() {
-        policy.check_client(request.client)?;
-        if policy.counts_or_authenticates() {
-            Box::pin(admit(state, policy, request, grant)).await?;
+        policy.check_client_address(request.client)?;
+        if policy.has_limits_or_authentication() {
+            Box::pin(enforce_limits_and_authenticate(state, policy, request, grant)).await?;
         }
     }
-    if rules_wait {
-        authorization::check(guards, request)?;
+    if authenticates_first {
+        authorization::check_access_rules(guards, request)?;
     }
-    if policies.iter().any(|policy| policy.max_body_bytes.is_some_and(|max| body_bytes > max)) {
+    let is_too_large =
+        policies.iter().any(|policy| policy.max_body_bytes.is_some_and(|max| body_bytes > max));
+    if is_too_large {
         return Err(BodyError::TooLarge.into());
     }
     for filter in filters[0].iter().chain(filters[1]) {
         match filter {
             Filter::ExternalAuth(auth) => {
                 let auth = (&**auth, &Default::default());
-                Box::pin(external_auth::check(&state.answers, 0, auth, request, grant)).await?
+                Box::pin(external_auth::authenticate(
+                    &state.auth_responses,
+                    0,
+                    auth,
+                    request,
+                    grant,
+                ))
+                .await?
             }
-            _ => edit::request(filter, matched, request)?,
+            _ => edit::apply_request_filter(filter, matched, request)?,
         }
     }
     Ok(())
 }
 
 /// Applies a policy's limits and authentication.
-async fn admit(
-    state: &State,
+async fn enforce_limits_and_authenticate(
+    state: &FilterState,
     policy: &Policy,
     request: &mut Request,
-    grant: &mut Grant,
+    grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
-    let limited = request.proofs.is_first()
+    let limits_apply = request.auth_results.is_first_check()
         && !policy.unlimited.iter().any(|range| range.contains(&request.client));
-    if let Some(limit) = policy.max_concurrent_per_client.filter(|_| limited) {
-        let slot = state.slots.take(format!("{} {}", policy.name, request.client), limit);
-        grant.slots.push(slot.ok_or_else(|| policy.over_limit("concurrency"))?);
+    if let Some(limit) = policy.max_concurrent_per_client.filter(|_| limits_apply) {
+        let slot = state.slots.try_acquire(format!("{} {}", policy.name, request.client), limit);
+        grant.slots.push(slot.ok_or_else(|| policy.over_limit_refusal("concurrency"))?);
     }
     // Limits that need no identity go first, so that they also slow down password guessing.
     let needs_identity = |limit: &RateLimit| {
-        limit.key.variables().any(|v| matches!(v, Variable::User | Variable::Claim(_)))
+        limit
+            .key
+            .variables()
+            .any(|variable| matches!(variable, Variable::User | Variable::Claim(_)))
     };
-    rate_limit::enforce(state, policy, &|limit| limited && !needs_identity(limit), request, grant)
-        .await?;
+    let before_login = |limit: &RateLimit| limits_apply && !needs_identity(limit);
+    let after_login = |limit: &RateLimit| limits_apply && needs_identity(limit);
+    rate_limit::enforce_rate_limits(state, policy, &before_login, request, grant).await?;
     authentication::authenticate(state, policy, request, grant).await?;
-    rate_limit::enforce(state, policy, &|limit| limited && needs_identity(limit), request, grant)
-        .await
+    rate_limit::enforce_rate_limits(state, policy, &after_login, request, grant).await
 }
 
 impl Policy {
     pub(crate) fn check_valid(&self) -> Result<(), Refusal> {
-        self.invalid
-            .as_ref()
-            .map_or(Ok(()), |cause| Err(Refusal::internal(format!("{}: {cause}", self.name))))
+        match &self.invalid {
+            Some(cause) => Err(Refusal::internal(format!("{}: {cause}", self.name))),
+            None => Ok(()),
+        }
     }
 
-    pub(crate) fn check_client(&self, client: IpAddr) -> Result<(), Refusal> {
+    pub(crate) fn check_client_address(&self, client: IpAddr) -> Result<(), Refusal> {
         self.check_valid()?;
-        let listed = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
-        if listed(&self.deny) || !(self.allow.is_empty() || listed(&self.allow)) {
-            return Err(self.excludes_client());
+        let is_listed_in =
+            |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
+        if is_listed_in(&self.deny) || !(self.allow.is_empty() || is_listed_in(&self.allow)) {
+            return Err(self.excluded_client_refusal());
         }
         Ok(())
     }
 
-    pub(crate) fn counts_or_authenticates(&self) -> bool {
+    pub(crate) fn has_limits_or_authentication(&self) -> bool {
         !self.rate_limits.is_empty()
             || self.max_concurrent_per_client.is_some()
             || self.basic_auth.is_some()
-            || self.traffic.iter().any(|it| it.authenticates() || !it.access.issuers.is_empty())
+            || self
+                .traffic
+                .iter()
+                .any(|traffic| traffic.authenticates() || !traffic.access.issuers.is_empty())
     }
 
     /// Lists the settings in use, for explanations.
-    pub(crate) fn describe(&self) -> String {
+    pub(crate) fn describe_features(&self) -> String {
         let has = |setting: fn(&Traffic) -> bool| self.traffic.as_deref().is_some_and(setting);
         let settings = [
             (self.invalid.is_some(), "invalid"),
@@ -192,7 +210,10 @@ impl Policy {
             ),
             (has(|traffic| traffic.cache.is_some()), "cache"),
             (has(|traffic| traffic.fixed_response.is_some()), "fixed response"),
-            (has(|it| it.compression.is_some() || it.edits.compression.is_some()), "compression"),
+            (
+                has(|traffic| traffic.compression.is_some() || traffic.edits.compression.is_some()),
+                "compression",
+            ),
             (has(|traffic| traffic.grpc_web), "gRPC-Web"),
             (has(|traffic| traffic.transcoder.is_some()), "REST to gRPC"),
             (has(|traffic| traffic.scale_to_zero.is_some()), "scale to zero"),
@@ -214,11 +235,11 @@ impl Policy {
             .join(", ")
     }
 
-    fn excludes_client(&self) -> Refusal {
+    fn excluded_client_refusal(&self) -> Refusal {
         Refusal::new(StatusCode::FORBIDDEN, format!("{} excludes the client's address", self.name))
     }
 
-    fn over_limit(&self, kind: &str) -> Refusal {
+    fn over_limit_refusal(&self, kind: &str) -> Refusal {
         Refusal::new(
             self.limit_status.unwrap_or(StatusCode::TOO_MANY_REQUESTS),
             format!("{kind} limit of {}", self.name),
@@ -232,35 +253,40 @@ impl<'a> Policies<'a> {
     }
 
     /// Adds the policies that apply only on the way to this upstream.
-    pub(crate) fn towards(self, upstream: &Upstream) -> Self {
-        let mut wrapped = self.traffic().filter_map(|traffic| traffic.of_upstream.as_ref());
-        let own = wrapped.find(|(name, _)| *name == upstream.name);
-        own.map_or(self, |(_, backend)| Self { backend, ..self })
+    pub(crate) fn with_upstream_policies(self, upstream: &Upstream) -> Self {
+        let mut per_upstream =
+            self.traffic_settings().filter_map(|traffic| traffic.upstream_policies.as_ref());
+        match per_upstream.find(|(name, _)| *name == upstream.name) {
+            Some((_, backend)) => Self { backend, ..self },
+            None => self,
+        }
     }
 
     pub(crate) fn iter(self) -> impl DoubleEndedIterator<Item = &'a Arc<Policy>> {
         self.gateway.iter().chain(self.backend).chain(self.route)
     }
 
-    pub(crate) fn traffic(self) -> impl DoubleEndedIterator<Item = &'a Traffic> {
+    pub(crate) fn traffic_settings(self) -> impl DoubleEndedIterator<Item = &'a Traffic> {
         self.iter().filter_map(|policy| policy.traffic.as_deref())
     }
 
     /// Whether authentication sets an attribute: a claim, or a header of a service's response.
-    fn vouch_for(self, attribute: &Attribute) -> bool {
+    fn authentication_sets(self, attribute: &Attribute) -> bool {
         let Attribute::Header(name) = attribute else { return attribute.needs_token() };
-        let services = self.traffic().flat_map(|traffic| &traffic.access.external);
-        let mut set = services.flat_map(|external| &external.service.response_headers);
-        set.any(|other| dashed(other.as_str()).eq(dashed(name.as_str())))
+        let services = self.traffic_settings().flat_map(|traffic| &traffic.access.external);
+        let mut copied_headers = services.flat_map(|external| &external.service.response_headers);
+        copied_headers.any(|other| {
+            underscores_to_dashes(other.as_str()).eq(underscores_to_dashes(name.as_str()))
+        })
     }
 
     /// See `Delivery::serves_pods`.
-    pub(crate) fn serve_pods(self) -> bool {
-        self.traffic().any(|traffic| traffic.delivery.serves_pods)
+    pub(crate) fn serve_mesh_pods(self) -> bool {
+        self.traffic_settings().any(|traffic| traffic.delivery.serves_pods)
     }
 
     /// Finds a setting that can apply only once. The route's goes before the Gateway's.
-    pub(crate) fn closest<T>(
+    pub(crate) fn most_specific_setting<T>(
         self,
         setting: fn(&Traffic) -> Option<&T>,
     ) -> Option<(&'a Policy, &'a T)> {
@@ -272,37 +298,39 @@ impl<'a> Policies<'a> {
     }
 }
 
-impl State {
+impl FilterState {
     pub(crate) fn new(scale_tx: Option<mpsc::Sender<Scale>>) -> Arc<Self> {
         Arc::new(Self { scale_tx, ..Self::default() })
     }
 
-    pub(crate) fn enter_circuit(
+    pub(crate) fn pass_circuit_breaker(
         &self,
         circuit: &str,
         settings: &CircuitBreaker,
-        grant: &mut Grant,
+        grant: &mut GrantedResources,
     ) -> Result<(), Refusal> {
         if let Some(limit) = settings.max_concurrent {
-            let slot = self.slots.take(circuit.to_owned(), limit);
+            let slot = self.slots.try_acquire(circuit.to_owned(), limit);
             grant.slots.push(
                 slot.ok_or_else(|| Refusal::unavailable(format!("circuit {circuit} is full")))?,
             );
         }
-        let admitted = self.circuits.admits(circuit, settings, Instant::now());
+        let admitted = self.circuits.allows_request(circuit, settings, Instant::now());
         admitted
             .then_some(())
             .ok_or_else(|| Refusal::unavailable(format!("circuit {circuit} is open")))
     }
 }
 
-impl Grant {
-    pub(crate) fn add_headers(&mut self, status: StatusCode, headers: &mut HeaderMap) {
+impl GrantedResources {
+    pub(crate) fn add_response_headers(&mut self, status: StatusCode, headers: &mut HeaderMap) {
         if let Some(quota) = &self.quota {
             quota.add_headers(headers);
         }
         let is_error = status.as_u16() >= 400;
-        for (cookie, _) in self.cookies.drain(..).filter(|(_, drops)| !(is_error && *drops)) {
+        for (cookie, _) in
+            self.cookies.drain(..).filter(|(_, drop_on_error)| !(is_error && *drop_on_error))
+        {
             headers.append(http::header::SET_COOKIE, cookie);
         }
     }

@@ -11,8 +11,8 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Grant, State};
-use crate::message::{Refusal, digest};
+use super::{FilterState, GrantedResources};
+use crate::message::{Refusal, truncated_sha256};
 use crate::request::Request;
 use crate::table::{Policy, RateLimit};
 
@@ -47,71 +47,72 @@ struct Counter {
     used: u32,
 }
 
-pub(super) async fn enforce(
-    state: &State,
+pub(super) async fn enforce_rate_limits(
+    state: &FilterState,
     policy: &Policy,
     applies: &(dyn Fn(&RateLimit) -> bool + Sync),
     request: &Request,
-    grant: &mut Grant,
+    grant: &mut GrantedResources,
 ) -> Result<(), Refusal> {
     for (position, limit) in policy.rate_limits.iter().enumerate() {
         if !applies(limit) {
             continue;
         }
         let RateLimit { requests, per, burst, ref key } = *limit;
-        let key = digest(
+        let key = truncated_sha256(
             format!("{} {position} {per:?} {burst:?} {}", policy.name, request.render(key))
                 .as_bytes(),
         );
-        let verdict = ask_owner(state, &Take { key, requests, per, burst }).await;
+        let verdict = count_at_owner(state, &Take { key, requests, per, burst }).await;
         if grant.quota.is_none_or(|quota| verdict.remaining <= quota.remaining) {
             grant.quota = Some(verdict);
         }
         if !verdict.allowed {
             return Err(policy
-                .over_limit("rate")
-                .with(http::header::RETRY_AFTER, verdict.reset_seconds.to_string()));
+                .over_limit_refusal("rate")
+                .with_header(http::header::RETRY_AFTER, verdict.reset_seconds.to_string()));
         }
     }
     Ok(())
 }
 
-async fn ask_owner(state: &State, take: &Take) -> Verdict {
+async fn count_at_owner(state: &FilterState, count_request: &Take) -> Verdict {
     for _ in 0..2 {
-        if let Some(owner) = state.peers.owner(take.key)
-            && let Some(verdict) = Box::pin(state.peers.call(owner, "/peer/take", take)).await
+        if let Some(owner) = state.peers.remote_owner_of_key(count_request.key)
+            && let Some(verdict) =
+                Box::pin(state.peers.call_peer(owner, "/peer/take", count_request)).await
         {
             return verdict;
         }
     }
-    state.counters.take(take, Instant::now())
+    state.counters.count_and_decide(count_request, Instant::now())
 }
 
 impl Counters {
-    pub(crate) fn take(&self, take: &Take, now: Instant) -> Verdict {
+    pub(crate) fn count_and_decide(&self, request: &Take, now: Instant) -> Verdict {
         let mut counters = self.0.lock();
         if counters.len() >= counters.capacity().min(MAX_COUNTERS) {
-            make_room(&mut counters, now);
+            evict_counters(&mut counters, now);
         }
-        let counter = counters.entry(take.key).or_insert(Counter { expires: now, used: 0 });
-        let per = take.per.min(MAX_PERIOD);
-        let left = counter.expires.saturating_duration_since(now);
-        let (limit, used, left, reset) = match take.burst {
-            None if left.is_zero() => (take.requests, 0, per, per),
-            None => (take.requests, counter.used, left, left),
+        let counter = counters.entry(request.key).or_insert(Counter { expires: now, used: 0 });
+        let period = request.per.min(MAX_PERIOD);
+        let time_left = counter.expires.saturating_duration_since(now);
+        let (limit, used, expires_in, reset) = match request.burst {
+            // The fixed window has ended, so a new window begins.
+            None if time_left.is_zero() => (request.requests, 0, period, period),
+            // The fixed window is still running.
+            None => (request.requests, counter.used, time_left, time_left),
+            // A token bucket regains one token in each interval. The time until it is full again
+            // therefore shows how many tokens are missing.
             Some(burst) => {
-                let interval = (per / take.requests.max(1)).max(Duration::from_nanos(1));
-                (
-                    burst.max(1),
-                    left.as_nanos().div_ceil(interval.as_nanos()) as u32,
-                    left.saturating_add(interval),
-                    interval,
-                )
+                let interval = (period / request.requests.max(1)).max(Duration::from_nanos(1));
+                let used_tokens = time_left.as_nanos().div_ceil(interval.as_nanos()) as u32;
+                (burst.max(1), used_tokens, time_left.saturating_add(interval), interval)
             }
         };
         let allowed = used < limit;
         if allowed {
-            *counter = Counter { expires: skiff_clock::after(now, left), used: used + 1 };
+            *counter = Counter { expires: skiff_clock::after(now, expires_in), used: used + 1 };
         }
         let remaining = limit.saturating_sub(used).saturating_sub(1);
         Verdict { allowed, limit, remaining, reset_seconds: reset.as_secs_f64().ceil() as u64 }
@@ -119,15 +120,15 @@ impl Counters {
 }
 
 /// Leaves half of the map free, so that sweeps cost constant time for each request.
-fn make_room(counters: &mut HashMap<u128, Counter>, now: Instant) {
+fn evict_counters(counters: &mut HashMap<u128, Counter>, now: Instant) {
     counters.retain(|_, counter| counter.expires > now);
-    let mut floor = 1_u64;
+    let mut max_evicted_count = 1_u64;
     while let excess @ 1.. = counters.len().saturating_sub(MAX_COUNTERS / 2) {
         counters
-            .extract_if(|_, counter| u64::from(counter.used) <= floor)
+            .extract_if(|_, counter| u64::from(counter.used) <= max_evicted_count)
             .take(excess)
             .for_each(drop);
-        floor *= 2;
+        max_evicted_count *= 2;
     }
     counters.reserve(counters.len());
 }
@@ -149,10 +150,14 @@ mod tests {
         for (burst, expected) in [(None, [10, 0, 10, 10]), (Some(4), [4, 3, 4, 4])] {
             let counters = Counters::default();
             let start = Instant::now();
-            let take = Take { key: 1, requests: 10, per: Duration::from_secs(10), burst };
+            let request = Take { key: 1, requests: 10, per: Duration::from_secs(10), burst };
             let allowed = |second| {
                 (0..20)
-                    .filter(|_| counters.take(&take, start + Duration::from_secs(second)).allowed)
+                    .filter(|_| {
+                        counters
+                            .count_and_decide(&request, start + Duration::from_secs(second))
+                            .allowed
+                    })
                     .count()
             };
             assert_eq!([0, 3, 10, 100].map(allowed), expected, "burst {burst:?}");
@@ -163,12 +168,14 @@ mod tests {
     fn a_flood_of_keys_frees_no_heavy_user() {
         let counters = Counters::default();
         let now = Instant::now();
-        let take = |key| {
-            counters.take(&Take { key, requests: 2, per: MAX_PERIOD, burst: None }, now).allowed
+        let is_allowed = |key| {
+            counters
+                .count_and_decide(&Take { key, requests: 2, per: MAX_PERIOD, burst: None }, now)
+                .allowed
         };
-        assert!(take(0) && take(0));
-        assert!((1..MAX_COUNTERS as u128 + 10).all(take));
-        assert!(!take(0));
+        assert!(is_allowed(0) && is_allowed(0));
+        assert!((1..MAX_COUNTERS as u128 + 10).all(is_allowed));
+        assert!(!is_allowed(0));
         assert!(counters.0.lock().len() <= MAX_COUNTERS);
     }
 }

@@ -17,14 +17,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Grant, State};
+use super::{FilterState, GrantedResources};
 use crate::message::Refusal;
 use crate::table::traffic::ScaleToZero;
 use crate::table::{Port, Serves, Table, Upstream};
 
 /// Waiting requests repeat the wake-up, which may have failed or crossed a scale-down.
 const WAKE_PERIOD: Duration = Duration::from_secs(1);
-const MAX_WAITING: usize = 4096;
+const MAX_WAITING_REQUESTS: usize = 4096;
 
 /// A request to scale a Deployment to or from zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,36 +38,36 @@ pub struct Scale {
 }
 
 /// Namespace and name of a Deployment.
-type Name = (String, String);
+type DeploymentKey = (String, String);
 
 #[derive(Default)]
-pub(crate) struct Sleepers(Mutex<HashMap<Name, Sleeper>>);
+pub(crate) struct IdleTimers(Mutex<HashMap<DeploymentKey, IdleTimer>>);
 
-struct Sleeper {
-    activity: Arc<Activity>,
-    idle: Duration,
+struct IdleTimer {
+    activity: Arc<DeploymentActivity>,
+    idle_after: Duration,
     _timer: AbortOnDropHandle<()>,
 }
 
-struct Activity {
-    usage: Mutex<Usage>,
+struct DeploymentActivity {
+    usage: Mutex<UsageRecord>,
     requested: Notify,
 }
 
-struct Usage {
-    open: usize,
+struct UsageRecord {
+    open_requests: usize,
     last_request: Instant,
-    last_wake: Option<Instant>,
-    last_sleep: Option<Instant>,
+    last_scale_up: Option<Instant>,
+    last_scale_down: Option<Instant>,
 }
 
 /// Keeps a Deployment awake until it is dropped.
-pub(super) struct Awake(Arc<Activity>);
+pub(super) struct OpenRequestGuard(Arc<DeploymentActivity>);
 
-impl Sleepers {
+impl IdleTimers {
     /// Keeps one idle timer for each Deployment that the table names.
-    pub(crate) fn apply(&self, state: &Arc<State>, runtime: &Handle, table: &Table) {
-        let mut desired: HashMap<&Name, Duration> = HashMap::new();
+    pub(crate) fn ensure_timers(&self, state: &Arc<FilterState>, runtime: &Handle, table: &Table) {
+        let mut desired: HashMap<&DeploymentKey, Duration> = HashMap::new();
         for listener in table.ports().flat_map(Port::listeners) {
             let Serves::Http(routes) = &listener.serves else { continue };
             let policies =
@@ -83,55 +83,56 @@ impl Sleepers {
         observed.retain(|name, _| desired.contains_key(name));
         for (name, idle) in desired {
             let activity = match observed.get(name) {
-                Some(sleeper) if sleeper.idle == idle => continue,
-                Some(sleeper) => sleeper.activity.clone(),
-                None => Arc::new(Activity {
-                    usage: Mutex::new(Usage {
-                        open: 0,
+                Some(existing) if existing.idle_after == idle => continue,
+                Some(existing) => existing.activity.clone(),
+                None => Arc::new(DeploymentActivity {
+                    usage: Mutex::new(UsageRecord {
+                        open_requests: 0,
                         last_request: Instant::now(),
-                        last_wake: None,
-                        last_sleep: None,
+                        last_scale_up: None,
+                        last_scale_down: None,
                     }),
                     requested: Notify::new(),
                 }),
             };
-            let sleeping = sleep_when_idle(state.clone(), name.clone(), idle, activity.clone());
-            let timer = runtime.spawn(sleeping.boxed());
+            let idle_loop =
+                scale_down_when_idle(state.clone(), name.clone(), idle, activity.clone());
+            let timer = runtime.spawn(idle_loop.boxed());
             observed.insert(
                 name.clone(),
-                Sleeper { activity, idle, _timer: AbortOnDropHandle::new(timer) },
+                IdleTimer { activity, idle_after: idle, _timer: AbortOnDropHandle::new(timer) },
             );
         }
     }
 
     /// Counts a request, and waits for a ready endpoint if there is none.
-    pub(crate) async fn wake(
+    pub(crate) async fn wake_deployment(
         &self,
-        state: &State,
+        state: &FilterState,
         settings: &ScaleToZero,
         upstream: &Upstream,
-        grant: &mut Grant,
+        grant: &mut GrantedResources,
     ) -> Result<(), Refusal> {
         let name = &settings.deployment;
-        let Some(activity) = self.0.lock().get(name).map(|sleeper| sleeper.activity.clone()) else {
+        let Some(activity) = self.0.lock().get(name).map(|timer| timer.activity.clone()) else {
             return Ok(());
         };
-        let (open, last_sleep) = {
+        let (open_requests, last_scale_down) = {
             let mut usage = activity.usage.lock();
-            usage.open += 1;
-            (usage.open, usage.last_sleep)
+            usage.open_requests += 1;
+            (usage.open_requests, usage.last_scale_down)
         };
-        grant.awake = Some(Awake(activity.clone()));
+        grant.awake = Some(OpenRequestGuard(activity.clone()));
         activity.requested.notify_waiters();
         // Right after a scale-down, the listed endpoints are about to stop.
-        if let Some(time) =
-            last_sleep.filter(|time| time.elapsed() < WAKE_PERIOD && upstream.endpoints.has_ready())
+        if let Some(time) = last_scale_down
+            .filter(|time| time.elapsed() < WAKE_PERIOD && upstream.endpoints.has_ready())
         {
             tokio::time::sleep_until(skiff_clock::after(time, WAKE_PERIOD)).await;
         }
-        if open <= MAX_WAITING {
+        if open_requests <= MAX_WAITING_REQUESTS {
             let ready = timeout(settings.wait, upstream.endpoints.ready());
-            let _ = self.awake_during(state, settings, upstream, ready).await;
+            let _ = self.keep_awake_during(state, settings, upstream, ready).await;
         }
         // A terminating pod is the last resort.
         if upstream.endpoints.get().is_empty() {
@@ -142,9 +143,9 @@ impl Sleepers {
     }
 
     /// Runs `work`, and meanwhile wakes the Deployment whenever it has no ready endpoint.
-    pub(crate) async fn awake_during<T>(
+    pub(crate) async fn keep_awake_during<T>(
         &self,
-        state: &State,
+        state: &FilterState,
         settings: &ScaleToZero,
         upstream: &Upstream,
         work: impl Future<Output = T>,
@@ -153,10 +154,14 @@ impl Sleepers {
         let mut work = std::pin::pin!(work);
         loop {
             let wake = async {
-                upstream.endpoints.unready().await;
-                let is_due = self.0.lock().get(name).is_some_and(|one| one.activity.wake_is_due());
+                upstream.endpoints.wait_until_none_ready().await;
+                let is_due = self
+                    .0
+                    .lock()
+                    .get(name)
+                    .is_some_and(|timer| timer.activity.start_scale_up_if_due());
                 if is_due {
-                    scale(state, name, true).await;
+                    request_scaling(state, name, true).await;
                 }
                 sleep(WAKE_PERIOD).await;
             };
@@ -168,59 +173,65 @@ impl Sleepers {
         }
     }
 
-    pub(crate) fn idle_for(&self, name: &Name) -> Duration {
-        self.0.lock().get(name).map_or(Duration::MAX, |sleeper| sleeper.activity.idle_for())
+    pub(crate) fn idle_for(&self, name: &DeploymentKey) -> Duration {
+        self.0.lock().get(name).map_or(Duration::MAX, |timer| timer.activity.idle_for())
     }
 }
 
-async fn sleep_when_idle(state: Arc<State>, name: Name, limit: Duration, activity: Arc<Activity>) {
+async fn scale_down_when_idle(
+    state: Arc<FilterState>,
+    name: DeploymentKey,
+    idle_after: Duration,
+    activity: Arc<DeploymentActivity>,
+) {
     loop {
         let requested = activity.requested.notified();
         let mut idle = activity.idle_for();
-        for peer in state.peers.others() {
-            if idle >= limit {
-                idle =
-                    idle.min(state.peers.call(peer, "/peer/idle", &name).await.unwrap_or_default());
+        for peer in state.peers.other_addresses() {
+            if idle >= idle_after {
+                idle = idle.min(
+                    state.peers.call_peer(peer, "/peer/idle", &name).await.unwrap_or_default(),
+                );
             }
         }
         idle = idle.min(activity.idle_for());
-        if idle < limit {
-            sleep(limit.saturating_sub(idle)).await;
+        if idle < idle_after {
+            sleep(idle_after.saturating_sub(idle)).await;
             continue;
         }
-        activity.usage.lock().last_sleep = Some(Instant::now());
-        scale(&state, &name, false).await;
+        activity.usage.lock().last_scale_down = Some(Instant::now());
+        request_scaling(&state, &name, false).await;
         requested.await;
     }
 }
 
-async fn scale(state: &State, name: &Name, awake: bool) {
+async fn request_scaling(state: &FilterState, name: &DeploymentKey, awake: bool) {
     if let Some(scale_tx) = &state.scale_tx {
         let (namespace, deployment) = name.clone();
         let _ = scale_tx.send(Scale { namespace, deployment, awake }).await;
     }
 }
 
-impl Activity {
+impl DeploymentActivity {
     fn idle_for(&self) -> Duration {
         let usage = self.usage.lock();
-        if usage.open > 0 { Duration::ZERO } else { usage.last_request.elapsed() }
+        if usage.open_requests > 0 { Duration::ZERO } else { usage.last_request.elapsed() }
     }
 
-    fn wake_is_due(&self) -> bool {
+    fn start_scale_up_if_due(&self) -> bool {
         let mut usage = self.usage.lock();
-        let due = usage.last_wake.is_none_or(|time| time.elapsed() >= WAKE_PERIOD);
+        let due = usage.last_scale_up.is_none_or(|time| time.elapsed() >= WAKE_PERIOD);
         if due {
-            usage.last_wake = Some(Instant::now());
+            usage.last_scale_up = Some(Instant::now());
         }
         due
     }
 }
 
-impl Drop for Awake {
+impl Drop for OpenRequestGuard {
     fn drop(&mut self) {
         let mut usage = self.0.usage.lock();
-        usage.open -= 1;
+        usage.open_requests -= 1;
         usage.last_request = Instant::now();
     }
 }

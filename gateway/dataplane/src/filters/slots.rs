@@ -6,25 +6,25 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 #[derive(Clone, Default)]
-pub(super) struct Slots(Arc<Mutex<HashMap<String, u32>>>);
+pub(super) struct ConcurrencySlots(Arc<Mutex<HashMap<String, u32>>>);
 
 /// Counts as one request until it is dropped.
-pub(super) struct Slot(Slots, String);
+pub(super) struct ConcurrencySlot(ConcurrencySlots, String);
 
-impl Slots {
-    pub(super) fn take(&self, key: String, limit: u32) -> Option<Slot> {
+impl ConcurrencySlots {
+    pub(super) fn try_acquire(&self, key: String, limit: u32) -> Option<ConcurrencySlot> {
         let mut counts = self.0.lock();
         let count = counts.get(&key).copied().unwrap_or(0);
         (count < limit).then(|| {
             counts.insert(key.clone(), count + 1);
-            Slot(self.clone(), key)
+            ConcurrencySlot(self.clone(), key)
         })
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConcurrencySlot {
     fn drop(&mut self) {
-        let Self(Slots(counts), key) = self;
+        let Self(ConcurrencySlots(counts), key) = self;
         let mut counts = counts.lock();
         if let Some((key, count @ 2..)) = counts.remove_entry(key) {
             counts.insert(key, count - 1);

@@ -8,18 +8,20 @@ use http::{HeaderMap, HeaderName, StatusCode};
 
 use crate::message::headers::is_editable;
 use crate::message::{self, headers};
-use crate::request::{Request, Variables};
-use crate::table::snippet::{Header, Lines, Replacement, Search, Verb};
+use crate::request::{Request, SnippetVariables};
+use crate::table::snippet::{
+    BlockSettings, HeaderAction, HeaderEdit, ReplacementRule, SearchPattern,
+};
 
-struct Editor<'a> {
+struct HeaderEditor<'a> {
     request: &'a mut Request,
-    variables: &'a mut Variables,
-    lines: &'a [Arc<Lines>],
+    variables: &'a mut SnippetVariables,
+    lines: &'a [Arc<BlockSettings>],
 }
 
 /// Sets the variables of `auth_request_set` from the response of external authentication.
-pub(crate) fn authenticated(request: &mut Request, response: &HeaderMap) {
-    edit(request, |Editor { request, variables, lines }| {
+pub(crate) fn set_auth_variables(request: &mut Request, response: &HeaderMap) {
+    with_header_editor(request, |HeaderEditor { request, variables, lines }| {
         for (name, text) in lines.iter().flat_map(|lines| &lines.from_auth) {
             let value = variables.render(request, text, Some(response));
             variables.set(name, value);
@@ -28,18 +30,18 @@ pub(crate) fn authenticated(request: &mut Request, response: &HeaderMap) {
 }
 
 /// Edits the client's headers, before authentication reads them and adds its own.
-pub(crate) fn input(request: &mut Request) {
-    edit_request(request, true);
+pub(crate) fn edit_client_headers(request: &mut Request) {
+    edit_request_headers(request, true);
 }
 
 /// Edits the headers for the backend.
-pub(crate) fn request(request: &mut Request) {
-    edit_request(request, false);
+pub(crate) fn edit_backend_request_headers(request: &mut Request) {
+    edit_request_headers(request, false);
 }
 
 /// Hides and rewrites headers of the backend.
-pub(crate) fn backend_response(request: &mut Request, headers: &mut HeaderMap) {
-    edit(request, |mut editor| {
+pub(crate) fn edit_backend_response_headers(request: &mut Request, headers: &mut HeaderMap) {
+    with_header_editor(request, |mut editor| {
         let hidden = editor.lines.iter().flat_map(|lines| &lines.hidden);
         for name in hidden.filter(|name| is_editable(name.as_str())) {
             // A line may still refer to the hidden value.
@@ -49,112 +51,138 @@ pub(crate) fn backend_response(request: &mut Request, headers: &mut HeaderMap) {
             }
         }
         for (name, value) in headers.iter_mut() {
-            if let Some(text) = value.to_str().ok().and_then(|text| editor.rewritten(name, text)) {
-                *value = message::value(text);
+            if let Some(text) =
+                value.to_str().ok().and_then(|text| editor.rewritten_header(name, text))
+            {
+                *value = message::header_value_or_empty(text);
             }
         }
     });
 }
 
 /// Edits the headers of any response, also one of the gateway's own.
-pub(crate) fn response(request: &mut Request, status: StatusCode, headers: &mut HeaderMap) {
-    edit(request, |Editor { request, variables, lines }| {
-        let all =
-            || lines.iter().flat_map(|lines| lines.response.iter().map(|one| (lines.depth, one)));
-        let added = || all().filter(|(_, header)| header.verb == Verb::Add);
+pub(crate) fn edit_response_headers(
+    request: &mut Request,
+    status: StatusCode,
+    headers: &mut HeaderMap,
+) {
+    with_header_editor(request, |HeaderEditor { request, variables, lines }| {
+        let all_edits = || {
+            lines.iter().flat_map(|lines| lines.response.iter().map(|header| (lines.depth, header)))
+        };
+        let added = || all_edits().filter(|(_, header)| header.verb == HeaderAction::Add);
         let innermost = added().map(|(depth, _)| depth).max();
         // In nginx, the module headers-more runs before `add_header`.
-        let others = all().filter(|(_, header)| header.verb != Verb::Add);
+        let others = all_edits().filter(|(_, header)| header.verb != HeaderAction::Add);
         for (_, header) in others.chain(added().filter(|(depth, _)| Some(*depth) == innermost)) {
             if header.statuses.is_empty() || header.statuses.contains(&status.as_u16()) {
                 let value = variables.render(request, &header.value, Some(headers));
-                apply(header, header.verb, value, headers);
+                apply_header_edit(header, header.verb, value, headers);
             }
         }
     });
 }
 
-fn edit(request: &mut Request, action: impl FnOnce(Editor<'_>)) {
+fn with_header_editor(request: &mut Request, action: impl FnOnce(HeaderEditor<'_>)) {
     if let Some(mut run) = request.snippets.take() {
-        action(Editor { request, variables: &mut run.variables, lines: &run.lines });
+        action(HeaderEditor { request, variables: &mut run.variables, lines: &run.lines });
         request.snippets = Some(run);
     }
 }
 
-fn edit_request(request: &mut Request, is_input: bool) {
-    edit(request, |Editor { request, variables, lines }| {
-        for header in lines.iter().flat_map(|one| if is_input { &one.input } else { &one.request })
+fn edit_request_headers(request: &mut Request, is_input: bool) {
+    with_header_editor(request, |HeaderEditor { request, variables, lines }| {
+        for header in
+            lines.iter().flat_map(|block| if is_input { &block.input } else { &block.request })
         {
             let value = variables.render(request, &header.value, None);
-            let claimed = message::joined(&variables.headers, &header.name);
+            let client_value = message::joined_header_values(&variables.headers, &header.name);
             // Backends trust the values of the gateway and of authentication. As in
             // ingress-nginx, they stay first if a variable is empty or repeats the client's.
-            let keeps_own = header.name != HOST
+            let keeps_trusted_value = header.name != HOST
                 && !header.value.0.is_literal()
                 && request.head.headers.contains_key(&header.name)
-                && message::joined(&request.head.headers, &header.name) != claimed
-                && (value.is_empty() || claimed.is_some_and(|text| value.starts_with(&*text)));
+                && message::joined_header_values(&request.head.headers, &header.name)
+                    != client_value
+                && (value.is_empty() || client_value.is_some_and(|text| value.starts_with(&*text)));
             if header.name != HOST || !value.is_empty() {
-                let verb = if keeps_own { Verb::Append } else { header.verb };
+                let verb = if keeps_trusted_value { HeaderAction::Append } else { header.verb };
                 if is_input {
                     // `$http_NAME` must agree with the header, above all in `auth-cache-key`.
-                    apply(header, header.verb, value.clone(), &mut variables.headers);
+                    apply_header_edit(header, header.verb, value.clone(), &mut variables.headers);
                 }
-                apply(header, verb, value, &mut request.head.headers);
+                apply_header_edit(header, verb, value, &mut request.head.headers);
             }
         }
     });
 }
 
-fn apply(header: &Header, verb: Verb, value: String, headers: &mut HeaderMap) {
-    let media = message::text(headers, CONTENT_TYPE).and_then(|text| text.split(';').next());
-    let is_meant = header.types.is_empty() || header.types.iter().any(|one| Some(&**one) == media);
-    if !is_meant || !is_editable(header.name.as_str()) {
+fn apply_header_edit(
+    header: &HeaderEdit,
+    verb: HeaderAction,
+    value: String,
+    headers: &mut HeaderMap,
+) {
+    let media_type =
+        message::header_text(headers, CONTENT_TYPE).and_then(|text| text.split(';').next());
+    let matches_media_type =
+        header.types.is_empty() || header.types.iter().any(|listed| Some(&**listed) == media_type);
+    if !matches_media_type || !is_editable(header.name.as_str()) {
         return;
     }
     match (verb, header.name.as_str().strip_suffix('*')) {
-        (Verb::Expire(seconds), _) => return expire(seconds, headers),
-        (Verb::Set, Some(start)) => headers::remove_where(headers, |name| {
+        (HeaderAction::Expire(seconds), _) => return set_expiry_headers(seconds, headers),
+        (HeaderAction::Set, Some(start)) => headers::remove_where(headers, |name| {
             name.replace('_', "-").starts_with(start) && name != "host" && is_editable(name)
         }),
-        (Verb::Set, None) => headers::remove_all_spellings(headers, &header.name),
+        (HeaderAction::Set, None) => headers::remove_all_spellings(headers, &header.name),
         _ if header.name == CONTENT_TYPE && !value.is_empty() => _ = headers.remove(CONTENT_TYPE),
-        (Verb::Add | Verb::Append, _) => {}
+        (HeaderAction::Add | HeaderAction::Append, _) => {}
     }
     if !value.is_empty() {
-        let _ = headers.try_append(&header.name, message::value(value));
+        let _ = headers.try_append(&header.name, message::header_value_or_empty(value));
     }
 }
 
-fn expire(seconds: i32, headers: &mut HeaderMap) {
+fn set_expiry_headers(seconds: i32, headers: &mut HeaderMap) {
     let lifetime = u64::try_from(seconds).ok();
     let end =
         lifetime.and_then(|seconds| SystemTime::now().checked_add(Duration::from_secs(seconds)));
     let control =
         lifetime.map_or_else(|| "no-cache".into(), |seconds| format!("max-age={seconds}"));
     let date = httpdate::fmt_http_date(end.unwrap_or(SystemTime::UNIX_EPOCH));
-    headers.extend([(CACHE_CONTROL, message::value(control)), (EXPIRES, message::value(date))]);
+    headers.extend([
+        (CACHE_CONTROL, message::header_value_or_empty(control)),
+        (EXPIRES, message::header_value_or_empty(date)),
+    ]);
 }
 
-impl Editor<'_> {
-    fn rewritten(&mut self, name: &HeaderName, text: &str) -> Option<String> {
+impl HeaderEditor<'_> {
+    fn rewritten_header(&mut self, name: &HeaderName, text: &str) -> Option<String> {
         if name == LOCATION {
-            self.replace(|lines| &lines.redirects, text, false)
+            self.apply_first_replacement(|lines| &lines.redirects, text, false)
         } else if name == REFRESH {
             let (delay, url) = text.split_at(text.to_ascii_lowercase().find("url=")? + 4);
-            Some(format!("{delay}{}", self.replace(|lines| &lines.redirects, url, false)?))
+            Some(format!(
+                "{delay}{}",
+                self.apply_first_replacement(|lines| &lines.redirects, url, false)?
+            ))
         } else {
-            (name == SET_COOKIE).then(|| self.cookie(text))
+            (name == SET_COOKIE).then(|| self.rewritten_cookie(text))
         }
     }
 
-    fn cookie(&mut self, text: &str) -> String {
+    fn rewritten_cookie(&mut self, text: &str) -> String {
         let mut parts = Vec::from_iter(text.split(';').map(str::to_owned));
         for part in parts.iter_mut().skip(1) {
             let Some((name, value)) = part.split_once('=') else { continue };
-            let new = match &*key(name).to_ascii_lowercase() {
-                "path" => self.replace(|lines| &lines.cookie_paths, value.trim(), false),
-                "domain" => self.replace(|lines| &lines.cookie_domains, value.trim(), true),
+            let new = match &*name_of_pair(name).to_ascii_lowercase() {
+                "path" => {
+                    self.apply_first_replacement(|lines| &lines.cookie_paths, value.trim(), false)
+                }
+                "domain" => {
+                    self.apply_first_replacement(|lines| &lines.cookie_domains, value.trim(), true)
+                }
                 _ => None,
             };
             if let Some(new) = new {
@@ -162,9 +190,14 @@ impl Editor<'_> {
             }
         }
         let mut rules = self.lines.iter().rev().flat_map(|lines| &lines.cookie_flags);
-        let rule = rules.find(|(name, _)| self.rest(name, key(text), true).is_some());
+        let rule =
+            rules.find(|(name, _)| self.text_after_match(name, name_of_pair(text), true).is_some());
         for flag in rule.into_iter().flat_map(|(_, flags)| flags) {
-            match parts.iter_mut().skip(1).find(|part| key(part).eq_ignore_ascii_case(key(flag))) {
+            match parts
+                .iter_mut()
+                .skip(1)
+                .find(|part| name_of_pair(part).eq_ignore_ascii_case(name_of_pair(flag)))
+            {
                 Some(part) => *part = format!(" {flag}"),
                 None => parts.push(format!(" {flag}")),
             }
@@ -173,30 +206,35 @@ impl Editor<'_> {
     }
 
     /// Applies the first rule that matches.
-    fn replace(
+    fn apply_first_replacement(
         &mut self,
-        rules: fn(&Lines) -> &[Replacement],
+        rules: fn(&BlockSettings) -> &[ReplacementRule],
         text: &str,
         is_name: bool,
     ) -> Option<String> {
         let mut rules = self.lines.iter().rev().flat_map(|lines| rules(lines));
-        let (to, rest) =
-            rules.find_map(|rule| Some((&rule.to, self.rest(&rule.from, text, is_name)?)))?;
+        let (to, rest) = rules
+            .find_map(|rule| Some((&rule.to, self.text_after_match(&rule.from, text, is_name)?)))?;
         let dot = if is_name && text.starts_with('.') { "." } else { "" };
         Some([dot, &self.variables.render(self.request, to, None), rest].concat())
     }
 
     /// Returns the text after a match. A name or an expression leaves none.
-    fn rest<'t>(&mut self, search: &Search, text: &'t str, is_name: bool) -> Option<&'t str> {
+    fn text_after_match<'t>(
+        &mut self,
+        search: &SearchPattern,
+        text: &'t str,
+        is_name: bool,
+    ) -> Option<&'t str> {
         match search {
-            Search::Regex(expression) => {
-                self.variables.capture(expression, text).ok()?.then_some("")
+            SearchPattern::Regex(expression) => {
+                self.variables.match_and_capture(expression, text).ok()?.then_some("")
             }
-            Search::Text(start) => {
+            SearchPattern::Text(start) => {
                 let start = self.variables.render(self.request, start, None);
-                let [own, wanted] = [text, &start].map(|name| name.trim_start_matches('.'));
+                let [actual, wanted] = [text, &start].map(|name| name.trim_start_matches('.'));
                 if is_name {
-                    own.eq_ignore_ascii_case(wanted).then_some("")
+                    actual.eq_ignore_ascii_case(wanted).then_some("")
                 } else {
                     text.strip_prefix(&start)
                 }
@@ -206,6 +244,6 @@ impl Editor<'_> {
 }
 
 /// The name in `NAME=VALUE`.
-fn key(pair: &str) -> &str {
+fn name_of_pair(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default().trim()
 }

@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use super::Policies;
 use crate::message::body::Body;
-use crate::message::{self, Malformed, Refusal, headers, xml};
+use crate::message::{self, MalformedMessage, Refusal, headers, xml};
 use crate::request::Request;
 use crate::table::Variable;
-use crate::table::template::Name;
-use crate::table::traffic::{BodyTemplate, FixedResponse, Transform};
+use crate::table::template::TemplateVariable;
+use crate::table::traffic::{BodyTemplate, FixedResponse, MessageTransform};
 
 /// Parsed JSON takes many times the memory of its text.
 pub(super) const MAX_JSON_BYTES: usize = 1 << 20;
@@ -25,8 +25,8 @@ impl Policies<'_> {
         request: &mut Request,
         mut body: Body,
     ) -> Result<Body, Refusal> {
-        for traffic in self.traffic() {
-            traffic.response.prepare(&mut request.head.headers);
+        for traffic in self.traffic_settings() {
+            traffic.response.request_readable_response(&mut request.head.headers);
             body = traffic.request.edit_request(request, body).await?;
         }
         Ok(body)
@@ -37,7 +37,7 @@ impl Policies<'_> {
         request: &Request,
         mut response: Response<Body>,
     ) -> Result<Response<Body>, Refusal> {
-        for traffic in self.traffic().rev() {
+        for traffic in self.traffic_settings().rev() {
             let edited = traffic.response.edit_response_body(request, response).await;
             response = edited.map_err(Refusal::bad_gateway)?;
             set_headers(response.headers_mut(), traffic.response.render_headers(request));
@@ -48,7 +48,7 @@ impl Policies<'_> {
 
 impl FixedResponse {
     /// Answers in the place of a backend, so the policies' templates apply.
-    pub(crate) async fn answer(
+    pub(crate) async fn build_response(
         &self,
         policies: Policies<'_>,
         request: &mut Request,
@@ -60,7 +60,7 @@ impl FixedResponse {
         if let Some(template) = &self.content.body {
             let body = if self.content.ignores_body { Body::empty() } else { body };
             let body = self.content.render_from_request(template, request, body).await?;
-            declare(response.headers_mut(), template.content_type());
+            describe_new_body(response.headers_mut(), template.content_type());
             let length = http_body::Body::size_hint(&body).lower();
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
             *response.body_mut() = body;
@@ -70,13 +70,13 @@ impl FixedResponse {
     }
 }
 
-impl Transform {
+impl MessageTransform {
     pub(crate) fn is_empty(&self) -> bool {
         self.headers.is_empty() && self.body.is_none() && self.method.is_none()
     }
 
     /// Asks the backend for a response that this template can read.
-    fn prepare(&self, request: &mut HeaderMap) {
+    fn request_readable_response(&self, request: &mut HeaderMap) {
         if self.body.is_some() {
             request.remove(ACCEPT_ENCODING);
             request.remove(RANGE);
@@ -93,7 +93,7 @@ impl Transform {
         let has_body = !method.is_safe() || !http_body::Body::is_end_stream(&body);
         if let Some(template) = self.body.as_ref().filter(|_| has_body) {
             body = self.render_from_request(template, request, body).await?;
-            declare(&mut request.head.headers, template.content_type());
+            describe_new_body(&mut request.head.headers, template.content_type());
         }
         request.head.method = method;
         set_headers(&mut request.head.headers, values);
@@ -106,16 +106,16 @@ impl Transform {
         request: &Request,
         body: Body,
     ) -> Result<Body, Refusal> {
-        let (bytes, _) = body.read().await?;
-        let original = self.parse(&bytes, &request.head.headers)?;
-        Ok(self.render(template, request, &original)?)
+        let (bytes, _) = body.read_to_end().await?;
+        let original = self.parse_body(&bytes, &request.head.headers)?;
+        Ok(self.render_body(template, request, &original)?)
     }
 
     async fn edit_response_body(
         &self,
         request: &Request,
         response: Response<Body>,
-    ) -> Result<Response<Body>, Malformed> {
+    ) -> Result<Response<Body>, MalformedMessage> {
         let (mut head, mut body) = response.into_parts();
         let succeeded = head.status.is_success() && head.status != StatusCode::NO_CONTENT;
         let may_be_fault = self.fault.is_some()
@@ -125,39 +125,42 @@ impl Transform {
             return Ok(Response::from_parts(head, body));
         };
         if request.head.method != Method::HEAD {
-            let (bytes, _) = body.read().await.map_err(|error| error.to_string())?;
-            let mut original = self.parse(&bytes, &head.headers);
+            let (bytes, _) = body.read_to_end().await.map_err(|error| error.to_string())?;
+            let mut original = self.parse_body(&bytes, &head.headers);
             if let Some(for_faults) = &self.fault
                 && let Some(fault) = original.as_ref().ok().and_then(xml::soap_fault)
             {
                 head.status = fault_status(head.status, &fault);
-                (template, original) = (for_faults, Ok(fault));
+                template = for_faults;
+                original = Ok(fault);
             } else if !succeeded {
                 return Ok(Response::from_parts(head, Body::Full(bytes)));
             } else if self.expects_envelope
-                && original.as_ref().is_ok_and(|it| it.is_object() && it.get("Envelope").is_none())
+                && original.as_ref().is_ok_and(|document| {
+                    document.is_object() && document.get("Envelope").is_none()
+                })
             {
                 return Err("the answer to a SOAP call is no envelope".into());
             }
-            body = self.render(template, request, &original?)?;
+            body = self.render_body(template, request, &original?)?;
         }
-        declare(&mut head.headers, template.content_type());
+        describe_new_body(&mut head.headers, template.content_type());
         Ok(Response::from_parts(head, body))
     }
 
     /// Returns the value of `$body`.
-    fn parse(&self, bytes: &[u8], headers: &HeaderMap) -> Result<Value, Malformed> {
+    fn parse_body(&self, bytes: &[u8], headers: &HeaderMap) -> Result<Value, MalformedMessage> {
         if self.ignores_body {
             return Ok(Value::Null);
         }
         let plain = decompress(bytes, headers)?;
         let bytes: &[u8] = &plain;
-        let without_mark = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+        let without_bom = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
         match &self.from_xml {
             _ if bytes.len() > MAX_JSON_BYTES => Err("the body is too large for a template".into()),
             Some(_) if bytes.is_empty() => Ok(Value::Null),
-            Some(types) => types.convert(bytes, content_type(headers)),
-            None => Ok(serde_json::from_slice(without_mark)
+            Some(types) => types.xml_to_json(bytes, content_type(headers)),
+            None => Ok(serde_json::from_slice(without_bom)
                 .unwrap_or_else(|_| String::from_utf8_lossy(bytes).into())),
         }
     }
@@ -165,34 +168,36 @@ impl Transform {
     fn render_headers(&self, request: &Request) -> Vec<(&HeaderName, HeaderValue)> {
         self.headers
             .iter()
-            .map(|(name, template)| (name, message::value(request.render(template))))
+            .map(|(name, template)| {
+                (name, message::header_value_or_empty(request.render(template)))
+            })
             .collect()
     }
 
-    fn render(
+    fn render_body(
         &self,
         template: &BodyTemplate,
         request: &Request,
         original: &Value,
-    ) -> Result<Body, Malformed> {
+    ) -> Result<Body, MalformedMessage> {
         let text = template.render(original, &|name| match name {
-            Name::Common(Variable::Claim(path)) => {
-                message::json_field(&request.claims, path).clone()
+            TemplateVariable::Common(Variable::Claim(path)) => {
+                message::json_value_at_path(&request.claims, path).clone()
             }
-            Name::Common(Variable::Capture(group))
-                if self.keeps_prices && !request.has_group(*group) =>
+            TemplateVariable::Common(Variable::Capture(group))
+                if self.keeps_literal_dollar_amounts && !request.has_capture_group(*group) =>
             {
                 format!("${group}").into()
             }
-            _ => request.value(name).into(),
+            _ => request.template_value(name).into(),
         })?;
         Ok(Body::Full(text.into()))
     }
 }
 
 /// Undoes `Content-Encoding`. Some senders compress without being asked.
-fn decompress<'a>(bytes: &'a [u8], headers: &HeaderMap) -> Result<Cow<'a, [u8]>, Malformed> {
-    let coding = message::text(headers, CONTENT_ENCODING).unwrap_or_default();
+fn decompress<'a>(bytes: &'a [u8], headers: &HeaderMap) -> Result<Cow<'a, [u8]>, MalformedMessage> {
+    let coding = message::header_text(headers, CONTENT_ENCODING).unwrap_or_default();
     match coding.to_ascii_lowercase().as_str() {
         _ if bytes.is_empty() => Ok(bytes.into()),
         "gzip" | "x-gzip" => {
@@ -218,7 +223,7 @@ fn fault_status(status: StatusCode, fault: &Value) -> StatusCode {
 }
 
 fn content_type(headers: &HeaderMap) -> &str {
-    message::text(headers, CONTENT_TYPE).unwrap_or_default()
+    message::header_text(headers, CONTENT_TYPE).unwrap_or_default()
 }
 
 fn set_headers(headers: &mut HeaderMap, values: Vec<(&HeaderName, HeaderValue)>) {
@@ -231,7 +236,7 @@ fn set_headers(headers: &mut HeaderMap, values: Vec<(&HeaderName, HeaderValue)>)
 }
 
 /// Replaces the headers that described the previous body.
-pub(super) fn declare(headers: &mut HeaderMap, content_type: &'static str) {
+pub(super) fn describe_new_body(headers: &mut HeaderMap, content_type: &'static str) {
     for name in [CONTENT_LENGTH, CONTENT_ENCODING, ETAG, TRAILER] {
         headers.remove(name);
     }
@@ -260,7 +265,7 @@ mod tests {
             let headers =
                 HeaderMap::from_iter([(CONTENT_ENCODING, HeaderValue::from_static(coding))]);
             assert_eq!(
-                Transform::default().parse(&bytes, &headers).ok(),
+                MessageTransform::default().parse_body(&bytes, &headers).ok(),
                 expected.map(Value::from)
             );
         }

@@ -12,30 +12,31 @@ use crate::message;
 use crate::message::headers::remove_where;
 use crate::request::Request;
 
-const GATEWAY: &str = "spiffe://cluster.local/ns/kube-system/sa/skiff-gateway";
+const GATEWAY_SPIFFE_ID: &str = "spiffe://cluster.local/ns/kube-system/sa/skiff-gateway";
 
 /// A request's headers, without the client's claims about its connection.
-pub(super) fn headers(request: &Request) -> Cow<'_, HeaderMap> {
+pub(super) fn trusted_headers(request: &Request) -> Cow<'_, HeaderMap> {
     let mut headers = Cow::Borrowed(&request.head.headers);
     let Some(origin) = &request.origin else { return headers };
     // The gateway's other connections may be those of TCP routes, which it does not read.
-    if origin.is_trunk.load(Relaxed) && request.peer.identity.as_deref() == Some(GATEWAY) {
+    if origin.is_trunk.load(Relaxed) && request.peer.identity.as_deref() == Some(GATEWAY_SPIFFE_ID)
+    {
         return headers;
     }
-    remove_where(headers.to_mut(), is_claim);
-    let client = message::value(request.client.to_string());
+    remove_where(headers.to_mut(), describes_client_connection);
+    let client = message::header_value_or_empty(request.client.to_string());
     for (name, value) in [
         ("x-forwarded-for", client.clone()),
         ("x-real-ip", client),
         ("x-forwarded-host", request.authority.clone()),
-        ("x-forwarded-proto", message::value(request.scheme().to_owned())),
+        ("x-forwarded-proto", message::header_value_or_empty(request.scheme().to_owned())),
     ] {
         headers.to_mut().insert(name, value);
     }
     headers
 }
 
-fn is_claim(name: &str) -> bool {
+fn describes_client_connection(name: &str) -> bool {
     let name = name.replace('_', "-");
     match name.strip_prefix("x-forwarded-") {
         Some(rest) => matches!(rest, "for" | "host" | "port" | "proto" | "scheme" | "ssl"),
@@ -52,29 +53,35 @@ mod tests {
 
     use super::*;
     use crate::request::Peer;
-    use crate::upstream::Origin;
+    use crate::upstream::HopClientState;
 
     #[test]
     fn only_the_gateway_may_name_another_client() {
-        let named = "192.0.2.1";
-        let own = "10.0.0.1";
+        let forwarded = "192.0.2.1";
+        let peer_address = "10.0.0.1";
         for (identity, is_trunk, expected) in [
-            (None, false, own),
-            (Some("spiffe://cluster.local/ns/a/sa/skiff-gateway"), true, own),
-            (Some(GATEWAY), false, own),
-            (Some(GATEWAY), true, named),
+            (None, false, peer_address),
+            (Some("spiffe://cluster.local/ns/a/sa/skiff-gateway"), true, peer_address),
+            (Some(GATEWAY_SPIFFE_ID), false, peer_address),
+            (Some(GATEWAY_SPIFFE_ID), true, forwarded),
         ] {
-            let sent = http::Request::get("/").header("x-forwarded-for", named);
-            let head = sent.header("x_real_ip", named).body(()).unwrap().into_parts().0;
-            let peer =
-                Peer { identity: identity.map(Into::into), ..Peer::new(own.parse().unwrap()) };
-            let mut request = Request::of_peer(head, peer.into(), 80);
-            let origin = Arc::<Origin>::default();
+            let sent = http::Request::get("/").header("x-forwarded-for", forwarded);
+            let head = sent.header("x_real_ip", forwarded).body(()).unwrap().into_parts().0;
+            let peer = Peer {
+                identity: identity.map(Into::into),
+                ..Peer::new(peer_address.parse().unwrap())
+            };
+            let mut request = Request::from_peer(head, peer.into(), 80);
+            let origin = Arc::<HopClientState>::default();
             origin.is_trunk.store(is_trunk, Relaxed);
             request.origin = Some(origin);
-            let seen = headers(&request);
+            let seen = trusted_headers(&request);
             assert_eq!(seen["x-forwarded-for"], expected, "{identity:?}");
-            assert_eq!(seen.values().any(|it| it == named), expected == named, "{identity:?}");
+            assert_eq!(
+                seen.values().any(|value| value == forwarded),
+                expected == forwarded,
+                "{identity:?}"
+            );
         }
     }
 }

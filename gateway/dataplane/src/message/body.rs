@@ -12,9 +12,9 @@ use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 
-use super::buffer::Buffer;
+use super::buffer::CountedBuffer;
 
-pub(crate) type Polled = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
+pub(crate) type PolledFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 
 pub(crate) enum Body {
     Full(Bytes),
@@ -35,25 +35,25 @@ pub(crate) enum BodyError {
 
 /// Limits of a body that comes from the network.
 #[derive(Default)]
-pub(crate) struct Limits {
+pub(crate) struct BodyLimits {
     pub(crate) max_bytes: Option<u64>,
     pub(crate) idle: Option<Duration>,
     pub(crate) deadline: Option<Instant>,
-    pub(crate) progress: Option<Arc<Progress>>,
+    pub(crate) progress: Option<Arc<UploadProgress>>,
     /// Yields once before an error, so that the frames before it are flushed and not discarded.
     pub(crate) defers_error: bool,
 }
 
 /// The state of an upload, which distinguishes a client's fault from a backend's.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(crate) struct UploadProgress {
     /// With the time of the last frame.
-    pub(crate) state: Mutex<(Phase, Option<Instant>)>,
+    pub(crate) state: Mutex<(UploadPhase, Option<Instant>)>,
     pub(crate) error: OnceLock<BodyError>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) enum Phase {
+pub(crate) enum UploadPhase {
     /// The backend has yet to take the last frame.
     #[default]
     Sending,
@@ -61,15 +61,15 @@ pub(crate) enum Phase {
     Complete,
 }
 
-impl Progress {
+impl UploadProgress {
     pub(crate) fn awaits_client(&self) -> bool {
-        self.state.lock().0 == Phase::AwaitingClient
+        self.state.lock().0 == UploadPhase::AwaitingClient
     }
 }
 
 impl BodyError {
     /// An error of another type is a broken body.
-    fn of(err: &(dyn Error + 'static)) -> Self {
+    fn from_dyn_error(err: &(dyn Error + 'static)) -> Self {
         err.downcast_ref::<Self>().copied().unwrap_or(Self::Broken)
     }
 }
@@ -79,31 +79,31 @@ impl Body {
         Self::Full(Bytes::new())
     }
 
-    pub(crate) fn failing(err: BodyError) -> Self {
+    pub(crate) fn failing_with(err: BodyError) -> Self {
         let frames = futures::stream::iter([Err::<Frame<Bytes>, _>(err)]);
         Self::Stream(Box::pin(StreamBody::new(frames)))
     }
 
-    pub(crate) fn limited(
+    pub(crate) fn with_limits(
         incoming: impl HttpBody<Data = Bytes, Error: Error + 'static> + Send + Unpin + 'static,
-        limits: Limits,
+        limits: BodyLimits,
     ) -> Self {
         if incoming.is_end_stream() {
             return Self::empty();
         }
-        Self::Stream(Box::pin(Limited {
+        Self::Stream(Box::pin(LimitedBody {
             incoming,
             limits,
-            bytes: 0,
+            received_bytes: 0,
             timer: None,
             is_waiting: false,
-            deferred: None,
+            deferred_error: None,
         }))
     }
 
     /// Reads the body and its trailers into memory.
-    pub(crate) async fn read(mut self) -> Result<(Bytes, http::HeaderMap), BodyError> {
-        let mut buffer = Buffer::default();
+    pub(crate) async fn read_to_end(mut self) -> Result<(Bytes, http::HeaderMap), BodyError> {
+        let mut buffer = CountedBuffer::default();
         let mut trailers = http::HeaderMap::new();
         while let Some(frame) = self.frame().await {
             match frame?.into_data() {
@@ -126,9 +126,9 @@ impl Body {
             done(Bytes::copy_from_slice(bytes));
             return self;
         }
-        Self::Stream(Box::pin(Tee {
+        Self::Stream(Box::pin(TeeBody {
             body: self,
-            buffer: Buffer::default(),
+            buffer: CountedBuffer::default(),
             max_bytes,
             done: Some(done),
         }))
@@ -139,7 +139,7 @@ impl HttpBody for Body {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         match self.get_mut() {
             Self::Full(bytes) => {
                 Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(std::mem::take(bytes)))))
@@ -163,37 +163,38 @@ impl HttpBody for Body {
     }
 }
 
-struct Limited<B> {
+struct LimitedBody<B> {
     incoming: B,
-    limits: Limits,
-    bytes: u64,
+    limits: BodyLimits,
+    received_bytes: u64,
     /// Counts only while the sender keeps us waiting. Moving it is cheaper than a new one.
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
-    deferred: Option<BodyError>,
+    deferred_error: Option<BodyError>,
 }
 
-impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> Limited<B> {
-    fn poll_within_limits(&mut self, cx: &mut Context<'_>) -> Polled {
-        let Limits { max_bytes, idle, deadline, .. } = self.limits;
+impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> LimitedBody<B> {
+    fn poll_within_limits(&mut self, cx: &mut Context<'_>) -> PolledFrame {
+        let BodyLimits { max_bytes, idle, deadline, .. } = self.limits;
         // A fast sender never keeps us waiting.
         if deadline.is_some_and(|end| end <= Instant::now()) && !self.incoming.is_end_stream() {
             return Poll::Ready(Some(Err(BodyError::TimedOut)));
         }
         let Poll::Ready(frame) = Pin::new(&mut self.incoming).poll_frame(cx) else {
-            let Some(end) = earliest(deadline, idle) else { return Poll::Pending };
-            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(end)));
+            let Some(expires_at) = earliest_deadline(deadline, idle) else { return Poll::Pending };
+            let timer =
+                self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(expires_at)));
             if !std::mem::replace(&mut self.is_waiting, true) {
-                timer.as_mut().reset(end);
+                timer.as_mut().reset(expires_at);
             }
             ready!(timer.as_mut().poll(cx));
             return Poll::Ready(Some(Err(BodyError::TimedOut)));
         };
         self.is_waiting = false;
         Poll::Ready(frame.map(|frame| {
-            let frame = frame.map_err(|err| BodyError::of(&err))?;
-            self.bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
-            if max_bytes.is_some_and(|max| self.bytes > max) {
+            let frame = frame.map_err(|err| BodyError::from_dyn_error(&err))?;
+            self.received_bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
+            if max_bytes.is_some_and(|max| self.received_bytes > max) {
                 Err(BodyError::TooLarge)
             } else {
                 Ok(frame)
@@ -203,7 +204,10 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> Limited<B> {
 }
 
 /// Returns the earlier of a deadline and the end of a period that starts now.
-pub(crate) fn earliest(deadline: Option<Instant>, period: Option<Duration>) -> Option<Instant> {
+pub(crate) fn earliest_deadline(
+    deadline: Option<Instant>,
+    period: Option<Duration>,
+) -> Option<Instant> {
     period
         .map(|period| skiff_clock::after(Instant::now(), period))
         .into_iter()
@@ -211,29 +215,29 @@ pub(crate) fn earliest(deadline: Option<Instant>, period: Option<Duration>) -> O
         .min()
 }
 
-impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for Limited<B> {
+impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for LimitedBody<B> {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        if let Some(err) = self.deferred {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
+        if let Some(err) = self.deferred_error {
             return Poll::Ready(Some(Err(err)));
         }
         let polled = self.poll_within_limits(cx);
         if let (Poll::Ready(Some(Err(err))), true) = (&polled, self.limits.defers_error) {
-            self.deferred = Some(*err);
+            self.deferred_error = Some(*err);
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         let Some(progress) = &self.limits.progress else { return polled };
         match &polled {
-            Poll::Pending => progress.state.lock().0 = Phase::AwaitingClient,
+            Poll::Pending => progress.state.lock().0 = UploadPhase::AwaitingClient,
             Poll::Ready(Some(Err(err))) => _ = progress.error.set(*err),
             Poll::Ready(frame) => {
                 let has_more = matches!(frame, Some(Ok(frame)) if frame.is_data())
                     && !self.incoming.is_end_stream()
                     && self.incoming.size_hint().exact() != Some(0);
-                let phase = if has_more { Phase::Sending } else { Phase::Complete };
+                let phase = if has_more { UploadPhase::Sending } else { UploadPhase::Complete };
                 *progress.state.lock() = (phase, Some(Instant::now()));
             }
         }
@@ -241,7 +245,7 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for Lim
     }
 
     fn is_end_stream(&self) -> bool {
-        self.deferred.is_none() && self.incoming.is_end_stream()
+        self.deferred_error.is_none() && self.incoming.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -249,18 +253,18 @@ impl<B: HttpBody<Data = Bytes, Error: Error + 'static> + Unpin> HttpBody for Lim
     }
 }
 
-struct Tee {
+struct TeeBody {
     body: Body,
-    buffer: Buffer,
+    buffer: CountedBuffer,
     max_bytes: usize,
     done: Option<Box<dyn FnOnce(Bytes) + Send>>,
 }
 
-impl HttpBody for Tee {
+impl HttpBody for TeeBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         let Some(done) = this.done.take() else { return Poll::Ready(frame) };
@@ -270,7 +274,7 @@ impl HttpBody for Tee {
             None => true,
         };
         if !copied || this.buffer.as_ref().len() > this.max_bytes {
-            this.buffer = Buffer::default();
+            this.buffer = CountedBuffer::default();
         } else if frame.is_none()
             || this.body.is_end_stream()
             || this.body.size_hint().exact() == Some(0)

@@ -12,7 +12,7 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout};
 
-use super::body::{Body, BodyError, Polled};
+use super::body::{Body, BodyError, PolledFrame};
 
 /// The limit for a body that is held in memory.
 const MAX_BUFFER_BYTES: usize = 4 << 20;
@@ -26,13 +26,13 @@ const STREAM_DURATION: Duration = Duration::from_secs(3);
 
 /// A copy of the frames that were taken from a body.
 #[derive(Default)]
-pub(crate) struct Prefix {
-    data: Buffer,
+pub(crate) struct BodyPrefix {
+    data: CountedBuffer,
     trailers: Option<HeaderMap>,
 }
 
 /// A body whose start comes from memory.
-struct Resumed {
+struct ResumedBody {
     data: Bytes,
     trailers: Option<HeaderMap>,
     rest: Body,
@@ -40,17 +40,23 @@ struct Resumed {
 
 impl Body {
     /// Collects the body, which gives it a length. One that is too large streams on, and
-    /// without `is_patient` also one that is slow.
-    pub(crate) async fn buffered(mut self, is_patient: bool) -> Result<Self, BodyError> {
+    /// without `waits_for_slow_body` also one that is slow.
+    pub(crate) async fn buffer_in_memory(
+        mut self,
+        waits_for_slow_body: bool,
+    ) -> Result<Self, BodyError> {
         if self.size_hint().lower() > MAX_BUFFER_BYTES as u64 {
             return Ok(self);
         }
-        let mut prefix = Prefix::default();
+        let mut prefix = BodyPrefix::default();
         let started = Instant::now();
         while !prefix.is_full() {
-            let left = STREAM_DURATION.saturating_sub(started.elapsed()).min(STREAM_PAUSE);
-            let next =
-                if is_patient { Ok(self.frame().await) } else { timeout(left, self.frame()).await };
+            let time_left = STREAM_DURATION.saturating_sub(started.elapsed()).min(STREAM_PAUSE);
+            let next = if waits_for_slow_body {
+                Ok(self.frame().await)
+            } else {
+                timeout(time_left, self.frame()).await
+            };
             match next {
                 Ok(Some(frame)) => prefix.push(&frame?),
                 Ok(None) => return Ok(prefix.followed_by(Self::empty())),
@@ -61,18 +67,19 @@ impl Body {
     }
 }
 
-impl Prefix {
+impl BodyPrefix {
     pub(crate) fn push(&mut self, frame: &Frame<Bytes>) {
         match frame.data_ref() {
-            Some(data) => self.data.extend(data),
+            Some(data) => self.data.push_ignoring_limits(data),
             None => self.trailers = frame.trailers_ref().cloned(),
         }
     }
 
     /// Requests can do without a copy, so copies leave half of the total to other uses.
     pub(crate) fn is_full(&self) -> bool {
-        let is_short = TOTAL_BYTES.load(Relaxed) > MAX_TOTAL_BYTES / 2;
-        self.data.0.len() > if is_short { SMALL_BYTES } else { MAX_BUFFER_BYTES }
+        let is_memory_low = TOTAL_BYTES.load(Relaxed) > MAX_TOTAL_BYTES / 2;
+        let limit = if is_memory_low { SMALL_BYTES } else { MAX_BUFFER_BYTES };
+        self.data.0.len() > limit
     }
 
     /// Restores the body. The copy counts against the total until it is sent.
@@ -82,15 +89,15 @@ impl Prefix {
         if trailers.is_none() && rest.is_end_stream() {
             return Body::Full(data);
         }
-        Body::Stream(Box::pin(Resumed { data, trailers, rest }))
+        Body::Stream(Box::pin(ResumedBody { data, trailers, rest }))
     }
 }
 
-impl HttpBody for Resumed {
+impl HttpBody for ResumedBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         if !self.data.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.data)))));
         }
@@ -105,18 +112,23 @@ impl HttpBody for Resumed {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.rest.size_hint().exact().filter(|_| self.trailers.is_none());
-        rest.map(|rest| SizeHint::with_exact(rest + self.data.len() as u64)).unwrap_or_default()
+        let rest_length = self.rest.size_hint().exact();
+        match rest_length {
+            Some(length) if self.trailers.is_none() => {
+                SizeHint::with_exact(length + self.data.len() as u64)
+            }
+            _ => SizeHint::default(),
+        }
     }
 }
 
 /// Bytes that count against both memory limits.
 #[derive(Default)]
-pub(super) struct Buffer(Vec<u8>);
+pub(super) struct CountedBuffer(Vec<u8>);
 
 static TOTAL_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-impl Buffer {
+impl CountedBuffer {
     pub(super) fn push(&mut self, data: &[u8]) -> Result<(), BodyError> {
         let limit = if TOTAL_BYTES.load(Relaxed) > MAX_TOTAL_BYTES {
             SMALL_BYTES
@@ -126,11 +138,11 @@ impl Buffer {
         if self.0.len() + data.len() > limit {
             return Err(BodyError::TooLarge);
         }
-        self.extend(data);
+        self.push_ignoring_limits(data);
         Ok(())
     }
 
-    fn extend(&mut self, data: &[u8]) {
+    fn push_ignoring_limits(&mut self, data: &[u8]) {
         TOTAL_BYTES.fetch_add(data.len(), Relaxed);
         self.0.extend_from_slice(data);
     }
@@ -141,13 +153,13 @@ impl Buffer {
     }
 }
 
-impl Drop for Buffer {
+impl Drop for CountedBuffer {
     fn drop(&mut self) {
         TOTAL_BYTES.fetch_sub(self.0.len(), Relaxed);
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for CountedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

@@ -2,12 +2,12 @@
 
 use http::header::*;
 
-use crate::message::{self, Malformed};
+use crate::message::{self, MalformedMessage};
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Removes the headers that concern one connection only. Fails on framing that cannot be forwarded.
-pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Result<(), Malformed> {
+pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Result<(), MalformedMessage> {
     if !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {
         return Ok(());
     }
@@ -17,8 +17,8 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Result<(), Malformed
         }
         headers.remove(CONTENT_LENGTH);
     }
-    let listed =
-        message::items(headers, CONNECTION).filter(|item| !item.eq_ignore_ascii_case("keep-alive"));
+    let listed = message::comma_separated_items(headers, CONNECTION)
+        .filter(|item| !item.eq_ignore_ascii_case("keep-alive"));
     let listed: Vec<HeaderName> =
         listed.filter_map(|item| item.parse().ok()).filter(|name| name != HOST).collect();
     for name in listed {
@@ -48,24 +48,29 @@ pub(crate) fn is_editable(name: &str) -> bool {
 
 /// Removes a header in all spellings that CGI-style servers confuse, such as `X_User` for `X-User`.
 pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
-    remove_where(headers, |other| dashed(other).eq(dashed(name.as_str())));
+    remove_where(headers, |other| {
+        underscores_to_dashes(other).eq(underscores_to_dashes(name.as_str()))
+    });
 }
 
 /// Cleans a client's headers. Keeps an upgrade, and `TE: trailers`.
-pub(crate) fn sanitize(headers: &mut HeaderMap) -> Result<(), Malformed> {
-    let repeats = headers.len() > headers.keys_len();
-    if !repeats && !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {
+pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap) -> Result<(), MalformedMessage> {
+    let has_repeated_names = headers.len() > headers.keys_len();
+    if !has_repeated_names && !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {
         return Ok(());
     }
-    let offers: Vec<_> = message::items(headers, UPGRADE).filter(|it| !carries_http(it)).collect();
-    let upgrade = (!offers.is_empty()).then(|| message::value(offers.join(", ")));
-    let trailers = message::items(headers, TE).any(|item| item.eq_ignore_ascii_case("trailers"));
+    let offers: Vec<_> = message::comma_separated_items(headers, UPGRADE)
+        .filter(|protocol| !protocol_carries_http(protocol))
+        .collect();
+    let upgrade = (!offers.is_empty()).then(|| message::header_value_or_empty(offers.join(", ")));
+    let accepts_trailers = message::comma_separated_items(headers, TE)
+        .any(|item| item.eq_ignore_ascii_case("trailers"));
     remove_hop_by_hop(headers)?;
     if let Some(protocol) = upgrade {
         headers.insert(UPGRADE, protocol);
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     }
-    if trailers {
+    if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
     if headers.get_all(AUTHORIZATION).iter().nth(1).is_some() {
@@ -81,9 +86,9 @@ pub(crate) fn sanitize(headers: &mut HeaderMap) -> Result<(), Malformed> {
 }
 
 /// After such an upgrade, the client could send requests that no route has checked.
-pub(crate) fn carries_http(protocol: &str) -> bool {
+pub(crate) fn protocol_carries_http(protocol: &str) -> bool {
     // By words, since a lenient server also finds `h2c` in `"h2c"` or `h2c-14`.
-    let mut words = protocol.split(|it: char| !it.is_ascii_alphanumeric());
+    let mut words = protocol.split(|character: char| !character.is_ascii_alphanumeric());
     let name = protocol.split('/').next().unwrap_or_default();
     words.any(|word| word.eq_ignore_ascii_case("h2c"))
         || ["h2", "http", "tls"].iter().any(|known| name.eq_ignore_ascii_case(known))
@@ -105,7 +110,7 @@ pub(crate) fn request_id(headers: &HeaderMap) -> HeaderValue {
     id
 }
 
-pub(crate) fn dashed(name: &str) -> impl Iterator<Item = u8> {
+pub(crate) fn underscores_to_dashes(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().map(|byte| if byte == b'_' { b'-' } else { byte })
 }
 

@@ -16,8 +16,8 @@ use skiff_panics::{Work, guard};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::body::{Body, BodyError, Polled};
-use super::buffer::Prefix;
+use super::body::{Body, BodyError, PolledFrame};
+use super::buffer::BodyPrefix;
 
 /// The start of a body is queued behind its head at once, which saves small ones a wake-up.
 const EAGER_BYTES: usize = 16 << 10;
@@ -29,12 +29,12 @@ const SMALL_FRAME_BYTES: usize = 256;
 const JOIN_AFTER_FRAMES: u32 = 32;
 
 /// A frame, or a body's end.
-type Next = Option<Result<Frame<Bytes>, BodyError>>;
+type NextFrame = Option<Result<Frame<Bytes>, BodyError>>;
 
 /// A body on its way into a stream.
-pub(crate) struct Sending<B> {
+pub(crate) struct BodySender<B> {
     /// If set, gets all that is taken from the body, while that is small.
-    pub(crate) copy: Option<Prefix>,
+    pub(crate) copy: Option<BodyPrefix>,
     /// If set, has one more reference while the stream is stuck in flow control.
     pub(crate) stalls: Weak<()>,
     pub(crate) is_over: bool,
@@ -48,19 +48,19 @@ pub(crate) struct Sending<B> {
 }
 
 /// A body that arrives on a stream.
-pub(crate) struct Receiving {
-    source: Source,
-    left_bytes: Option<u64>,
-    small_frames: u32,
+pub(crate) struct Http2Body {
+    source: FrameSource,
+    remaining_bytes: Option<u64>,
+    small_frames_in_a_row: u32,
 }
 
-enum Source {
+enum FrameSource {
     Direct(RecvStream),
-    Joined(mpsc::Receiver<Next>),
+    Joined(mpsc::Receiver<NextFrame>),
     Ended,
 }
 
-impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> Sending<B> {
+impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> BodySender<B> {
     /// Follows a head that ended the stream if `body.is_end_stream()`. A body that fails
     /// without a code of its own resets the stream with `abort_code`.
     pub(crate) fn new(stream: SendStream<Bytes>, body: B, abort_code: Reason) -> Self {
@@ -84,12 +84,12 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> Sending<B> {
                 poll_fn(|cx| self.poll_body(cx)).await.inspect_err(|err| {
                     self.stream.send_reset(match *err {
                         // Peers take `NO_ERROR` for the end of a complete body.
-                        BodyError::Reset(own) if own != Reason::NO_ERROR => own,
+                        BodyError::Reset(code) if code != Reason::NO_ERROR => code,
                         _ => self.abort_code,
                     });
                 })?;
-            } else if let Some(allowed) = self.capacity().await {
-                let part = self.data.split_to(allowed.min(self.data.len()));
+            } else if let Some(allowed_bytes) = self.wait_for_capacity().await {
+                let part = self.data.split_to(allowed_bytes.min(self.data.len()));
                 let is_last = self.data.is_empty() && self.body.is_end_stream();
                 self.is_over = self.stream.send_data(part, is_last).is_err() || is_last;
             } else {
@@ -122,12 +122,13 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> Sending<B> {
             }
             None => self.stream.send_data(Bytes::new(), true),
         };
-        (self.is_exhausted, self.is_over) = (true, true);
+        self.is_exhausted = true;
+        self.is_over = true;
         Poll::Ready(ended.map_err(|_| BodyError::Broken))
     }
 
     /// Waits until flow control allows some bytes. Returns `None` if the stream is closed.
-    async fn capacity(&mut self) -> Option<usize> {
+    async fn wait_for_capacity(&mut self) -> Option<usize> {
         if let Some(left) = self.eager_bytes.checked_sub(self.data.len()) {
             self.eager_bytes = left;
             return Some(self.data.len());
@@ -146,27 +147,36 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Unpin> Sending<B> {
     }
 }
 
-impl Sending<Body> {
+impl BodySender<Body> {
     /// Returns the whole body, if the copy is complete.
-    pub(crate) fn rewind(self) -> Option<Body> {
-        Some(self.copy?.followed_by(if self.is_exhausted { Body::empty() } else { self.body }))
+    pub(crate) fn into_whole_body(self) -> Option<Body> {
+        let copy = self.copy?;
+        let unread = if self.is_exhausted { Body::empty() } else { self.body };
+        Some(copy.followed_by(unread))
     }
 }
 
-impl Receiving {
+impl Http2Body {
     /// h2 enforces the length in `headers`.
     pub(crate) fn new(stream: RecvStream, headers: &HeaderMap) -> Self {
-        let left_bytes = super::text(headers, CONTENT_LENGTH).and_then(|text| text.parse().ok());
-        Self { source: Source::Direct(stream), left_bytes, small_frames: 0 }
+        let left_bytes =
+            super::header_text(headers, CONTENT_LENGTH).and_then(|text| text.parse().ok());
+        Self {
+            source: FrameSource::Direct(stream),
+            remaining_bytes: left_bytes,
+            small_frames_in_a_row: 0,
+        }
     }
 
-    fn count(&mut self, bytes: usize) {
-        self.left_bytes = self.left_bytes.map(|left| left.saturating_sub(bytes as u64));
-        let is_small = bytes < SMALL_FRAME_BYTES && self.left_bytes.is_none();
-        self.small_frames = if is_small { self.small_frames + 1 } else { 0 };
-        if self.small_frames == JOIN_AFTER_FRAMES {
+    fn count_received_frame(&mut self, bytes: usize) {
+        self.remaining_bytes = self.remaining_bytes.map(|left| left.saturating_sub(bytes as u64));
+        let is_small = bytes < SMALL_FRAME_BYTES && self.remaining_bytes.is_none();
+        self.small_frames_in_a_row = if is_small { self.small_frames_in_a_row + 1 } else { 0 };
+        if self.small_frames_in_a_row == JOIN_AFTER_FRAMES {
             let (frame_tx, frame_rx) = mpsc::channel(1);
-            if let Source::Direct(stream) = replace(&mut self.source, Source::Joined(frame_rx)) {
+            if let FrameSource::Direct(stream) =
+                replace(&mut self.source, FrameSource::Joined(frame_rx))
+            {
                 let name = || "small frames".to_owned();
                 tokio::spawn(guard(Work::Connection, name, join_frames(stream, frame_tx)));
             }
@@ -176,13 +186,13 @@ impl Receiving {
 
 /// Joins the frames that wait for a slow reader. In h2's queue each takes hundreds of bytes,
 /// and too many of them end the whole connection.
-async fn join_frames(mut stream: RecvStream, frame_tx: mpsc::Sender<Next>) {
+async fn join_frames(mut stream: RecvStream, frame_tx: mpsc::Sender<NextFrame>) {
     let mut joined = BytesMut::new();
     let last = loop {
         tokio::select! {
             biased;
             () = frame_tx.closed() => return,
-            next = poll_fn(|cx| poll_next(&mut stream, cx)) => match data_of(&next) {
+            next = poll_fn(|cx| poll_next_frame(&mut stream, cx)) => match frame_data(&next) {
                 Some(data) => joined.extend_from_slice(data),
                 None => break next,
             },
@@ -199,10 +209,10 @@ async fn join_frames(mut stream: RecvStream, frame_tx: mpsc::Sender<Next>) {
 }
 
 /// Keeps the code of a peer's reset. Every other error is a broken body.
-fn poll_next(stream: &mut RecvStream, cx: &mut Context<'_>) -> Poll<Next> {
+fn poll_next_frame(stream: &mut RecvStream, cx: &mut Context<'_>) -> Poll<NextFrame> {
     let frame = match ready!(stream.poll_data(cx)) {
         Some(data) => data.map(|data| Some(Frame::data(data))),
-        None => ready!(stream.poll_trailers(cx)).map(|found| found.map(Frame::trailers)),
+        None => ready!(stream.poll_trailers(cx)).map(|trailers| trailers.map(Frame::trailers)),
     };
     let frame = frame.map_err(|err| match err.reason() {
         Some(code) if err.is_reset() && err.is_remote() => BodyError::Reset(code),
@@ -211,50 +221,52 @@ fn poll_next(stream: &mut RecvStream, cx: &mut Context<'_>) -> Poll<Next> {
     Poll::Ready(frame.transpose())
 }
 
-fn data_of(next: &Next) -> Option<&Bytes> {
+fn frame_data(next: &NextFrame) -> Option<&Bytes> {
     next.as_ref()?.as_ref().ok()?.data_ref()
 }
 
-impl HttpBody for Receiving {
+impl HttpBody for Http2Body {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let next = match &mut self.source {
-            Source::Direct(stream) => {
-                let next = ready!(poll_next(stream, cx));
-                if let Some(data) = data_of(&next) {
+            FrameSource::Direct(stream) => {
+                let next = ready!(poll_next_frame(stream, cx));
+                if let Some(data) = frame_data(&next) {
                     let _ = stream.flow_control().release_capacity(data.len());
-                    self.count(data.len());
+                    self.count_received_frame(data.len());
                 }
                 next
             }
-            Source::Joined(frame_rx) => {
+            FrameSource::Joined(frame_rx) => {
                 let next = ready!(frame_rx.poll_recv(cx)).unwrap_or(Some(Err(BodyError::Broken)));
-                if data_of(&next).is_none() && !matches!(next, Some(Err(_))) {
-                    self.source = Source::Ended;
+                if frame_data(&next).is_none() && !matches!(next, Some(Err(_))) {
+                    self.source = FrameSource::Ended;
                 }
                 next
             }
-            Source::Ended => None,
+            FrameSource::Ended => None,
         };
         Poll::Ready(match next {
             // The peer has sent all that it declared, and declines the other direction.
-            Some(Err(BodyError::Reset(Reason::NO_ERROR))) if self.left_bytes == Some(0) => None,
+            Some(Err(BodyError::Reset(Reason::NO_ERROR))) if self.remaining_bytes == Some(0) => {
+                None
+            }
             next => next,
         })
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.source {
-            Source::Direct(stream) => stream.is_end_stream(),
-            Source::Joined(_) => false,
-            Source::Ended => true,
+            FrameSource::Direct(stream) => stream.is_end_stream(),
+            FrameSource::Joined(_) => false,
+            FrameSource::Ended => true,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.left_bytes.map(SizeHint::with_exact).unwrap_or_default()
+        self.remaining_bytes.map(SizeHint::with_exact).unwrap_or_default()
     }
 }
 
@@ -263,7 +275,7 @@ mod tests {
     use http_body_util::BodyExt;
 
     use super::*;
-    use crate::message::body::Limits;
+    use crate::message::body::BodyLimits;
 
     #[tokio::test]
     async fn unread_small_frames_do_not_end_the_connection() {
@@ -277,7 +289,7 @@ mod tests {
             let mut server = h2::server::handshake(far).await.unwrap();
             let (request, _respond) = server.accept().await.unwrap().unwrap();
             tokio::spawn(async move { server.accept().await.is_some() });
-            let mut body = Receiving::new(request.into_body(), &HeaderMap::new());
+            let mut body = Http2Body::new(request.into_body(), &HeaderMap::new());
             // By default h2 holds 128 such frames.
             for sent in 0..JOIN_AFTER_FRAMES + 500 {
                 upload.send_data("x".into(), false).unwrap();
@@ -290,7 +302,7 @@ mod tests {
                 Some(code) => upload.send_reset(code),
                 None => upload.send_trailers(HeaderMap::new()).unwrap(),
             }
-            match Body::limited(body, Limits::default()).read().await {
+            match Body::with_limits(body, BodyLimits::default()).read_to_end().await {
                 Err(BodyError::Reset(code)) => assert_eq!(Some(code), reset),
                 read => assert_eq!((read.unwrap().0.len(), None), (500, reset)),
             }

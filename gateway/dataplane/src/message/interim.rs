@@ -14,26 +14,26 @@ const MAX_WAITING: usize = 8;
 
 /// A queue without a waker: the task of the request fills it, and empties it before it sleeps.
 #[derive(Default)]
-pub(crate) struct Interim {
+pub(crate) struct InterimResponseQueue {
     waiting: Mutex<Vec<Response<()>>>,
-    passes_continue: bool,
+    accepts_100_continue: bool,
 }
 
-impl Interim {
+impl InterimResponseQueue {
     /// A queue that also takes 100 Continue, for a server that does not send its own.
     pub(crate) fn with_continue() -> Self {
-        Self { passes_continue: true, ..Self::default() }
+        Self { accepts_100_continue: true, ..Self::default() }
     }
 
     pub(crate) fn push(&self, status: StatusCode, mut headers: HeaderMap) {
         let mut waiting = self.waiting.lock();
-        if ((102..200).contains(&status.as_u16()) || (status == 100 && self.passes_continue))
-            && waiting.len() < MAX_WAITING
-            && remove_hop_by_hop(&mut headers).is_ok()
-        {
+        let is_forwarded =
+            (102..200).contains(&status.as_u16()) || (status == 100 && self.accepts_100_continue);
+        if is_forwarded && waiting.len() < MAX_WAITING && remove_hop_by_hop(&mut headers).is_ok() {
             headers.remove(CONTENT_LENGTH);
             let mut response = Response::new(());
-            (*response.status_mut(), *response.headers_mut()) = (status, headers);
+            *response.status_mut() = status;
+            *response.headers_mut() = headers;
             waiting.push(response);
         }
     }

@@ -4,50 +4,50 @@ use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
-use super::Malformed;
+use super::MalformedMessage;
 
 /// Bounds the work for one request. Only a path with most oddities at once has more.
 const MAX_READINGS: usize = 48;
 
 /// Decodes unreserved characters, resolves dot segments and merges slashes.
-pub(crate) fn normalize(path: &str) -> Result<Cow<'_, str>, Malformed> {
+pub(crate) fn normalize(path: &str) -> Result<Cow<'_, str>, MalformedMessage> {
     if !path.starts_with('/') {
         return Err("the path does not start with a slash".into());
     }
-    if is_plain(path) {
+    if is_unambiguous(path) {
         return Ok(path.into());
     }
     let decoded = decode_unreserved(path).ok_or("the path has an invalid percent escape")?;
-    Ok(resolve_dots(&merge_slashes(&decoded)).ok_or("the path leaves the root")?.into())
+    Ok(resolve_dot_segments(&merge_slashes(&decoded)).ok_or("the path leaves the root")?.into())
 }
 
 /// Tests that all servers agree about a path.
-pub(crate) fn is_plain(path: &str) -> bool {
-    let is_odd = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%' | b'\\' | b';']);
-    !path.as_bytes().windows(2).any(is_odd)
+pub(crate) fn is_unambiguous(path: &str) -> bool {
+    let is_ambiguous = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%' | b'\\' | b';']);
+    !path.as_bytes().windows(2).any(is_ambiguous)
 }
 
 /// Lists the path, and the results of every choice among the steps that servers take.
 /// Returns `None` if one leaves the root, or if they are too many.
-pub(crate) fn readings(path: &str) -> Option<Vec<String>> {
+pub(crate) fn possible_interpretations(path: &str) -> Option<Vec<String>> {
     type Step = fn(&str) -> Option<String>;
     // Each with the text that it acts on.
     const STEPS: [(&str, Step); 11] = [
         ("\\", |path| Some(path.replace('\\', "/"))),
         (";", strip_parameters),
         ("%", decode_unreserved),
-        ("/.", resolve_dots),
+        ("/.", resolve_dot_segments),
         ("//", strip_authority),
         ("%", |path| Some(percent_decode_str(path).decode_utf8_lossy().into())),
         ("\\", |path| Some(path.replace('\\', "/"))),
         (";", strip_parameters),
-        ("/.", resolve_dots),
+        ("/.", resolve_dot_segments),
         ("//", |path| Some(merge_slashes(path))),
-        ("/.", resolve_dots),
+        ("/.", resolve_dot_segments),
     ];
     let mut all = vec![path.to_owned()];
-    for (sign, step) in STEPS {
-        let changed = all.iter().filter(|path| path.contains(sign)).map(|path| step(path));
+    for (trigger, step) in STEPS {
+        let changed = all.iter().filter(|path| path.contains(trigger)).map(|path| step(path));
         for reading in changed.collect::<Option<Vec<_>>>()? {
             if !all.contains(&reading) {
                 all.push(reading);
@@ -61,7 +61,7 @@ pub(crate) fn readings(path: &str) -> Option<Vec<String>> {
 }
 
 /// Tests whether any reading of the path has a `..` segment.
-pub(crate) fn climbs(path: &str) -> bool {
+pub(crate) fn has_dot_dot_segment(path: &str) -> bool {
     let decoded = percent_decode_str(path).decode_utf8_lossy();
     decoded.split(['/', '\\']).any(|segment| segment.split(';').next() == Some(".."))
 }
@@ -73,7 +73,7 @@ fn merge_slashes(path: &str) -> String {
         .collect()
 }
 
-fn resolve_dots(path: &str) -> Option<String> {
+fn resolve_dot_segments(path: &str) -> Option<String> {
     let mut resolved = String::with_capacity(path.len());
     for segment in path.split('/').skip(1) {
         match segment {

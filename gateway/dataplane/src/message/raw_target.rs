@@ -22,7 +22,7 @@ pub(crate) fn needs_mask(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
 
-pub(crate) fn mask(line: &[u8], output: &mut Vec<u8>) {
+pub(crate) fn mask_request_line(line: &[u8], output: &mut Vec<u8>) {
     for &byte in line {
         match char::from_u32(MASK + u32::from(byte)).filter(|_| needs_mask(byte)) {
             Some(mask) => output.extend_from_slice(mask.encode_utf8(&mut [0; 4]).as_bytes()),
@@ -31,8 +31,8 @@ pub(crate) fn mask(line: &[u8], output: &mut Vec<u8>) {
     }
 }
 
-pub(crate) fn unmask(head: &mut Parts) {
-    let masked = super::target(&head.uri);
+pub(crate) fn unmask_target(head: &mut Parts) {
+    let masked = super::request_target(&head.uri);
     if masked.is_ascii() {
         return;
     }
@@ -59,22 +59,22 @@ pub(crate) fn unmask(head: &mut Parts) {
     parts.path_and_query = escaped.parse().ok();
     if let Ok(uri) = Uri::from_parts(parts) {
         head.uri = uri;
-        if !ends_in_space(&raw) {
+        if !ends_in_latin1_whitespace(&raw) {
             head.extensions.insert(RawTarget { escaped, raw });
         }
     }
 }
 
 /// Python and Node.js trim the spaces of Latin-1, so `/admin\xa0` would pass a guard of `/admin`.
-fn ends_in_space(target: &[u8]) -> bool {
+fn ends_in_latin1_whitespace(target: &[u8]) -> bool {
     let path = target.split(|&byte| byte == b'?').next().unwrap_or_default();
     let last = |part: &[u8]| part.utf8_chunks().last()?.invalid().first().copied();
     [path, target].into_iter().any(|part| matches!(last(part), Some(0x85 | 0xA0)))
 }
 
 /// Returns the target for a request line: the client's own bytes, unless a filter changed it.
-pub(crate) fn wire_target(head: &Parts) -> &[u8] {
-    let target = super::target(&head.uri);
+pub(crate) fn target_for_request_line(head: &Parts) -> &[u8] {
+    let target = super::request_target(&head.uri);
     match head.extensions.get::<RawTarget>() {
         Some(original) if original.escaped == target => &original.raw,
         _ => target.as_bytes(),
@@ -85,11 +85,11 @@ pub(crate) fn wire_target(head: &Parts) -> &[u8] {
 mod tests {
     use super::*;
 
-    fn received(sent: &[u8]) -> Parts {
+    fn mask_and_unmask(sent: &[u8]) -> Parts {
         let mut masked = Vec::new();
-        mask(sent, &mut masked);
+        mask_request_line(sent, &mut masked);
         let (mut head, ()) = http::Request::get(masked).body(()).unwrap().into_parts();
-        unmask(&mut head);
+        unmask_target(&mut head);
         head
     }
 
@@ -101,7 +101,7 @@ mod tests {
             (b"/?role=admin\x85\xa0#a", "/?role=admin%85%A0"),
             ("/\"voilà".as_bytes(), "/\"voilà"),
         ] {
-            assert_eq!(wire_target(&received(sent)), forwarded.as_bytes());
+            assert_eq!(target_for_request_line(&mask_and_unmask(sent)), forwarded.as_bytes());
         }
     }
 
@@ -112,10 +112,10 @@ mod tests {
             (b"/caf\xe9", "/caf%E9"),
             ("/café\u{10FE22}\u{10FE0A}".as_bytes(), "/café\u{10FE22}\u{10FE0A}"),
         ] {
-            let mut head = received(sent);
-            assert_eq!((&*head.uri.to_string(), wire_target(&head)), (escaped, sent));
+            let mut head = mask_and_unmask(sent);
+            assert_eq!((&*head.uri.to_string(), target_for_request_line(&head)), (escaped, sent));
             head.uri = Uri::from_static("/rewritten");
-            assert_eq!(wire_target(&head), b"/rewritten");
+            assert_eq!(target_for_request_line(&head), b"/rewritten");
         }
     }
 }

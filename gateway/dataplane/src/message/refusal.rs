@@ -25,13 +25,13 @@ pub(crate) struct Refusal {
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) body: Option<Bytes>,
     /// Set in a hop. It travels on in the response's extensions.
-    pub(crate) loss: Option<Loss>,
+    pub(crate) loss: Option<ResponseLoss>,
 }
 
 /// The reason why a server's response is missing. A hop passes it on to the client, since
 /// clients try again after a failed connection, but take a 502 for the server's answer.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Loss {
+pub(crate) enum ResponseLoss {
     /// No server has seen the request.
     Unsent,
     Closed,
@@ -44,16 +44,16 @@ pub(crate) enum Loss {
 /// 400, so the code that reads a response has to map it.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Malformed(pub(crate) Cow<'static, str>);
+pub(crate) struct MalformedMessage(pub(crate) Cow<'static, str>);
 
-impl<T: Into<Cow<'static, str>>> From<T> for Malformed {
+impl<T: Into<Cow<'static, str>>> From<T> for MalformedMessage {
     fn from(reason: T) -> Self {
         Self(reason.into())
     }
 }
 
-impl From<Malformed> for Refusal {
-    fn from(reason: Malformed) -> Self {
+impl From<MalformedMessage> for Refusal {
+    fn from(reason: MalformedMessage) -> Self {
         Self::bad_request(reason)
     }
 }
@@ -80,15 +80,15 @@ impl Refusal {
     }
 
     pub(crate) fn redirect(status: StatusCode, location: String) -> Self {
-        Self::new(status, "redirect").with(LOCATION, location)
+        Self::new(status, "redirect").with_header(LOCATION, location)
     }
 
-    pub(crate) fn with(mut self, name: HeaderName, value: String) -> Self {
-        self.headers.push((name, message::value(value)));
+    pub(crate) fn with_header(mut self, name: HeaderName, value: String) -> Self {
+        self.headers.push((name, message::header_value_or_empty(value)));
         self
     }
 
-    pub(crate) fn response(&self) -> Response<Body> {
+    pub(crate) fn to_response(&self) -> Response<Body> {
         let mut response = Response::new(Body::Full(self.body.clone().unwrap_or_default()));
         *response.status_mut() = self.status;
         response.headers_mut().extend(self.headers.iter().cloned());
@@ -100,7 +100,7 @@ impl Refusal {
     }
 
     /// gRPC reports errors in headers, with status 200.
-    pub(crate) fn grpc_response(&self) -> Response<Body> {
+    pub(crate) fn to_grpc_response(&self) -> Response<Body> {
         let code: u16 = match self.status.as_u16() {
             400 => 13,      // INTERNAL
             401 => 16,      // UNAUTHENTICATED
@@ -112,10 +112,12 @@ impl Refusal {
         };
         let mut response = Response::new(Body::empty());
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        let given = self.headers.iter().find(|(name, _)| name == message::GRPC_STATUS);
-        let code = given.map_or(code.into(), |(_, code)| code.clone());
+        let explicit_status = self.headers.iter().find(|(name, _)| name == message::GRPC_STATUS);
+        let code = explicit_status.map_or(code.into(), |(_, code)| code.clone());
         response.headers_mut().insert(message::GRPC_STATUS, code);
-        response.headers_mut().insert("grpc-message", message::value(self.status.to_string()));
+        response
+            .headers_mut()
+            .insert("grpc-message", message::header_value_or_empty(self.status.to_string()));
         response
     }
 }

@@ -17,8 +17,8 @@ use http_body_util::BodyExt;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::body::{Body, BodyError, Polled};
-use super::buffer::Prefix;
+use super::body::{Body, BodyError, PolledFrame};
+use super::buffer::BodyPrefix;
 
 /// The limit for all files together.
 const MAX_TOTAL_BYTES: u64 = if cfg!(test) { 16 << 20 } else { 4 << 30 };
@@ -30,7 +30,7 @@ const READ_BYTES: u64 = 256 << 10;
 static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// A body whose start comes from a file.
-struct Spilled {
+struct FileBackedBody {
     file: Option<Arc<File>>,
     length: u64,
     position: u64,
@@ -40,16 +40,21 @@ struct Spilled {
 
 impl Body {
     /// Collects the body in a file, which gives it a length. One that does not fit streams on.
-    pub(crate) async fn spilled(mut self, backend: &str) -> Result<Self, BodyError> {
-        let mut spilled =
-            Spilled { file: None, length: 0, position: 0, reading: None, rest: Self::empty() };
+    pub(crate) async fn buffer_in_file(mut self, backend: &str) -> Result<Self, BodyError> {
+        let mut spilled = FileBackedBody {
+            file: None,
+            length: 0,
+            position: 0,
+            reading: None,
+            rest: Self::empty(),
+        };
         while let Some(frame) = self.frame().await.transpose()? {
             if let Some(data) = frame.data_ref() {
                 let Err(error) = spilled.append(data.clone()).await else { continue };
                 let bytes = spilled.length;
                 tracing::warn!(backend, bytes, %error, "an upload streams on without a length");
             }
-            let mut unwritten = Prefix::default();
+            let mut unwritten = BodyPrefix::default();
             unwritten.push(&frame);
             spilled.rest = unwritten.followed_by(self);
             break;
@@ -58,7 +63,7 @@ impl Body {
     }
 }
 
-impl Spilled {
+impl FileBackedBody {
     async fn append(&mut self, data: Bytes) -> io::Result<()> {
         let file = self.file.clone();
         let offset = self.length;
@@ -67,8 +72,8 @@ impl Spilled {
             return Err(io::Error::other("the buffered uploads have reached their limit of 4 GiB"));
         }
         let writing = spawn_blocking(move || {
-            let file = file.map_or_else(|| create().map(Arc::new), Ok)?;
-            check_room(&file)?;
+            let file = file.map_or_else(|| create_unnamed_file().map(Arc::new), Ok)?;
+            check_free_disk_space(&file)?;
             file.write_all_at(&data, offset).map(|()| file)
         });
         self.file = Some(writing.await??);
@@ -78,26 +83,27 @@ impl Spilled {
     }
 }
 
-fn create() -> io::Result<File> {
+fn create_unnamed_file() -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).mode(0o600).custom_flags(nix::libc::O_TMPFILE);
     options.open(std::env::temp_dir())
 }
 
-fn check_room(file: &File) -> io::Result<()> {
+fn check_free_disk_space(file: &File) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
-    let [size, free] = [disk.f_blocks, disk.f_bavail].map(|it| it.saturating_mul(disk.f_frsize));
+    let size = disk.f_blocks.saturating_mul(disk.f_frsize);
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     if free < (size / 100 * RESERVE_PERCENT).min(RESERVE_BYTES) {
         return Err(io::Error::other("the node's disk is nearly full"));
     }
     Ok(())
 }
 
-impl HttpBody for Spilled {
+impl HttpBody for FileBackedBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let Self { file, length, position, reading, rest } = self.get_mut();
         let Some(file) = file.as_ref().filter(|_| position < length) else {
             return Pin::new(rest).poll_frame(cx);
@@ -105,9 +111,9 @@ impl HttpBody for Spilled {
         let job = reading.get_or_insert_with(|| {
             let file = file.clone();
             let offset = *position;
-            let left = *length - *position;
+            let remaining_bytes = *length - *position;
             spawn_blocking(move || {
-                let mut data = vec![0; left.min(READ_BYTES) as usize];
+                let mut data = vec![0; remaining_bytes.min(READ_BYTES) as usize];
                 file.read_exact_at(&mut data, offset).map(|()| data.into())
             })
         });
@@ -124,11 +130,12 @@ impl HttpBody for Spilled {
 
     fn size_hint(&self) -> SizeHint {
         let rest = self.rest.size_hint().exact();
-        rest.map(|it| SizeHint::with_exact(it + self.length - self.position)).unwrap_or_default()
+        rest.map(|rest_length| SizeHint::with_exact(rest_length + self.length - self.position))
+            .unwrap_or_default()
     }
 }
 
-impl Drop for Spilled {
+impl Drop for FileBackedBody {
     fn drop(&mut self) {
         TOTAL_BYTES.fetch_sub(self.length, Relaxed);
         // The close frees the file's blocks, which takes long on a slow disk.
@@ -147,10 +154,12 @@ mod tests {
     #[tokio::test]
     async fn an_upload_arrives_whole_and_within_the_bound_with_a_length() {
         for (megabytes, has_length) in [(16, true), (20, false), (6, true)] {
-            let chunks = Vec::from_iter((0..megabytes).map(|it| Bytes::from(vec![it; 1 << 20])));
+            let chunks =
+                Vec::from_iter((0..megabytes).map(|index| Bytes::from(vec![index; 1 << 20])));
             let frames = futures::stream::iter(chunks.clone().into_iter().map(Frame::data).map(Ok));
             let body = Body::Stream(Box::pin(StreamBody::new(frames)));
-            let body = body.buffered(true).await.unwrap().spilled("a").await.unwrap();
+            let body =
+                body.buffer_in_memory(true).await.unwrap().buffer_in_file("a").await.unwrap();
             assert_eq!(body.size_hint().exact(), has_length.then_some(u64::from(megabytes) << 20));
             assert!(body.collect().await.unwrap().to_bytes() == chunks.concat());
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use roxmltree::{Document, Node};
 use serde_json::{Map, Value, json};
 
-use super::Malformed;
+use super::MalformedMessage;
 
 /// Limits the depth, and with it recursion. Also limits prefixes and an element's attributes,
 /// for which the parser takes quadratic time.
@@ -19,13 +19,13 @@ const SCHEMA_INSTANCE: &str = "http://www.w3.org/2001/XMLSchema-instance";
 
 /// The names of elements and `@attributes` that are not single strings. XML does not say.
 #[derive(Default)]
-pub(crate) struct Types {
+pub(crate) struct JsonTypeHints {
     pub(crate) lists: Vec<String>,
     pub(crate) numbers: Vec<String>,
     pub(crate) booleans: Vec<String>,
 }
 
-pub(crate) fn parse(text: &str) -> Result<Document<'_>, Malformed> {
+pub(crate) fn parse(text: &str) -> Result<Document<'_>, MalformedMessage> {
     let prefixes = text.split("xmlns:").skip(1).map(|rest| rest.split('=').next());
     if BTreeSet::from_iter(prefixes).len() > LIMIT
         || text.split('<').any(|tag| count_attributes(tag) > LIMIT)
@@ -59,36 +59,42 @@ pub(crate) fn escape(text: &str) -> String {
 }
 
 /// Tests whether XML 1.0 has any notation for a character.
-pub(crate) fn can_hold(character: char) -> bool {
+pub(crate) fn is_valid_xml_char(character: char) -> bool {
     matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
-impl Types {
+impl JsonTypeHints {
     /// Converts a document to JSON. Names lose their namespace.
-    pub(crate) fn convert(&self, bytes: &[u8], content_type: &str) -> Result<Value, Malformed> {
-        let text = decode(bytes, content_type)
+    pub(crate) fn xml_to_json(
+        &self,
+        bytes: &[u8],
+        content_type: &str,
+    ) -> Result<Value, MalformedMessage> {
+        let text = decode_charset(bytes, content_type)
             .ok_or("the XML is not UTF-8, UTF-16, Latin-1 or Windows-1252")?;
         let document = parse(text.trim_start())?;
-        Ok(self.element(document.root()))
+        Ok(self.element_to_json(document.root()))
     }
 
-    fn element(&self, element: Node<'_, '_>) -> Value {
+    fn element_to_json(&self, element: Node<'_, '_>) -> Value {
         if matches!(element.attribute((SCHEMA_INSTANCE, "nil")), Some("true" | "1")) {
             return Value::Null;
         }
         let mut fields = Map::new();
-        for one in element.attributes().filter(|one| one.namespace() != Some(SCHEMA_INSTANCE)) {
-            let name = format!("@{}", one.name());
-            let value = self.scalar(&name, one.value());
+        for attribute in
+            element.attributes().filter(|attribute| attribute.namespace() != Some(SCHEMA_INSTANCE))
+        {
+            let name = format!("@{}", attribute.name());
+            let value = self.text_to_json_scalar(&name, attribute.value());
             fields.insert(name, value);
         }
         for child in element.children().filter(Node::is_element) {
             let name = child.tag_name().name();
-            let value = self.element(child);
+            let value = self.element_to_json(child);
             match fields.get_mut(name) {
                 Some(Value::Array(items)) => items.push(value),
                 Some(first) => *first = Value::Array(vec![first.take(), value]),
-                None if has(&self.lists, name) => {
+                None if contains_name(&self.lists, name) => {
                     _ = fields.insert(name.into(), vec![value].into())
                 }
                 None => _ = fields.insert(name.into(), value),
@@ -96,20 +102,24 @@ impl Types {
         }
         let texts = element.children().filter(Node::is_text).filter_map(|node| node.text());
         let text = String::from_iter(texts);
-        let scalar = self.scalar(element.tag_name().name(), &text);
+        let scalar = self.text_to_json_scalar(element.tag_name().name(), &text);
         if fields.is_empty() {
             return scalar;
         }
-        fields.extend((!text.trim().is_empty()).then(|| ("#text".to_owned(), scalar)));
+        if !text.trim().is_empty() {
+            fields.insert("#text".to_owned(), scalar);
+        }
         fields.into()
     }
 
-    fn scalar(&self, name: &str, text: &str) -> Value {
+    fn text_to_json_scalar(&self, name: &str, text: &str) -> Value {
         match text.trim() {
-            "" if has(&self.numbers, name) || has(&self.booleans, name) => Value::Null,
-            "true" | "1" if has(&self.booleans, name) => true.into(),
-            "false" | "0" if has(&self.booleans, name) => false.into(),
-            number if has(&self.numbers, name) => {
+            "" if contains_name(&self.numbers, name) || contains_name(&self.booleans, name) => {
+                Value::Null
+            }
+            "true" | "1" if contains_name(&self.booleans, name) => true.into(),
+            "false" | "0" if contains_name(&self.booleans, name) => false.into(),
+            number if contains_name(&self.numbers, name) => {
                 match (number.parse::<i64>(), number.parse::<f64>()) {
                     (Ok(whole), _) => whole.into(),
                     // A longer integer would lose digits.
@@ -127,12 +137,13 @@ impl Types {
 /// Finds a fault of SOAP 1.1 or 1.2 in a converted document: its code, message and detail.
 pub(crate) fn soap_fault(document: &Value) -> Option<Value> {
     let fault = document.pointer("/Envelope/Body/Fault")?;
-    let field =
-        |old: &str, new: &str| fault.get(old).or(fault.pointer(new)).unwrap_or(&Value::Null);
+    let field = |soap11_name: &str, soap12_pointer: &str| {
+        fault.get(soap11_name).or(fault.pointer(soap12_pointer)).unwrap_or(&Value::Null)
+    };
     let text = |value: &Value| {
         // There may be a text for each language.
         let first = value.get(0).unwrap_or(value);
-        super::json_text(first.get("#text").unwrap_or(first)).trim().to_owned()
+        super::json_to_plain_text(first.get("#text").unwrap_or(first)).trim().to_owned()
     };
     let code = text(field("faultcode", "/Code/Value"));
     Some(json!({
@@ -142,8 +153,8 @@ pub(crate) fn soap_fault(document: &Value) -> Option<Value> {
     }))
 }
 
-fn has(names: &[String], name: &str) -> bool {
-    names.iter().any(|own| own == name)
+fn contains_name(names: &[String], name: &str) -> bool {
+    names.iter().any(|candidate| candidate == name)
 }
 
 /// Counts the quoted values in the text after a `<`, up to the tag's end.
@@ -153,7 +164,10 @@ fn count_attributes(tag: &str) -> usize {
     for byte in tag.bytes() {
         match (quote, byte) {
             (None, b'>' | b'!') => break,
-            (None, b'"' | b'\'') => (count, quote) = (count + 1, Some(byte)),
+            (None, b'"' | b'\'') => {
+                count += 1;
+                quote = Some(byte);
+            }
             (Some(open), _) if open == byte => quote = None,
             _ => {}
         }
@@ -161,7 +175,7 @@ fn count_attributes(tag: &str) -> usize {
     count
 }
 
-fn decode<'a>(bytes: &'a [u8], content_type: &str) -> Option<Cow<'a, str>> {
+fn decode_charset<'a>(bytes: &'a [u8], content_type: &str) -> Option<Cow<'a, str>> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = Vec::from_iter(rest.as_chunks::<2>().0.iter().copied().map(unit));
         String::from_utf16(&units).ok().map(Cow::Owned)
@@ -170,15 +184,15 @@ fn decode<'a>(bytes: &'a [u8], content_type: &str) -> Option<Cow<'a, str>> {
     if !label.contains("charset") {
         label = String::from_utf8_lossy(bytes.split(|&byte| byte == b'>').next()?).to_lowercase();
     }
-    let is = |name: &str| label.split(['=', '"', '\'', ';', ' ']).any(|word| word == name);
+    let has_charset = |name: &str| label.split(['=', '"', '\'', ';', ' ']).any(|word| word == name);
     match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ if is("windows-1252") => {
+        _ if has_charset("windows-1252") => {
             let special = |byte: u8| WINDOWS_1252.chars().nth(usize::from(byte.checked_sub(0x80)?));
             Some(bytes.iter().map(|&byte| special(byte).unwrap_or(char::from(byte))).collect())
         }
-        _ if is("iso-8859-1") => Some(bytes.iter().copied().map(char::from).collect()),
+        _ if has_charset("iso-8859-1") => Some(bytes.iter().copied().map(char::from).collect()),
         _ => str::from_utf8(bytes).ok().map(Cow::Borrowed),
     }
 }
@@ -190,7 +204,7 @@ mod tests {
     #[test]
     fn documents_become_json() {
         let [lists, numbers, booleans] = ["l", "n", "@b"].map(|name| vec![name.to_owned()]);
-        let types = Types { lists, numbers, booleans };
+        let types = JsonTypeHints { lists, numbers, booleans };
         let nil = format!("<a xmlns:i='{SCHEMA_INSTANCE}' i:nil='true'/>");
         let cases: [(&[u8], Value); 8] = [
             (b"\n<x:a xmlns:x='u'> 07 <![CDATA[<]]><!--c-->&amp;</x:a>", json!(" 07 <&")),
@@ -203,7 +217,7 @@ mod tests {
             (nil.as_bytes(), json!(null)),
         ];
         for (xml, expected) in cases {
-            assert_eq!(types.convert(xml, "text/xml"), Ok(json!({"a": expected})));
+            assert_eq!(types.xml_to_json(xml, "text/xml"), Ok(json!({"a": expected})));
         }
     }
 

@@ -10,17 +10,20 @@ use crate::table::{Destination, Found};
 
 impl Request {
     /// The counterpart of [`Self::normalize_head`].
-    pub(crate) fn normalize_for(&mut self, to: &Destination) -> Result<(), Refusal> {
-        let is_judged = Guards(&to.policies).judges_requests();
+    pub(crate) fn normalize_for_destination(
+        &mut self,
+        destination: &Destination,
+    ) -> Result<(), Refusal> {
+        let checks_each_request = Guards(&destination.policies).judges_requests();
         if self.head.method == Method::CONNECT
-            || (is_judged && self.is_ambiguous())
-            || (to.reads_requests() && self.offers_http())
+            || (checks_each_request && self.has_ambiguous_headers())
+            || (destination.must_parse_requests() && self.offers_upgrade_to_http())
         {
             return self.normalize_head();
         }
         if (self.head.headers.contains_key(HOST) || self.head.uri.authority().is_some())
             && let Err(cause) = self.normalize_host()
-            && is_judged
+            && checks_each_request
         {
             return Err(Refusal::bad_request(cause));
         }
@@ -28,39 +31,48 @@ impl Request {
     }
 
     /// The counterpart of [`Self::route`].
-    pub(crate) fn route_to<'a>(&mut self, to: &'a Destination) -> Result<Found<'a>, Refusal> {
-        let guards = Guards(&to.policies);
+    pub(crate) fn route_to_destination<'a>(
+        &mut self,
+        destination: &'a Destination,
+    ) -> Result<Found<'a>, Refusal> {
+        let guards = Guards(&destination.policies);
         let normalized = self.normalize_path();
         // Authorization tries every reading of a path, but an external service sees only one.
         if guards.asks_for_credentials() {
             normalized?;
-            if path::climbs(self.sent.path()) || self.sent.path().starts_with("//") {
-                (self.head.uri, self.sent) = (self.target.clone(), self.target.clone());
+            if path::has_dot_dot_segment(self.sent_target.path())
+                || self.sent_target.path().starts_with("//")
+            {
+                self.head.uri = self.target.clone();
+                self.sent_target = self.target.clone();
             }
         }
-        match &to.routes {
-            Some(routes) => self.find_among(routes),
+        match &destination.routes {
+            Some(routes) => self.find_in_routes(routes),
             None => {
-                let matched = to
+                let matched = destination
                     .route
                     .matches
                     .first()
                     .ok_or_else(|| Refusal::unavailable("the destination is closed"))?;
-                Ok(Found { route: &to.route, matched, position: 0, pattern: None })
+                Ok(Found { route: &destination.route, matched, position: 0, pattern: None })
             }
         }
     }
 
-    pub(crate) fn offers_http(&self) -> bool {
-        message::items(&self.head.headers, UPGRADE).any(headers::carries_http)
+    pub(crate) fn offers_upgrade_to_http(&self) -> bool {
+        message::comma_separated_items(&self.head.headers, UPGRADE)
+            .any(headers::protocol_carries_http)
     }
 
     /// Tests whether the application could see other headers than a guard does.
-    fn is_ambiguous(&self) -> bool {
-        let names_header = |option: &str| {
-            !["close", "keep-alive", "te"].iter().any(|it| option.eq_ignore_ascii_case(it))
+    fn has_ambiguous_headers(&self) -> bool {
+        let is_header_name = |option: &str| {
+            !["close", "keep-alive", "te"]
+                .iter()
+                .any(|keyword| option.eq_ignore_ascii_case(keyword))
         };
-        message::items(&self.head.headers, CONNECTION).any(names_header)
+        message::comma_separated_items(&self.head.headers, CONNECTION).any(is_header_name)
             || self.head.headers.contains_key(UPGRADE)
             || self.head.headers.get_all(AUTHORIZATION).iter().nth(1).is_some()
     }

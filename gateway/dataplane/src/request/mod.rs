@@ -17,13 +17,13 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, Uri, Version};
 pub use peer::Peer;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-pub(crate) use remembered::Remembered;
+pub(crate) use remembered::ResultCache;
 use serde_json::Value;
-pub(crate) use variables::Variables;
+pub(crate) use variables::SnippetVariables;
 
-use crate::message::{self, Interim, Malformed, Refusal, headers, path};
+use crate::message::{self, InterimResponseQueue, MalformedMessage, Refusal, headers, path};
 use crate::table::Dialler;
-use crate::upstream::Origin;
+use crate::upstream::HopClientState;
 
 const MAX_TARGET_BYTES: usize = 16 << 10;
 
@@ -34,7 +34,7 @@ pub(crate) struct Request {
     /// Normalized path and query, after a snippet's rewrites and before a filter's.
     pub(crate) target: Uri,
     /// Path and query as the client sent them, unless that form could pass a guard.
-    pub(crate) sent: Uri,
+    pub(crate) sent_target: Uri,
     /// The host as the client sent it.
     pub(crate) authority: HeaderValue,
     /// The host in lower case, without port and final dot.
@@ -45,9 +45,9 @@ pub(crate) struct Request {
     /// That of the client's socket. A policy's goes first.
     pub(crate) dialler: Dialler,
     /// Present if the client can take interim responses.
-    pub(crate) interim: Option<Arc<Interim>>,
+    pub(crate) interim: Option<Arc<InterimResponseQueue>>,
     /// Present in a hop.
-    pub(crate) origin: Option<Arc<Origin>>,
+    pub(crate) origin: Option<Arc<HopClientState>>,
     /// Address, scheme and port are those of the connection, or those that a trusted proxy names.
     pub(crate) client: IpAddr,
     pub(crate) tls: bool,
@@ -56,23 +56,23 @@ pub(crate) struct Request {
     /// Set by authentication, and empty if that yields no name.
     pub(crate) user: Option<String>,
     pub(crate) claims: Value,
-    pub(crate) proofs: proofs::Proofs,
+    pub(crate) auth_results: proofs::AuthResults,
     captures: Vec<String>,
-    pub(crate) snippets: Option<Box<snippet::Run>>,
+    pub(crate) snippets: Option<Box<snippet::SnippetRun>>,
 }
 
 impl Request {
     pub(crate) fn new(head: Parts, client: IpAddr, tls: bool, port: u16) -> Self {
-        Self::of_peer(head, Arc::new(Peer { tls, ..Peer::new(client) }), port)
+        Self::from_peer(head, Arc::new(Peer { tls, ..Peer::new(client) }), port)
     }
 
-    pub(crate) fn of_peer(head: Parts, peer: Arc<Peer>, port: u16) -> Self {
+    pub(crate) fn from_peer(head: Parts, peer: Arc<Peer>, port: u16) -> Self {
         let target = head.uri.clone();
         let id = headers::request_id(&head.headers);
         let authority = HeaderValue::from_static("");
         Self {
             head,
-            sent: target.clone(),
+            sent_target: target.clone(),
             target,
             authority,
             host: String::new(),
@@ -87,7 +87,7 @@ impl Request {
             id,
             user: None,
             claims: Value::Null,
-            proofs: proofs::Proofs::default(),
+            auth_results: proofs::AuthResults::default(),
             captures: Vec::new(),
             snippets: None,
         }
@@ -104,41 +104,43 @@ impl Request {
             return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported"));
         }
         self.normalize_host()?;
-        headers::sanitize(&mut self.head.headers)?;
+        headers::sanitize_request_headers(&mut self.head.headers)?;
         self.strip_authority()
     }
 
     fn strip_authority(&mut self) -> Result<(), Refusal> {
-        if self.sent.authority().is_some() {
+        if self.sent_target.authority().is_some() {
             // Only path and query go on. The path of `http://a?b` is implied.
-            self.sent = match self.sent.path_and_query() {
+            self.sent_target = match self.sent_target.path_and_query() {
                 Some(target) if target.as_str().starts_with('/') => target.clone().into(),
-                _ => self.with_path(self.sent.path())?,
+                _ => self.target_with_path(self.sent_target.path())?,
             };
-            (self.head.uri, self.target) = (self.sent.clone(), self.sent.clone());
+            self.head.uri = self.sent_target.clone();
+            self.target = self.sent_target.clone();
         }
         Ok(())
     }
 
     pub(crate) fn normalize_path(&mut self) -> Result<(), Refusal> {
-        if message::target(&self.sent).len() > MAX_TARGET_BYTES {
+        if message::request_target(&self.sent_target).len() > MAX_TARGET_BYTES {
             return Err(Refusal::new(StatusCode::URI_TOO_LONG, "the URL is longer than 16 KiB"));
         }
-        let path = path::normalize(self.sent.path())?;
-        if path != self.sent.path() {
-            self.target = self.with_path(&path)?;
+        let path = path::normalize(self.sent_target.path())?;
+        if path != self.sent_target.path() {
+            self.target = self.target_with_path(&path)?;
         }
         Ok(())
     }
 
-    fn with_path(&self, path: &str) -> Result<Uri, Refusal> {
-        let query = self.sent.query().map(|query| format!("?{query}")).unwrap_or_default();
+    fn target_with_path(&self, path: &str) -> Result<Uri, Refusal> {
+        let query = self.sent_target.query().map(|query| format!("?{query}")).unwrap_or_default();
         format!("{path}{query}").parse::<Uri>().map_err(Refusal::bad_request)
     }
 
-    fn normalize_host(&mut self) -> Result<(), Malformed> {
-        let mut given = self.head.headers.get_all(HOST).iter();
-        self.authority = match (self.head.uri.authority(), given.next(), given.next()) {
+    fn normalize_host(&mut self) -> Result<(), MalformedMessage> {
+        let mut host_headers = self.head.headers.get_all(HOST).iter();
+        self.authority = match (self.head.uri.authority(), host_headers.next(), host_headers.next())
+        {
             (_, _, Some(_)) => return Err("several Host headers".into()),
             (Some(authority), ..) => {
                 let authority =
@@ -153,7 +155,7 @@ impl Request {
             }
             (None, None, _) => return Err("no Host header".into()),
         };
-        let host = self.authority.to_str().ok().and_then(host_of);
+        let host = self.authority.to_str().ok().and_then(host_of_authority);
         self.host = host.ok_or("invalid host")?.to_ascii_lowercase();
         Ok(())
     }
@@ -169,7 +171,7 @@ impl Request {
         } else if let Some(query) = self.head.uri.query() {
             path.extend([if path.contains('?') { "&" } else { "?" }, query]);
         }
-        let uri = Uri::try_from(path).ok().filter(|uri| !path::climbs(uri.path()));
+        let uri = Uri::try_from(path).ok().filter(|uri| !path::has_dot_dot_segment(uri.path()));
         self.head.uri = uri.ok_or_else(|| Refusal::bad_request("the resulting path is invalid"))?;
         Ok(())
     }
@@ -180,35 +182,36 @@ impl Request {
 
     /// Returns the host for redirects, without a port.
     pub(crate) fn public_host(&self) -> &str {
-        let forwarded = self.forwarded_host.as_ref().and_then(|host| host_of(host.to_str().ok()?));
+        let forwarded =
+            self.forwarded_host.as_ref().and_then(|host| host_of_authority(host.to_str().ok()?));
         forwarded.unwrap_or(&self.host)
     }
 
     /// Returns the normalized path and query that the client asked for.
-    pub(crate) fn asked(&self) -> &Uri {
-        self.snippets.as_ref().map_or(&self.target, |run| &run.variables.asked)
+    pub(crate) fn original_target(&self) -> &Uri {
+        self.snippets.as_ref().map_or(&self.target, |run| &run.variables.original_target)
     }
 
     /// Returns the URL that the client asked for.
-    pub(crate) fn url(&self) -> String {
+    pub(crate) fn original_url(&self) -> String {
         format!(
             "{}://{}{}",
             self.scheme(),
             self.authority.to_str().unwrap_or_default(),
-            self.asked()
+            self.original_target()
         )
     }
 }
 
 /// Percent-encodes all but unreserved characters.
-pub(crate) fn escape(text: &str) -> String {
+pub(crate) fn percent_encode_all(text: &str) -> String {
     const RESERVED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
 /// Returns the host of an authority if it is valid.
-pub(crate) fn host_of(authority: &str) -> Option<&str> {
+pub(crate) fn host_of_authority(authority: &str) -> Option<&str> {
     let with_port = authority
         .rsplit_once(':')
         .filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));

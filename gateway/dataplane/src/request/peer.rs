@@ -33,7 +33,13 @@ impl Peer {
 
     /// Describes a connection without TLS.
     pub fn new(address: IpAddr) -> Self {
-        let (server_name, certificates) = Default::default();
-        Self { address, destination: None, tls: false, server_name, certificates, identity: None }
+        Self {
+            address,
+            destination: None,
+            tls: false,
+            server_name: String::new(),
+            certificates: Vec::new(),
+            identity: None,
+        }
     }
 }

@@ -7,31 +7,39 @@ use std::any::Any;
 use std::sync::Arc;
 
 /// A result, with the digest of its settings.
-type Proof = (u128, Arc<dyn Any + Send + Sync>);
+type AuthResult = (u128, Arc<dyn Any + Send + Sync>);
 
 #[derive(Clone, Default)]
-pub(crate) struct Proofs {
+pub(crate) struct AuthResults {
     /// Those of the last judgement; `None` during the first.
-    earlier: Option<Vec<Proof>>,
-    current: Vec<Proof>,
+    earlier: Option<Vec<AuthResult>>,
+    current: Vec<AuthResult>,
 }
 
-impl Proofs {
+impl AuthResults {
     /// Begins the next judgement. It forgets the results that the last one has not used.
-    pub(crate) fn next(&self) -> Self {
+    pub(crate) fn for_next_check(&self) -> Self {
         Self { earlier: Some(self.current.clone()), current: Vec::new() }
     }
 
-    pub(crate) fn is_first(&self) -> bool {
+    pub(crate) fn is_first_check(&self) -> bool {
         self.earlier.is_none()
     }
 
-    pub(crate) fn recall<T: Any + Send + Sync>(&self, settings: u128) -> Option<Arc<T>> {
-        let mut same = self.earlier.iter().flatten().filter(|(of, _)| *of == settings);
-        same.find_map(|(_, proof)| proof.clone().downcast().ok())
+    pub(crate) fn earlier_result<T: Any + Send + Sync>(
+        &self,
+        settings_digest: u128,
+    ) -> Option<Arc<T>> {
+        let mut matching =
+            self.earlier.iter().flatten().filter(|(digest, _)| *digest == settings_digest);
+        matching.find_map(|(_, result)| result.clone().downcast().ok())
     }
 
-    pub(crate) fn keep(&mut self, settings: u128, proof: Arc<dyn Any + Send + Sync>) {
-        self.current.push((settings, proof));
+    pub(crate) fn store_result(
+        &mut self,
+        settings_digest: u128,
+        result: Arc<dyn Any + Send + Sync>,
+    ) {
+        self.current.push((settings_digest, result));
     }
 }

@@ -9,24 +9,24 @@ use parking_lot::Mutex;
 const MAX_BYTES: usize = 4 << 20;
 const ENTRY_BYTES: usize = 256;
 
-pub(crate) struct Remembered<T>(Mutex<Results<T>>);
+pub(crate) struct ResultCache<T>(Mutex<CacheEntries<T>>);
 
-struct Results<T> {
+struct CacheEntries<T> {
     by_key: HashMap<u128, (Instant, Duration, T)>,
     added_bytes: usize,
 }
 
-impl<T> Default for Remembered<T> {
+impl<T> Default for ResultCache<T> {
     fn default() -> Self {
-        Self(Mutex::new(Results { by_key: HashMap::new(), added_bytes: 0 }))
+        Self(Mutex::new(CacheEntries { by_key: HashMap::new(), added_bytes: 0 }))
     }
 }
 
-impl<T: Clone> Remembered<T> {
+impl<T: Clone> ResultCache<T> {
     pub(crate) fn get(&self, key: u128) -> Option<T> {
         let results = self.0.lock();
-        let (since, lifetime, result) = results.by_key.get(&key)?;
-        (since.elapsed() < *lifetime).then(|| result.clone())
+        let (inserted_at, lifetime, result) = results.by_key.get(&key)?;
+        (inserted_at.elapsed() < *lifetime).then(|| result.clone())
     }
 
     pub(crate) fn insert(&self, key: u128, result: T, lifetime: Duration, size_bytes: usize) {

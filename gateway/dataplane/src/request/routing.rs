@@ -13,132 +13,154 @@ use crate::table::{Filter, Found, Listener, Pattern, Policy, Route, Routes, Serv
 
 impl Request {
     pub(super) fn find_route<'a>(&mut self, listener: &'a Listener) -> Result<Found<'a>, Refusal> {
-        let Serves::Http(routes) = &listener.serves else { return Err(unrouted()) };
-        let found = self.find_among(routes)?;
-        self.choose_path(listener, found.route, found.pattern)?;
+        let Serves::Http(routes) = &listener.serves else { return Err(no_route_refusal()) };
+        let found = self.find_in_routes(routes)?;
+        self.choose_forwarded_path(listener, found.route, found.pattern)?;
         Ok(found)
     }
 
-    pub(super) fn find_among<'a>(&mut self, routes: &'a Routes) -> Result<Found<'a>, Refusal> {
+    pub(super) fn find_in_routes<'a>(&mut self, routes: &'a Routes) -> Result<Found<'a>, Refusal> {
         let path = self.target.path();
-        let found = routes.find(&self.host, path, &self.head).ok_or_else(unrouted)?;
-        if self.head.method == Method::TRACE && found.route.edits().any(|it| it.refuses_trace) {
+        let found = routes.find(&self.host, path, &self.head).ok_or_else(no_route_refusal)?;
+        if self.head.method == Method::TRACE
+            && found.route.edit_settings().any(|edits| edits.refuses_trace)
+        {
             return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "TRACE is not allowed"));
         }
         if let Some(pattern) = found.pattern
             && pattern.regex.captures_len() > 1
         {
-            self.captures = pattern.groups(path);
+            self.captures = pattern.path_groups(path);
         }
         Ok(found)
     }
 
     /// Tests whether the expression of the request's path has a group with this number.
-    pub(crate) fn has_group(&self, number: usize) -> bool {
+    pub(crate) fn has_capture_group(&self, number: usize) -> bool {
         (1..self.captures.len()).contains(&number)
     }
 
     /// Lists the paths that a backend may take the normalized one for, and that one first.
-    pub(crate) fn readings(&self) -> Vec<String> {
+    pub(crate) fn path_readings(&self) -> Vec<String> {
         // `choose_path` has refused a path without readings.
-        path::readings(self.target.path()).unwrap_or_default()
+        path::possible_interpretations(self.target.path()).unwrap_or_default()
     }
 
     /// Takes the request's route, and the expression that its path matched.
-    fn choose_path(
+    fn choose_forwarded_path(
         &mut self,
         listener: &Listener,
         route: &Route,
         pattern: Option<&Pattern>,
     ) -> Result<(), Refusal> {
-        let is_safe =
-            |path: &str| path::is_plain(path) || self.is_safe(path, listener, route, pattern);
-        let sent = self.sent.path();
+        let is_safe = |path: &str| {
+            path::is_unambiguous(path) || self.is_safe_to_forward(path, listener, route, pattern)
+        };
+        let sent = self.sent_target.path();
         let normalized = self.target.path();
         if !is_safe(normalized) {
             return Err(Refusal::bad_request("the path is ambiguous"));
         }
         if sent != normalized && !is_safe(sent) {
-            (self.head.uri, self.sent) = (self.target.clone(), self.target.clone());
+            self.head.uri = self.target.clone();
+            self.sent_target = self.target.clone();
         }
         Ok(())
     }
 
-    fn is_safe(
+    fn is_safe_to_forward(
         &self,
         path: &str,
         listener: &Listener,
-        own: &Route,
+        matched_route: &Route,
         pattern: Option<&Pattern>,
     ) -> bool {
         let Serves::Http(routes) = &listener.serves else { return true };
-        let Some(readings) = path::readings(path) else { return false };
-        let climbs = path::climbs(path);
+        let Some(readings) = path::possible_interpretations(path) else { return false };
+        let climbs = path::has_dot_dot_segment(path);
         // A guard within the route sees only the normalized path.
-        let judges_paths = filters(own).any(guards)
-            || listener.policies.iter().chain(&own.policies).any(|policy| may_judge_paths(policy));
-        if judges_paths && (climbs || path.starts_with("//")) {
+        let checks_paths = route_and_backend_filters(matched_route).any(is_access_filter)
+            || listener
+                .policies
+                .iter()
+                .chain(&matched_route.policies)
+                .any(|policy| may_depend_on_path(policy));
+        if checks_paths && (climbs || path.starts_with("//")) {
             return false;
         }
         readings.iter().all(|reading| match routes.find(&self.host, reading, &self.head) {
-            Some(other) if std::ptr::eq(&**other.route, own) => true,
-            _ if pattern.is_some_and(|pattern| pattern.excludes(reading)) => false,
+            Some(other) if std::ptr::eq(&**other.route, matched_route) => true,
+            _ if pattern.is_some_and(|pattern| pattern.excludes_path(reading)) => false,
             // With `..`, the backend may reach a path that no route exposes.
-            Some(other) if climbs && !forwards_alike(other.route, own) => false,
-            Some(other) => !is_stricter(other.route, own),
+            Some(other) if climbs && !forwards_to_same_backends(other.route, matched_route) => {
+                false
+            }
+            Some(other) => !is_stricter_route(other.route, matched_route),
             None => !climbs,
         })
     }
 }
 
-fn unrouted() -> Refusal {
+fn no_route_refusal() -> Refusal {
     Refusal::new(StatusCode::NOT_FOUND, "no route matches")
 }
 
-fn filters(route: &Route) -> impl Iterator<Item = &Filter> {
+fn route_and_backend_filters(route: &Route) -> impl Iterator<Item = &Filter> {
     route.filters.iter().chain(route.backends.iter().flat_map(|backend| &backend.filters))
 }
 
-fn guards(filter: &Filter) -> bool {
+fn is_access_filter(filter: &Filter) -> bool {
     matches!(filter, Filter::ExternalAuth(_) | Filter::Refuse(..))
 }
 
-fn may_judge_paths(policy: &Policy) -> bool {
+fn may_depend_on_path(policy: &Policy) -> bool {
     policy.traffic.as_ref().is_some_and(|traffic| {
         traffic.authenticates()
             || traffic.cache.is_some()
-            || traffic.edits.snippets.iter().any(|it| it.has_steps())
+            || traffic.edits.snippets.iter().any(|snippet| snippet.has_steps())
     })
 }
 
 /// Tests whether `route` takes requests unchanged to the backends of `other`.
-fn forwards_alike(route: &Route, other: &Route) -> bool {
-    let [ours, theirs] =
-        [route, other].map(|it| it.backends.iter().flat_map(|it| &it.upstream).map(|it| &it.name));
-    let passes = |filter: &Filter| {
+fn forwards_to_same_backends(route: &Route, other: &Route) -> bool {
+    let [upstream_names, other_upstream_names] = [route, other].map(|route| {
+        let upstreams = route.backends.iter().flat_map(|backend| &backend.upstream);
+        upstreams.map(|upstream| &upstream.name)
+    });
+    let keeps_request_unchanged = |filter: &Filter| {
         matches!(filter, Filter::RequireHttps | Filter::Cors(_) | Filter::ResponseHeaders(_))
     };
-    filters(route).all(passes) && ours.eq(theirs)
+    route_and_backend_filters(route).all(keeps_request_unchanged)
+        && upstream_names.eq(other_upstream_names)
 }
 
 /// Tests whether `route` may refuse a request that `other` lets pass.
-fn is_stricter(route: &Route, other: &Route) -> bool {
-    let shared = |name: &str| other.policies.iter().any(|policy| policy.name == name);
+fn is_stricter_route(route: &Route, other: &Route) -> bool {
+    let other_has_policy = |name: &str| other.policies.iter().any(|policy| policy.name == name);
     route.backends.iter().all(|backend| backend.upstream.is_err())
-        || filters(route).any(guards)
-        || route.policies.iter().flat_map(|it| &it.traffic).any(|it| it.access.external.is_some())
-        || route.policies.iter().any(|policy| protects(policy) && !shared(&policy.name))
+        || route_and_backend_filters(route).any(is_access_filter)
+        || route
+            .policies
+            .iter()
+            .flat_map(|policy| &policy.traffic)
+            .any(|traffic| traffic.access.external.is_some())
+        || route
+            .policies
+            .iter()
+            .any(|policy| protects_backend(policy) && !other_has_policy(&policy.name))
         || max_body_bytes(route) < max_body_bytes(other)
 }
 
 /// Defaults give most Ingresses policies that only tune the way to their backends.
-fn protects(policy: &Policy) -> bool {
+fn protects_backend(policy: &Policy) -> bool {
     let restricts = policy.invalid.is_some() || !policy.allow.is_empty() || !policy.deny.is_empty();
-    let hides = policy.traffic.as_ref().is_some_and(|it| {
-        it.fixed_response.is_some()
-            || !(it.request.is_empty() && it.response.is_empty() && it.edits.snippets.is_empty())
+    let hides = policy.traffic.as_ref().is_some_and(|traffic| {
+        traffic.fixed_response.is_some()
+            || !(traffic.request.is_empty()
+                && traffic.response.is_empty()
+                && traffic.edits.snippets.is_empty())
     });
-    restricts || hides || policy.counts_or_authenticates()
+    restricts || hides || policy.has_limits_or_authentication()
 }
 
 fn max_body_bytes(route: &Route) -> u64 {

@@ -21,29 +21,29 @@ use http::header::{HOST, SET_COOKIE};
 use http::{HeaderMap, Uri};
 use percent_encoding::{AsciiSet, utf8_percent_encode};
 
-use super::snippet::{PATH, URL, decoded};
-use super::{Request, escape};
+use super::snippet::{PATH, URL, percent_decoded};
+use super::{Request, percent_encode_all};
 use crate::message::{self, Refusal};
-use crate::table::snippet::{Expression, Text};
-use crate::table::template::Name;
+use crate::table::snippet::{CapturingRegex, Text};
+use crate::table::template::TemplateVariable;
 use crate::table::{Route, Template, Variable};
 
 /// Bounds the values that one request uses, since `set $a $a$a` doubles them.
 const MAX_BYTES: usize = 1 << 20;
 
-type Read = fn(&Request, &Variable) -> String;
+type VariableReader = fn(&Request, &Variable) -> String;
 
 #[derive(Clone)]
-pub(crate) struct Variables {
+pub(crate) struct SnippetVariables {
     pub(super) route: Arc<Route>,
     /// `$uri`: decoded, and after the rewrites so far.
     pub(super) path: String,
     pub(super) query: String,
     /// `$0` to `$9`.
     pub(super) groups: Vec<String>,
-    sent: Uri,
+    sent_target: Uri,
     /// The normalized target before any rewrite.
-    pub(super) asked: Uri,
+    pub(super) original_target: Uri,
     /// The client's headers with the edits of input lines, and without the gateway's own.
     pub(crate) headers: HeaderMap,
     assigned: HashMap<String, String>,
@@ -52,28 +52,30 @@ pub(crate) struct Variables {
 
 impl Request {
     /// Returns a copy of the snippets' variables, or new ones on a route without snippets.
-    pub(crate) fn variables(&self, route: &Arc<Route>) -> Variables {
-        self.snippet_variables().cloned().unwrap_or_else(|| Variables::new(self, route.clone()))
+    pub(crate) fn snippet_variables_or_new(&self, route: &Arc<Route>) -> SnippetVariables {
+        self.snippet_variables()
+            .cloned()
+            .unwrap_or_else(|| SnippetVariables::new(self, route.clone()))
     }
 
-    pub(crate) fn snippet_variables(&self) -> Option<&Variables> {
+    pub(crate) fn snippet_variables(&self) -> Option<&SnippetVariables> {
         self.snippets.as_ref().map(|run| &run.variables)
     }
 
     pub(crate) fn render(&self, template: &Template) -> String {
-        template.render_after(&mut |_, name| self.value(name))
+        template.render_with_preceding_text(&mut |_, name| self.template_value(name))
     }
 
     pub(crate) fn render_url(&self, template: &Template) -> String {
-        self.render_url_with(template, Self::variable)
+        self.render_url_with(template, Self::variable_value)
     }
 
     /// Renders a URL. Free text is percent-encoded, so that it cannot add segments or parameters.
     /// A snippet's variable may hold any part of a URL.
-    pub(crate) fn render_url_with(&self, template: &Template, read: Read) -> String {
-        template.render_after(&mut |before, name| {
-            let value = self.evaluate(name, read, self.snippet_variables(), None);
-            let Name::Common(variable) = name else {
+    pub(crate) fn render_url_with(&self, template: &Template, read: VariableReader) -> String {
+        template.render_with_preceding_text(&mut |before, name| {
+            let value = self.evaluate_variable(name, read, self.snippet_variables(), None);
+            let TemplateVariable::Common(variable) = name else {
                 return utf8_percent_encode(&value, URL).to_string();
             };
             match variable {
@@ -85,32 +87,37 @@ impl Request {
                 | Variable::Cookie(_)
                 | Variable::Claim(_)
                 | Variable::User
-                | Variable::RequestId => escape(&value),
+                | Variable::RequestId => percent_encode_all(&value),
                 _ => value,
             }
         })
     }
 
-    pub(crate) fn value(&self, name: &Name) -> String {
-        self.evaluate(name, Self::normalized, self.snippet_variables(), None)
+    pub(crate) fn template_value(&self, name: &TemplateVariable) -> String {
+        self.evaluate_variable(
+            name,
+            Self::normalized_variable_value,
+            self.snippet_variables(),
+            None,
+        )
     }
 
     /// Evaluates a variable of either syntax. A snippet's variable has the value that a step has
     /// assigned, or else nginx's reading, or else that of templates.
-    fn evaluate(
+    fn evaluate_variable(
         &self,
-        name: &Name,
-        read: Read,
-        snippets: Option<&Variables>,
+        name: &TemplateVariable,
+        read: VariableReader,
+        snippets: Option<&SnippetVariables>,
         response: Option<&HeaderMap>,
     ) -> String {
         let value = match name {
-            Name::Common(variable) => return read(self, variable),
-            Name::Identity => self.peer.identity.as_deref().map(str::to_owned),
-            Name::OfSnippet(name, common) => snippets.and_then(|state| {
+            TemplateVariable::Common(variable) => return read(self, variable),
+            TemplateVariable::Identity => self.peer.identity.as_deref().map(str::to_owned),
+            TemplateVariable::OfSnippet(name, common) => snippets.and_then(|state| {
                 state.assigned.get(name).cloned().or_else(|| match common {
-                    Some(variable) => state.common(self, name, variable),
-                    None => state.nginx_only(self, name, response),
+                    Some(variable) => state.common_variable_value(self, name, variable),
+                    None => state.nginx_only_variable_value(self, name, response),
                 })
             }),
         };
@@ -118,15 +125,17 @@ impl Request {
     }
 
     /// A value for policies and guards, which must recognize `/%61dmin` as `/admin`.
-    pub(crate) fn normalized(&self, variable: &Variable) -> String {
+    pub(crate) fn normalized_variable_value(&self, variable: &Variable) -> String {
         match variable {
-            Variable::Target => self.asked().to_string(),
-            Variable::EscapedTarget => escape(message::target(self.asked())),
-            _ => self.variable(variable),
+            Variable::Target => self.original_target().to_string(),
+            Variable::EscapedTarget => {
+                percent_encode_all(message::request_target(self.original_target()))
+            }
+            _ => self.variable_value(variable),
         }
     }
 
-    pub(crate) fn variable(&self, variable: &Variable) -> String {
+    pub(crate) fn variable_value(&self, variable: &Variable) -> String {
         match variable {
             Variable::Capture(group) => self.captures.get(*group).cloned().unwrap_or_default(),
             Variable::Scheme => self.scheme().into(),
@@ -135,8 +144,10 @@ impl Request {
             Variable::Path => self.target.path().into(),
             Variable::Query => self.target.query().unwrap_or_default().into(),
             Variable::QueryMark => self.target.query().map_or("", |_| "?").into(),
-            Variable::Target => self.sent.to_string(),
-            Variable::EscapedTarget => escape(message::target(&self.sent)),
+            Variable::Target => self.sent_target.to_string(),
+            Variable::EscapedTarget => {
+                percent_encode_all(message::request_target(&self.sent_target))
+            }
             Variable::ClientAddress => self.client.to_string(),
             Variable::User => self.user.clone().unwrap_or_default(),
             Variable::RequestId => self.id.to_str().unwrap_or_default().into(),
@@ -144,7 +155,7 @@ impl Request {
                 self.authority.to_str().unwrap_or_default().into()
             }
             Variable::Header(name) => {
-                message::text(&self.head.headers, name).unwrap_or_default().into()
+                message::header_text(&self.head.headers, name).unwrap_or_default().into()
             }
             Variable::Parameter(name) => {
                 message::query_parameter(&self.target, name).unwrap_or_default().into()
@@ -152,21 +163,23 @@ impl Request {
             Variable::Cookie(name) => {
                 message::cookie(&self.head.headers, name).unwrap_or_default().into()
             }
-            Variable::Claim(path) => message::json_text(message::json_field(&self.claims, path)),
+            Variable::Claim(path) => {
+                message::json_to_plain_text(message::json_value_at_path(&self.claims, path))
+            }
             Variable::Body(_) => String::new(),
         }
     }
 }
 
-impl Variables {
+impl SnippetVariables {
     pub(super) fn new(request: &Request, route: Arc<Route>) -> Self {
         Self {
             route,
-            path: decoded(request.target.path()),
+            path: percent_decoded(request.target.path()),
             query: request.target.query().unwrap_or_default().to_owned(),
-            groups: request.captures.iter().map(|group| decoded(group)).collect(),
-            sent: request.sent.clone(),
-            asked: request.target.clone(),
+            groups: request.captures.iter().map(|group| percent_decoded(group)).collect(),
+            sent_target: request.sent_target.clone(),
+            original_target: request.target.clone(),
             headers: request.head.headers.clone(),
             assigned: HashMap::new(),
             used_bytes: 0,
@@ -181,10 +194,14 @@ impl Variables {
     }
 
     /// Tests a text, and keeps the groups of a match.
-    pub(crate) fn capture(&mut self, expression: &Expression, text: &str) -> Result<bool, Refusal> {
-        let groups = match (expression.pattern.search(text), text.strip_suffix('\n')) {
+    pub(crate) fn match_and_capture(
+        &mut self,
+        expression: &CapturingRegex,
+        text: &str,
+    ) -> Result<bool, Refusal> {
+        let groups = match (expression.pattern.search_groups(text), text.strip_suffix('\n')) {
             // In nginx, `$` also matches before a final line feed.
-            (Ok(groups), Some(line)) if groups.is_empty() => expression.pattern.search(line),
+            (Ok(groups), Some(line)) if groups.is_empty() => expression.pattern.search_groups(line),
             (groups, _) => groups,
         };
         let groups =
@@ -192,9 +209,8 @@ impl Variables {
         if groups.is_empty() {
             return Ok(false);
         }
-        for (name, value) in
-            expression.names.iter().filter_map(|(n, name)| Some((name, groups.get(*n)?)))
-        {
+        for (group_number, name) in &expression.named_groups {
+            let Some(value) = groups.get(*group_number) else { continue };
             self.used_bytes += value.len();
             self.set(name, value.clone());
         }
@@ -214,7 +230,9 @@ impl Variables {
         text: &Text,
         response: Option<&HeaderMap>,
     ) -> String {
-        self.render_counted(text, &|variables, name| variables.value(request, name, response))
+        self.render_within_limit(text, &|variables, name| {
+            variables.variable_value(request, name, response)
+        })
     }
 
     /// Renders a path with its query.
@@ -222,62 +240,75 @@ impl Variables {
         self.render_url(request, text, PATH)
     }
 
-    /// Renders a part of a URL. The parts of the decoded path get the escapes of `set`.
+    /// Renders a part of a URL. The parts of the decoded path get the escapes of `path_escapes`.
     pub(super) fn render_url(
         &mut self,
         request: &Request,
         text: &Text,
-        set: &'static AsciiSet,
+        path_escapes: &'static AsciiSet,
     ) -> String {
-        self.render_counted(text, &|variables, name| {
-            let set = match name {
-                Name::OfSnippet(_, Some(Variable::Path | Variable::Capture(_))) => set,
+        self.render_within_limit(text, &|variables, name| {
+            let escapes = match name {
+                TemplateVariable::OfSnippet(_, Some(Variable::Path | Variable::Capture(_))) => {
+                    path_escapes
+                }
                 _ => URL,
             };
-            utf8_percent_encode(&variables.value(request, name, None), set).to_string()
+            utf8_percent_encode(&variables.variable_value(request, name, None), escapes).to_string()
         })
     }
 
     /// Leaves out the values beyond `MAX_BYTES`.
-    fn render_counted(&mut self, text: &Text, value: &dyn Fn(&Self, &Name) -> String) -> String {
-        text.0.render_after(&mut |_, name| {
+    fn render_within_limit(
+        &mut self,
+        text: &Text,
+        value: &dyn Fn(&Self, &TemplateVariable) -> String,
+    ) -> String {
+        text.0.render_with_preceding_text(&mut |_, name| {
             let value = if self.used_bytes < MAX_BYTES { value(self, name) } else { String::new() };
             self.used_bytes += value.len();
             value
         })
     }
 
-    pub(crate) fn value(
+    pub(crate) fn variable_value(
         &self,
         request: &Request,
-        name: &Name,
+        name: &TemplateVariable,
         response: Option<&HeaderMap>,
     ) -> String {
-        request.evaluate(name, Request::variable, Some(self), response)
+        request.evaluate_variable(name, Request::variable_value, Some(self), response)
     }
 
     /// Reads a variable that templates also have. Only nginx's spelling gets nginx's reading:
     /// `$best_http_host` and `${http.host}` are the same in both syntaxes.
-    fn common(&self, request: &Request, name: &str, variable: &Variable) -> Option<String> {
+    fn common_variable_value(
+        &self,
+        request: &Request,
+        name: &str,
+        variable: &Variable,
+    ) -> Option<String> {
         match variable {
             Variable::Path => Some(self.path.clone()),
             Variable::Query => Some(self.query.clone()),
             Variable::QueryMark => (!self.query.is_empty()).then(|| "?".to_owned()),
-            Variable::Target => Some(message::target(&self.sent).to_owned()),
+            Variable::Target => Some(message::request_target(&self.sent_target).to_owned()),
             Variable::Capture(group) => self.groups.get(*group).cloned(),
             Variable::Header(header) if name.starts_with("http_") => {
-                message::joined(&self.headers, header).map(String::from)
+                message::joined_header_values(&self.headers, header).map(String::from)
             }
-            Variable::Parameter(key) if name.starts_with("arg_") => pair(&self.query, '&', key),
+            Variable::Parameter(key) if name.starts_with("arg_") => {
+                find_pair_value(&self.query, '&', key)
+            }
             Variable::Cookie(key) if name.starts_with("cookie_") => {
-                pair(&header(&self.headers, "cookie")?, ';', key)
+                find_pair_value(&joined_header_value(&self.headers, "cookie")?, ';', key)
             }
-            _ => Some(request.variable(variable)),
+            _ => Some(request.variable_value(variable)),
         }
     }
 
     /// Reads a variable that templates lack.
-    fn nginx_only(
+    fn nginx_only_variable_value(
         &self,
         request: &Request,
         name: &str,
@@ -290,19 +321,21 @@ impl Variables {
         Some(match name {
             "document_uri" => self.path.clone(),
             "request" => {
-                format!("{} {} {:?}", request.head.method, self.sent, request.head.version)
+                format!("{} {} {:?}", request.head.method, self.sent_target, request.head.version)
             }
             "server_protocol" => format!("{:?}", request.head.version),
             "server_port" | "pass_port" | "pass_server_port" => request.port.to_string(),
             "https" if request.tls => "on".to_owned(),
             "connection_upgrade" if self.headers.contains_key("upgrade") => "upgrade".to_owned(),
-            "content_length" | "content_type" => header(&self.headers, name)?,
+            "content_length" | "content_type" => joined_header_value(&self.headers, name)?,
             "the_real_ip" | "proxy_protocol_addr" => request.client.to_string(),
             "realip_remote_addr" => request.peer.address.to_string(),
-            "proxy_add_x_forwarded_for" => match header(&self.headers, "x-forwarded-for") {
-                Some(claimed) => format!("{claimed}, {}", request.client),
-                None => request.client.to_string(),
-            },
+            "proxy_add_x_forwarded_for" => {
+                match joined_header_value(&self.headers, "x-forwarded-for") {
+                    Some(claimed) => format!("{claimed}, {}", request.client),
+                    None => request.client.to_string(),
+                }
+            }
             "namespace" => self.route.source.namespace.to_string(),
             "ingress_name" => self.route.source.name.to_string(),
             "service_name" => upstream.split(['/', ':', ' ']).nth(1)?.to_owned(),
@@ -312,29 +345,33 @@ impl Variables {
             "msec" => {
                 format!("{:.3}", SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs_f64())
             }
-            _ if name.starts_with("ssl_client_") => {
-                super::certificate::variable(&self.route, request, &name["ssl_client_".len()..])?
-            }
-            _ => of_response(name, response?)?,
+            _ if name.starts_with("ssl_client_") => super::certificate::ssl_client_variable(
+                &self.route,
+                request,
+                &name["ssl_client_".len()..],
+            )?,
+            _ => response_variable_value(name, response?)?,
         })
     }
 }
 
 /// Reads `$upstream_http_NAME`, `$sent_http_NAME` or `$upstream_cookie_NAME`.
-fn of_response(name: &str, response: &HeaderMap) -> Option<String> {
-    let mut cookies = response.get_all(SET_COOKIE).iter().filter_map(|it| it.to_str().ok());
+fn response_variable_value(name: &str, response: &HeaderMap) -> Option<String> {
+    let mut cookies = response.get_all(SET_COOKIE).iter().filter_map(|value| value.to_str().ok());
     match name.strip_prefix("upstream_").or(name.strip_prefix("sent_"))?.split_once('_')? {
-        ("cookie", name) => cookies.find_map(|cookie| pair(cookie.split(';').next()?, ';', name)),
-        (_, name) => header(response, name),
+        ("cookie", name) => {
+            cookies.find_map(|cookie| find_pair_value(cookie.split(';').next()?, ';', name))
+        }
+        (_, name) => joined_header_value(response, name),
     }
 }
 
-fn header(headers: &HeaderMap, name: &str) -> Option<String> {
-    message::joined(headers, &name.replace('_', "-").parse().ok()?).map(String::from)
+fn joined_header_value(headers: &HeaderMap, name: &str) -> Option<String> {
+    message::joined_header_values(headers, &name.replace('_', "-").parse().ok()?).map(String::from)
 }
 
 /// Finds a value in a list of `NAME=VALUE`. As in nginx, names have no case and nothing is decoded.
-fn pair(list: &str, separator: char, name: &str) -> Option<String> {
+fn find_pair_value(list: &str, separator: char, name: &str) -> Option<String> {
     let mut pairs = list.split(separator).filter_map(|pair| pair.trim().split_once('='));
     pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned())
 }

@@ -11,107 +11,132 @@ use serde::de::DeserializeOwned;
 use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::Shared;
-use super::listen::Busy;
+use super::SharedState;
+use super::listen::ActiveRequest;
 use crate::message::Refusal;
-use crate::message::body::{Body, Limits};
+use crate::message::body::{Body, BodyLimits};
 use crate::peers::TOKEN_HEADER;
 use crate::telemetry::explain;
 use crate::telemetry::metrics::{self, ProcessStats};
 
-pub(super) async fn serve(busy: &Busy, head: Parts, body: Body) -> Response<Body> {
-    answer(busy, head, body).await.unwrap_or_else(|mut refusal| {
+pub(super) async fn serve_admin_request(
+    active_request: &ActiveRequest,
+    head: Parts,
+    body: Body,
+) -> Response<Body> {
+    handle_admin_request(active_request, head, body).await.unwrap_or_else(|mut refusal| {
         refusal.body = Some(refusal.reason.clone().into());
-        refusal.response()
+        refusal.to_response()
     })
 }
 
-async fn answer(busy: &Busy, head: Parts, body: Body) -> Result<Response<Body>, Refusal> {
-    busy.check_admitted()?;
-    let shared = &busy.connection.shared;
-    let has_token = shared.filters.peers.accepts(head.headers.get(TOKEN_HEADER));
+async fn handle_admin_request(
+    active_request: &ActiveRequest,
+    head: Parts,
+    body: Body,
+) -> Result<Response<Body>, Refusal> {
+    active_request.check_within_limit()?;
+    let shared = &active_request.connection.shared;
+    let has_token = shared.filters.peers.accepts_token(head.headers.get(TOKEN_HEADER));
     match head.uri.path() {
-        "/healthz" => Ok(response("text/plain", "ok".into())),
+        "/healthz" => Ok(ok_response("text/plain", "ok".into())),
         "/metrics" => {
-            let text = report(shared, move |shared| render_metrics(shared, has_token)).await?;
-            Ok(response(skiff_metrics::CONTENT_TYPE, text))
+            let text =
+                render_report(shared, move |shared| render_metrics(shared, has_token)).await?;
+            Ok(ok_response(skiff_metrics::CONTENT_TYPE, text))
         }
         "/routes" => {
-            let text = report(shared, |shared| {
-                serde_json::to_string(&shared.metrics.report(&shared.table)).ok()
+            let text = render_report(shared, |shared| {
+                serde_json::to_string(&shared.metrics.route_reports(&shared.table)).ok()
             })
             .await?;
-            Ok(response("application/json", text))
+            Ok(ok_response("application/json", text))
         }
         "/consumers" => {
-            let render = move |shared: &Shared| {
-                shared.metrics.prune(&shared.table.lock());
-                serde_json::to_string(&shared.metrics.consumers(has_token)).ok()
+            let render = move |shared: &SharedState| {
+                shared.metrics.prune_deleted_routes(&shared.table.lock());
+                serde_json::to_string(&shared.metrics.consumer_stats(has_token)).ok()
             };
-            Ok(response("application/json", report(shared, render).await?))
+            Ok(ok_response("application/json", render_report(shared, render).await?))
         }
         _ if !has_token => {
             Err(Refusal::new(StatusCode::FORBIDDEN, "the gateway's token is missing or wrong"))
         }
         path => {
-            let limits =
-                Limits { idle: Some(shared.options.first_request_timeout), ..Limits::default() };
-            let (body, _) = Body::limited(body, limits).read().await?;
+            let limits = BodyLimits {
+                idle: Some(shared.options.first_request_timeout),
+                ..BodyLimits::default()
+            };
+            let (body, _) = Body::with_limits(body, limits).read_to_end().await?;
             match path {
-                "/explain" => json(
-                    explain(&shared.table.lock(), &parse(&body)?).map_err(Refusal::bad_request)?,
+                "/explain" => json_response(
+                    explain(&shared.table.lock(), &parse_json_body(&body)?)
+                        .map_err(Refusal::bad_request)?,
                 ),
-                "/peer/take" => json(shared.filters.counters.take(&parse(&body)?, Instant::now())),
-                "/peer/idle" => json(shared.filters.sleepers.idle_for(&parse(&body)?)),
+                "/peer/take" => json_response(
+                    shared
+                        .filters
+                        .counters
+                        .count_and_decide(&parse_json_body(&body)?, Instant::now()),
+                ),
+                "/peer/idle" => {
+                    json_response(shared.filters.sleepers.idle_for(&parse_json_body(&body)?))
+                }
                 _ => Err(Refusal::new(StatusCode::NOT_FOUND, "unknown path")),
             }
         }
     }
 }
 
-fn render_metrics(shared: &Shared, has_token: bool) -> Option<String> {
-    let (open_connections, refused_connections) = shared.admission.open_and_refused();
-    let dropped_log_lines = shared.access_log.as_ref().map_or(0, |log| log.dropped());
+fn render_metrics(shared: &SharedState, has_token: bool) -> Option<String> {
+    let (open_connections, refused_connections) =
+        shared.connection_limiter.open_and_refused_counts();
+    let dropped_log_lines = shared.access_log.as_ref().map_or(0, |log| log.dropped_line_count());
     let process = ProcessStats { open_connections, refused_connections, dropped_log_lines };
-    let routes = shared.metrics.snapshot(&shared.table);
-    let page = metrics::render(routes, shared.metrics.consumers(has_token), process);
+    let routes = shared.metrics.route_stats(&shared.table);
+    let page =
+        metrics::render_metrics_page(routes, shared.metrics.consumer_stats(has_token), process);
     Some([page, shared.tunnels.render()].concat())
 }
 
 /// Renders off the worker. Thousands of routes take megabytes, so few reports exist at a time.
-async fn report(
-    shared: &Arc<Shared>,
-    render: impl FnOnce(&Shared) -> Option<String> + Send + 'static,
+async fn render_report(
+    shared: &Arc<SharedState>,
+    render: impl FnOnce(&SharedState) -> Option<String> + Send + 'static,
 ) -> Result<Bytes, Refusal> {
     static REPORTS: Semaphore = Semaphore::const_new(4);
     let permit = REPORTS.acquire().await.map_err(Refusal::internal)?;
     let shared = shared.clone();
-    let render =
-        move || Some(Bytes::from_owner(Report { text: render(&shared)?, _permit: permit }));
+    let render = move || {
+        Some(Bytes::from_owner(ReportWithPermit { text: render(&shared)?, _permit: permit }))
+    };
     let report = spawn_blocking(Work::Connection, "a report", render).await;
     report.ok().flatten().ok_or_else(|| Refusal::internal("cannot render the report"))
 }
 
-struct Report {
+struct ReportWithPermit {
     text: String,
     _permit: SemaphorePermit<'static>,
 }
 
-impl AsRef<[u8]> for Report {
+impl AsRef<[u8]> for ReportWithPermit {
     fn as_ref(&self) -> &[u8] {
         self.text.as_bytes()
     }
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+fn parse_json_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(body).map_err(Refusal::bad_request)
 }
 
-fn json(value: impl Serialize) -> Result<Response<Body>, Refusal> {
-    Ok(response("application/json", serde_json::to_vec(&value).map_err(Refusal::internal)?.into()))
+fn json_response(value: impl Serialize) -> Result<Response<Body>, Refusal> {
+    Ok(ok_response(
+        "application/json",
+        serde_json::to_vec(&value).map_err(Refusal::internal)?.into(),
+    ))
 }
 
-fn response(content_type: &'static str, text: Bytes) -> Response<Body> {
+fn ok_response(content_type: &'static str, text: Bytes) -> Response<Body> {
     let mut response = Response::new(Body::Full(text));
     response
         .headers_mut()

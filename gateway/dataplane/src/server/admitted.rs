@@ -3,55 +3,72 @@
 use http::StatusCode;
 
 use super::exchange;
-use super::forward::Routed;
+use super::forward::MatchedRoute;
 use super::listen::Connection;
 use super::tunnel;
-use crate::filters::{self, Grant, Policies};
+use crate::filters::{self, GrantedResources, Policies};
 use crate::message::Refusal;
 use crate::request::Request;
 use crate::table::traffic::Guards;
 use crate::upstream::balance;
 
 /// A request as it was before routing, and its route.
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedRequest {
     pub(super) request: Request,
-    pub(super) routed: Routed,
+    pub(super) routed: MatchedRoute,
     /// The name of its backend, if the route has several.
     pub(super) upstream: Option<String>,
     /// A hop's server has accepted its upgrade.
     pub(super) is_tunnel: bool,
 }
 
-impl Admitted {
+impl AdmittedRequest {
     /// Fails if the newest table would refuse the request.
-    pub(super) async fn check(&mut self, connection: &Connection) -> Result<(), Refusal> {
+    pub(super) async fn check_against_newest_table(
+        &mut self,
+        connection: &Connection,
+    ) -> Result<(), Refusal> {
         let request = &mut self.request.clone();
-        let grant = &mut Grant::default();
+        let grant = &mut GrantedResources::default();
         let Some(config) = connection.config() else { return Ok(()) };
-        let routed = exchange::route(connection, &config, request)?;
+        let routed = exchange::route_request(connection, &config, request)?;
         if connection.hop_session().is_none() {
-            connection.shared.edge.read().add_headers(request, connection);
+            connection.shared.edge.read().add_forwarding_headers(request, connection);
         }
         let guards = Guards(&routed.gateway_policies);
-        if self.is_tunnel && request.offers_http() && guards.judges_requests() {
+        if self.is_tunnel && request.offers_upgrade_to_http() && guards.judges_requests() {
             return Err(Refusal::new(StatusCode::FORBIDDEN, "a new guard judges each request"));
         }
-        request.check_answer()?;
-        let old = &self.routed.route;
-        let new = &routed.route;
-        let stands = tunnel::succeeds((&old.source, &old.backends), (&new.source, &new.backends));
-        if !stands && connection.hop_session().is_none() {
+        request.check_snippet_response()?;
+        let old_route = &self.routed.route;
+        let new_route = &routed.route;
+        let is_still_valid = tunnel::may_stay_open(
+            (&old_route.source, &old_route.backends),
+            (&new_route.source, &new_route.backends),
+        );
+        if !is_still_valid && connection.hop_session().is_none() {
             return Err(Refusal::unavailable("the route has lost its backend"));
         }
-        let name = self.upstream.as_ref();
-        let own =
-            new.backends.iter().find(|it| it.upstream.iter().any(|to| Some(&to.name) == name));
-        let backend = own.or_else(|| balance::backend(new, &request.head));
+        let upstream_name = self.upstream.as_ref();
+        let same_backend = new_route.backends.iter().find(|backend| {
+            backend.upstream.iter().any(|upstream| Some(&upstream.name) == upstream_name)
+        });
+        let backend = same_backend.or_else(|| balance::select_backend(new_route, &request.head));
         let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
-        let steps = ([&new.filters[..], backend_filters], &new.matches[routed.position]);
-        let policies = Policies::new(&routed.gateway_policies, &new.policies);
-        filters::judge(&connection.shared.filters, policies, steps, 0, request, grant).await?;
-        (self.routed, self.request.proofs) = (routed, request.proofs.next());
+        let steps =
+            ([&new_route.filters[..], backend_filters], &new_route.matches[routed.position]);
+        let policies = Policies::new(&routed.gateway_policies, &new_route.policies);
+        filters::apply_policies_and_filters(
+            &connection.shared.filters,
+            policies,
+            steps,
+            0,
+            request,
+            grant,
+        )
+        .await?;
+        self.routed = routed;
+        self.request.auth_results = request.auth_results.for_next_check();
         Ok(())
     }
 }

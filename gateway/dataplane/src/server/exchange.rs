@@ -13,19 +13,19 @@ use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode, Version};
 use skiff_panics::{Work, catch, guard};
 
-use super::admitted::Admitted;
-use super::listen::{Busy, Config, Connection, InFlight};
+use super::admitted::AdmittedRequest;
+use super::listen::{ActiveRequest, Connection, ConnectionConfig, InFlightTraffic};
 use super::{admin, forward, upgrade};
 use crate::filters::compress::Compressor;
-use crate::filters::{Grant, edit, error_page};
-use crate::message::body::{Body, BodyError, Polled};
-use crate::message::{self, Interim, Refusal, headers};
+use crate::filters::{GrantedResources, edit, error_page};
+use crate::message::body::{Body, BodyError, PolledFrame};
+use crate::message::{self, InterimResponseQueue, Refusal, headers};
 use crate::request::Request;
 use crate::table::{Backend, Listener, Port, Protocol, Route, Source};
-use crate::telemetry::access_log::Entry;
-use crate::telemetry::consumers::Naming;
+use crate::telemetry::access_log::AccessLogEntry;
+use crate::telemetry::consumers::ConsumerNaming;
 use crate::telemetry::observer::{Flow, Notes, Outcome};
-use crate::upstream::balance::Chosen;
+use crate::upstream::balance::ChosenEndpoint;
 
 /// The record of a request. Dropping it updates the metrics and writes the access log.
 pub(super) struct Exchange {
@@ -33,46 +33,46 @@ pub(super) struct Exchange {
     /// The client's method, which transcoding replaces in the request.
     method: http::Method,
     pub(super) route: Option<Arc<Route>>,
-    pub(super) endpoint: Option<Chosen>,
+    pub(super) endpoint: Option<ChosenEndpoint>,
     pub(super) compressor: Option<Compressor>,
-    pub(super) naming: Naming,
+    pub(super) naming: ConsumerNaming,
     status: StatusCode,
     pub(super) reason: Option<String>,
     pub(super) sent_bytes: u64,
     /// Kept for an upgrade, and for every request that enters a pod.
-    pub(super) admitted: Option<Box<Admitted>>,
-    pub(super) in_flight: Option<Arc<InFlight>>,
+    pub(super) admitted: Option<Box<AdmittedRequest>>,
+    pub(super) in_flight: Option<Arc<InFlightTraffic>>,
     started: Instant,
     notes: Option<Notes>,
-    pub(super) grant: Grant,
-    busy: Busy,
+    pub(super) grant: GrantedResources,
+    active_request: ActiveRequest,
 }
 
 /// The body of a response to a client, which keeps its exchange open.
-pub(super) struct Reply {
+pub(super) struct ReplyBody {
     body: Body,
     exchange: Option<Box<Exchange>>,
 }
 
-pub(super) async fn serve(
-    busy: Busy,
+pub(super) async fn serve_request(
+    active_request: ActiveRequest,
     mut head: Parts,
     body: Body,
-    interim: Option<Arc<Interim>>,
-) -> Response<Reply> {
-    let connection = busy.connection.clone();
+    interim: Option<Arc<InterimResponseQueue>>,
+) -> Response<ReplyBody> {
+    let connection = active_request.connection.clone();
     connection.uploading.store(!http_body::Body::is_end_stream(&body), Relaxed);
     let Some(config) = connection.config() else {
-        return Box::pin(admin::serve(&busy, head, body))
+        return Box::pin(admin::serve_admin_request(&active_request, head, body))
             .await
-            .map(|body| Reply { body, exchange: None });
+            .map(|body| ReplyBody { body, exchange: None });
     };
-    let grpc = message::is_grpc(&head.headers);
+    let is_grpc = message::is_grpc(&head.headers);
     let version = head.version;
     let mut exchange = Box::new(Exchange {
         method: head.method.clone(),
         notes: connection.observer().map(|observer| Notes::begin(observer, &mut head)),
-        request: Request::of_peer(
+        request: Request::from_peer(
             head,
             connection.peer.clone(),
             config.port_number(&connection.peer),
@@ -80,36 +80,40 @@ pub(super) async fn serve(
         route: None,
         endpoint: None,
         compressor: None,
-        naming: Naming::default(),
+        naming: ConsumerNaming::default(),
         status: message::CLIENT_CLOSED,
         reason: None,
         sent_bytes: 0,
         admitted: None,
         in_flight: None,
         started: Instant::now(),
-        grant: Grant::default(),
-        busy,
+        grant: GrantedResources::default(),
+        active_request,
     });
-    (exchange.request.interim, exchange.request.dialler) = (interim, connection.dialler());
+    exchange.request.dialler = connection.dialler();
+    exchange.request.interim = interim;
     exchange.request.origin = connection.hop_session().map(|session| session.origin.clone());
     let outcome = exchange.route_and_forward(&connection, config, body).await;
-    let mut response = exchange.respond(outcome, grpc);
+    let mut response = exchange.build_client_response(outcome, is_grpc);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS && connection.hop_session().is_none() {
         connection.uploading.store(false, Relaxed);
-        let tunnel =
-            upgrade::serve(connection.clone(), exchange, response.extensions_mut().remove());
+        let tunnel = upgrade::serve_upgraded_connection(
+            connection.clone(),
+            exchange,
+            response.extensions_mut().remove(),
+        );
         connection.shared.tasks.spawn(guard(Work::Connection, || "a tunnel".into(), tunnel));
-        return response.map(|body| Reply { body, exchange: None });
+        return response.map(|body| ReplyBody { body, exchange: None });
     }
-    let malformed = exchange.status == StatusCode::BAD_REQUEST && exchange.reason.is_some();
+    let is_malformed = exchange.status == StatusCode::BAD_REQUEST && exchange.reason.is_some();
     // The bytes after a declined upgrade may belong to the other protocol.
-    let declined = exchange.request.head.headers.contains_key(UPGRADE);
-    let is_hypers = version < Version::HTTP_2 && connection.hop_session().is_none();
-    if is_hypers && (malformed || declined || connection.is_closing()) {
+    let is_upgrade_declined = exchange.request.head.headers.contains_key(UPGRADE);
+    let is_gateway_http1 = version < Version::HTTP_2 && connection.hop_session().is_none();
+    if is_gateway_http1 && (is_malformed || is_upgrade_declined || connection.is_closing()) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    exchange.busy.set(false);
-    response.map(|body| Reply { body, exchange: Some(exchange) })
+    exchange.active_request.record_progress(false);
+    response.map(|body| ReplyBody { body, exchange: Some(exchange) })
 }
 
 impl Exchange {
@@ -117,7 +121,7 @@ impl Exchange {
     async fn route_and_forward(
         &mut self,
         connection: &Connection,
-        config: Config,
+        config: ConnectionConfig,
         body: Body,
     ) -> Result<Response<Body>, Refusal> {
         let client = || format!("request of {}", connection.client());
@@ -127,65 +131,90 @@ impl Exchange {
         let outcome = guard(
             Work::Connection,
             route,
-            forward::forward(&connection.shared, self, &routed, body),
+            forward::forward_request(&connection.shared, self, &routed, body),
         )
         .await
         .map_err(Refusal::internal)?;
-        let Some(edits) = error_page::wanted(&routed.route, &outcome) else { return outcome };
-        Err(Box::pin(error_page::replace(edits, &routed.route, &self.request, outcome)).await)
+        let Some(edits) = error_page::find_error_page_settings(&routed.route, &outcome) else {
+            return outcome;
+        };
+        Err(Box::pin(error_page::replace_with_error_page(
+            edits,
+            &routed.route,
+            &self.request,
+            outcome,
+        ))
+        .await)
     }
 
     /// Consumes the configuration, so that a slow request does not keep an old table in memory.
     fn find_route(
         &mut self,
         connection: &Connection,
-        config: Config,
-    ) -> Result<forward::Routed, Refusal> {
+        config: ConnectionConfig,
+    ) -> Result<forward::MatchedRoute, Refusal> {
         let request = &mut self.request;
         let edge = connection.hop_session().is_none().then(|| connection.shared.edge.read());
         if let Some(port) = connection.proxied_port {
             // As in ingress-nginx, a proxy that was dialled on 443 has terminated TLS.
-            (request.port, request.tls) = (port, request.tls || port == 443);
+            request.port = port;
+            request.tls |= port == 443;
         }
         if let Some(edge) = &edge {
-            edge.identify(request);
+            edge.identify_client(request);
         }
-        self.busy.check_admitted()?;
+        self.active_request.check_within_limit()?;
         match &config {
-            Config::Port(_) => request.normalize_head()?,
-            Config::Destination(to) => request.normalize_for(to)?,
+            ConnectionConfig::Port(_) => request.normalize_head()?,
+            ConnectionConfig::Destination(destination) => {
+                request.normalize_for_destination(destination)?
+            }
         }
-        let is_judged_again = request.head.headers.contains_key(UPGRADE)
+        let is_checked_again = request.head.headers.contains_key(UPGRADE)
             || connection.hop_session().is_some_and(|session| session.is_inbound());
-        let unrouted = is_judged_again.then(|| request.clone());
-        let routed = route(connection, &config, request)?;
+        let unrouted = is_checked_again.then(|| request.clone());
+        let routed = route_request(connection, &config, request)?;
         self.route = Some(routed.route.clone());
         if let Some(edge) = &edge {
-            edge.add_headers(request, connection);
+            edge.add_forwarding_headers(request, connection);
         }
         self.admitted = unrouted.map(|request| {
-            Box::new(Admitted { request, routed: routed.clone(), upstream: None, is_tunnel: false })
+            Box::new(AdmittedRequest {
+                request,
+                routed: routed.clone(),
+                upstream: None,
+                is_tunnel: false,
+            })
         });
         Ok(routed)
     }
 
     /// Notes that the request has passed its guards. From now on, a hop ends it if they change.
-    pub(super) fn admit(&mut self, backend: Option<&Backend>) {
+    pub(super) fn mark_admitted(&mut self, backend: Option<&Backend>) {
         let Some(admitted) = &mut self.admitted else { return };
         admitted.request.dialler = self.request.dialler.clone();
-        admitted.request.proofs = self.request.proofs.next();
-        admitted.upstream = backend.and_then(|it| Some(it.upstream.as_ref().ok()?.name.clone()));
-        let connection = &self.busy.connection;
+        admitted.request.auth_results = self.request.auth_results.for_next_check();
+        admitted.upstream =
+            backend.and_then(|backend| Some(backend.upstream.as_ref().ok()?.name.clone()));
+        let connection = &self.active_request.connection;
         if let Some(session) = connection.hop_session() {
-            self.in_flight =
-                Some(session.track(connection, self.admitted.take(), self.busy.abort.take()));
+            self.in_flight = Some(session.track_in_flight(
+                connection,
+                self.admitted.take(),
+                self.active_request.abort.take(),
+            ));
         }
     }
 
-    fn respond(&mut self, outcome: Result<Response<Body>, Refusal>, grpc: bool) -> Response<Body> {
+    fn build_client_response(
+        &mut self,
+        outcome: Result<Response<Body>, Refusal>,
+        is_grpc: bool,
+    ) -> Response<Body> {
         self.status = outcome.as_ref().map_or_else(|refusal| refusal.status, Response::status);
         let mut response = outcome.unwrap_or_else(|refusal| {
-            let mut response = if grpc { refusal.grpc_response() } else { refusal.response() };
+            let mut response =
+                if is_grpc { refusal.to_grpc_response() } else { refusal.to_response() };
             if let Some(loss) = refusal.loss {
                 response.extensions_mut().insert(loss);
             }
@@ -201,25 +230,30 @@ impl Exchange {
         if self.method == http::Method::HEAD || matches!(response.status().as_u16(), 204 | 304) {
             *response.body_mut() = Body::empty();
         }
-        if self.busy.connection.hop_session().is_none() {
+        if self.active_request.connection.hop_session().is_none() {
             response.headers_mut().insert(headers::REQUEST_ID, self.request.id.clone());
         }
-        self.grant.add_headers(self.status, response.headers_mut());
+        self.grant.add_response_headers(self.status, response.headers_mut());
         if let Some(route) = &self.route {
-            edit::finish(route, &mut self.request, self.status, response.headers_mut());
+            edit::finish_response_headers(
+                route,
+                &mut self.request,
+                self.status,
+                response.headers_mut(),
+            );
         }
         if let Some(compressor) = &self.compressor {
-            compressor.apply(&mut response);
+            compressor.compress_if_suitable(&mut response);
         }
         if let Some(notes) = &mut self.notes {
-            notes.head(response.headers(), self.started.elapsed());
+            notes.record_response_head(response.headers(), self.started.elapsed());
         }
         response
     }
 
     /// Ends a hop's gRPC stream whose server is lost or late. A reset would mean `INTERNAL`,
     /// after which clients do not reconnect.
-    fn grpc_trailers(&mut self, error: BodyError) -> Option<http::HeaderMap> {
+    fn grpc_error_trailers(&mut self, error: BodyError) -> Option<http::HeaderMap> {
         let Request { origin, head, .. } = &self.request;
         let is_grpc = head.version == Version::HTTP_2 && message::is_grpc(&head.headers);
         let status = match error {
@@ -228,36 +262,38 @@ impl Exchange {
             BodyError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
             BodyError::Reset(_) | BodyError::TooLarge => return None,
         };
-        let mut trailers = Refusal::new(status, error).grpc_response().into_parts().0.headers;
+        let mut trailers = Refusal::new(status, error).to_grpc_response().into_parts().0.headers;
         trailers.remove(CONTENT_TYPE);
         if let Some(notes) = &mut self.notes {
-            notes.trailers(&trailers);
+            notes.record_grpc_status(&trailers);
         }
         Some(trailers)
     }
 }
 
 /// Finds the route of a request with a normalized head.
-pub(super) fn route(
+pub(super) fn route_request(
     connection: &Connection,
-    config: &Config,
+    config: &ConnectionConfig,
     request: &mut Request,
-) -> Result<forward::Routed, Refusal> {
+) -> Result<forward::MatchedRoute, Refusal> {
     let (found, policies) = match config {
-        Config::Port(port) => {
-            let listener = listener(connection, port, &request.host)?;
+        ConnectionConfig::Port(port) => {
+            let listener = find_listener(connection, port, &request.host)?;
             request.normalize_path()?;
-            (request.route(listener)?, &listener.policies)
+            (request.route_and_run_snippets(listener)?, &listener.policies)
         }
-        Config::Destination(to) => (request.route_to(to)?, &to.policies),
+        ConnectionConfig::Destination(destination) => {
+            (request.route_to_destination(destination)?, &destination.policies)
+        }
     };
     let route = found.route.clone();
     let position = found.position;
-    Ok(forward::Routed { route, position, gateway_policies: policies.clone() })
+    Ok(forward::MatchedRoute { route, position, gateway_policies: policies.clone() })
 }
 
 /// Finds the host's listener, and checks that the connection was made for it.
-fn listener<'a>(
+fn find_listener<'a>(
     connection: &Connection,
     port: &'a Port,
     host: &str,
@@ -266,18 +302,19 @@ fn listener<'a>(
     let listener = port
         .listener(host)
         .ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "no listener serves the host"))?;
-    let current = match &connection.tls {
+    let has_current_settings = match &connection.tls {
         None => matches!(port.protocol, Protocol::Http(_)),
         Some(handshake) => {
             let server_name = &connection.peer.server_name;
-            if !port.is_selected(server_name, listener) {
+            if !port.is_selected_by_sni(server_name, listener) {
                 return misdirected("SNI and host select different listeners");
             }
             listener.tls.as_ref().is_some_and(|tls| tls.validation == handshake.validation)
-                && (handshake.has_asked || listener.issuers(server_name).is_empty())
+                && (handshake.has_requested_certificate
+                    || listener.client_authorities(server_name).is_empty())
         }
     };
-    if !current {
+    if !has_current_settings {
         connection.close();
         return misdirected("the listener's TLS settings changed");
     }
@@ -286,10 +323,10 @@ fn listener<'a>(
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        let shared = &self.busy.connection.shared;
+        let shared = &self.active_request.connection.shared;
         let elapsed = self.started.elapsed();
-        let consumer = self.naming.consumer(&self.request);
-        match (self.busy.connection.observer().zip(self.notes.take()), &self.route) {
+        let consumer = self.naming.consumer_of_request(&self.request);
+        match (self.active_request.connection.observer().zip(self.notes.take()), &self.route) {
             (Some((observer, notes)), route) => {
                 let route = route.as_ref().map(|route| &route.source);
                 let endpoint = self.endpoint.as_ref().map(|endpoint| &endpoint.address);
@@ -302,16 +339,23 @@ impl Drop for Exchange {
             }
             (_, Some(route)) => {
                 let status = self.status;
-                let is_own = self.reason.is_some();
-                shared.metrics.record_route(route, consumer, status, is_own, self.started, elapsed);
+                let by_gateway = self.reason.is_some();
+                shared.metrics.record_route(
+                    route,
+                    consumer,
+                    status,
+                    by_gateway,
+                    self.started,
+                    elapsed,
+                );
             }
-            (_, None) => shared.metrics.record(&Source::default(), self.status, elapsed),
+            (_, None) => shared.metrics.record_for_source(&Source::default(), self.status, elapsed),
         }
         if let Some(log) = &shared.access_log {
-            let connection = &self.busy.connection;
+            let connection = &self.active_request.connection;
             let is_relayed =
                 connection.proxied_port.is_some() || connection.hop_session().is_some();
-            log.record(&Entry {
+            log.record(&AccessLogEntry {
                 destination: connection.peer.destination.filter(|_| is_relayed),
                 request: &self.request,
                 method: &self.method,
@@ -326,10 +370,10 @@ impl Drop for Exchange {
     }
 }
 
-impl Reply {
+impl ReplyBody {
     /// Returns the body. With one that is at hand it also returns the exchange, so that the
     /// client need not wait for the bookkeeping.
-    pub(super) fn split(self) -> (Body, Option<Box<Exchange>>) {
+    pub(super) fn into_body_and_exchange(self) -> (Body, Option<Box<Exchange>>) {
         match self {
             Self { body: Body::Full(bytes), exchange: Some(mut exchange) } => {
                 exchange.sent_bytes = bytes.len() as u64;
@@ -340,25 +384,27 @@ impl Reply {
     }
 }
 
-impl http_body::Body for Reply {
+impl http_body::Body for ReplyBody {
     type Data = bytes::Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Some(exchange) = &mut self.exchange {
-            exchange.busy.set(polled.is_pending());
+            exchange.active_request.record_progress(polled.is_pending());
             match &polled {
                 Poll::Ready(Some(Ok(frame))) => {
-                    if let Some((notes, all)) = exchange.notes.as_mut().zip(frame.trailers_ref()) {
-                        notes.trailers(all);
+                    if let Some((notes, trailers)) =
+                        exchange.notes.as_mut().zip(frame.trailers_ref())
+                    {
+                        notes.record_grpc_status(trailers);
                     }
                     exchange.sent_bytes += frame.data_ref().map_or(0, |data| data.len() as u64)
                 }
                 Poll::Ready(Some(Err(err))) => {
-                    (exchange.status, exchange.reason) =
-                        (StatusCode::BAD_GATEWAY, Some(format!("response aborted: {err}")));
-                    if let Some(trailers) = exchange.grpc_trailers(*err) {
+                    exchange.status = StatusCode::BAD_GATEWAY;
+                    exchange.reason = Some(format!("response aborted: {err}"));
+                    if let Some(trailers) = exchange.grpc_error_trailers(*err) {
                         self.body = Body::empty();
                         return Poll::Ready(Some(Ok(http_body::Frame::trailers(trailers))));
                     }

@@ -7,21 +7,21 @@ use std::sync::Arc;
 use http::Response;
 use http_body::Body as _;
 
-use super::Shared;
+use super::SharedState;
 use super::exchange::Exchange;
 use crate::filters::compress::Compressor;
 use crate::filters::{self, Policies, cache, edit, error_page, grpc_web, mirror, snippet};
-use crate::message::body::{Body, Limits, Progress};
+use crate::message::body::{Body, BodyLimits, UploadProgress};
 use crate::message::{self, Refusal};
 use crate::request::Request;
 use crate::table::traffic::Traffic;
 use crate::table::{Policy, Route, Upstream};
-use crate::telemetry::consumers::Naming;
-use crate::upstream::{Call, balance};
+use crate::telemetry::consumers::ConsumerNaming;
+use crate::upstream::{UpstreamCall, balance};
 
 /// The part of the table that a request needs.
 #[derive(Clone)]
-pub(super) struct Routed {
+pub(super) struct MatchedRoute {
     pub(super) route: Arc<Route>,
     /// The position of the match that the request satisfies.
     pub(super) position: usize,
@@ -29,67 +29,81 @@ pub(super) struct Routed {
 }
 
 /// The stretch of a request after its backend is chosen.
-struct Leg<'a> {
-    shared: &'a Shared,
+struct BackendForwarder<'a> {
+    shared: &'a SharedState,
     route: &'a Route,
     policies: Policies<'a>,
     upstream: &'a Upstream,
-    upload: Option<Arc<Progress>>,
+    upload: Option<Arc<UploadProgress>>,
 }
 
-pub(super) async fn forward(
-    shared: &Shared,
+pub(super) async fn forward_request(
+    shared: &SharedState,
     exchange: &mut Exchange,
-    routed: &Routed,
+    routed: &MatchedRoute,
     body: Body,
 ) -> Result<Response<Body>, Refusal> {
     let route = &*routed.route;
     let request = &mut exchange.request;
     let policies = Policies::new(&routed.gateway_policies, &route.policies);
-    exchange.compressor = Compressor::of(policies, &request.head);
-    exchange.naming = Naming::of(policies);
+    exchange.compressor = Compressor::for_request(policies, &request.head);
+    exchange.naming = ConsumerNaming::from_policies(policies);
     filters::delivery::choose_dialler(policies, request);
-    let backend = balance::backend(route, &request.head);
+    let backend = balance::select_backend(route, &request.head);
     let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
-    edit::before_policies(route, request)?;
+    edit::respond_before_policies(route, request)?;
     let steps = ([&route.filters[..], backend_filters], &route.matches[routed.position]);
     let body_bytes = body.size_hint().lower();
     let grant = &mut exchange.grant;
-    filters::judge(&shared.filters, policies, steps, body_bytes, request, grant).await?;
-    exchange.admit(backend.filter(|_| route.backends.len() > 1));
+    filters::apply_policies_and_filters(
+        &shared.filters,
+        policies,
+        steps,
+        body_bytes,
+        request,
+        grant,
+    )
+    .await?;
+    exchange.mark_admitted(backend.filter(|_| route.backends.len() > 1));
     let request = &mut exchange.request;
-    let (body, upload) = limit(shared, policies, request, body);
-    snippet::request(request);
-    let policies = backend.iter().flat_map(|it| &it.upstream).fold(policies, Policies::towards);
-    if let Some((policy, fault)) = policies.closest(|traffic| traffic.fault.as_ref()) {
-        Box::pin(filters::fault::inject(policy, fault)).await?;
+    let (body, upload) = limit_request_body(shared, policies, request, body);
+    snippet::edit_backend_request_headers(request);
+    let policies = backend
+        .iter()
+        .flat_map(|backend| &backend.upstream)
+        .fold(policies, Policies::with_upstream_policies);
+    if let Some((policy, fault)) = policies.most_specific_setting(|traffic| traffic.fault.as_ref())
+    {
+        Box::pin(filters::fault::inject_fault(policy, fault)).await?;
     }
     // Mirrors get the request as the backend does, and none that was refused.
-    let body = mirror::tee(&routed.route, backend_filters, request, body);
-    if let Some((_, fixed)) = policies.closest(|traffic| traffic.fixed_response.as_ref()) {
-        return Box::pin(fixed.answer(policies, request, body)).await;
+    let body = mirror::mirror_request(&routed.route, backend_filters, request, body);
+    if let Some((_, fixed)) =
+        policies.most_specific_setting(|traffic| traffic.fixed_response.as_ref())
+    {
+        return Box::pin(fixed.build_response(policies, request, body)).await;
     }
     let backend = backend.ok_or_else(|| Refusal::internal("the route has no backend"))?;
-    let own = backend.upstream.as_ref().map_err(Refusal::internal)?;
-    let upstream = error_page::upstream(&routed.route, own, request);
-    let leg = Leg { shared, route, policies, upstream, upload };
-    let mut response = if policies.traffic().any(has_steps) {
-        Box::pin(leg.transformed(exchange, body)).await?
+    let route_upstream = backend.upstream.as_ref().map_err(Refusal::internal)?;
+    let upstream = error_page::upstream_or_default_backend(&routed.route, route_upstream, request);
+    let forwarder = BackendForwarder { shared, route, policies, upstream, upload };
+    let mut response = if policies.traffic_settings().any(needs_extra_steps) {
+        Box::pin(forwarder.send_with_templates(exchange, body)).await?
     } else {
-        leg.call(&exchange.request).send(body, &mut exchange.endpoint).await?
+        forwarder.prepare_call(&exchange.request).send(body, &mut exchange.endpoint).await?
     };
-    snippet::backend_response(&mut exchange.request, response.headers_mut());
+    snippet::edit_backend_response_headers(&mut exchange.request, response.headers_mut());
     if let (Some(affinity), Some(endpoint)) = (&route.affinity, &exchange.endpoint)
-        && balance::session(route, &exchange.request.head.headers) != Some(endpoint.token())
+        && balance::session_token(route, &exchange.request.head.headers) != Some(endpoint.token())
     {
         balance::start_session(affinity, endpoint, exchange.request.tls, response.headers_mut());
     }
-    edit::response(backend_filters, &exchange.request, response.headers_mut());
+    edit::apply_response_filters(backend_filters, &exchange.request, response.headers_mut());
     Ok(response)
 }
 
 /// Tests whether [`Leg::transformed`] would do more than send the request.
-fn has_steps(traffic: &Traffic) -> bool {
+fn needs_extra_steps(traffic: &Traffic) -> bool {
     !(traffic.request.is_empty() && traffic.response.is_empty())
         || traffic.cache.is_some()
         || traffic.grpc_web
@@ -98,23 +112,27 @@ fn has_steps(traffic: &Traffic) -> bool {
         || traffic.circuit_breaker.is_some()
 }
 
-impl Leg<'_> {
+impl BackendForwarder<'_> {
     /// Applies templates around everything else, so that the cache holds nothing of one user.
-    async fn transformed(
+    async fn send_with_templates(
         &self,
         exchange: &mut Exchange,
         body: Body,
     ) -> Result<Response<Body>, Refusal> {
         let body = self.policies.transform_request(&mut exchange.request, body).await?;
-        let response = self.cached(exchange, body).await?;
+        let response = self.send_through_cache(exchange, body).await?;
         self.policies.transform_response(&exchange.request, response).await
     }
 
-    async fn cached(&self, exchange: &mut Exchange, body: Body) -> Result<Response<Body>, Refusal> {
+    async fn send_through_cache(
+        &self,
+        exchange: &mut Exchange,
+        body: Body,
+    ) -> Result<Response<Body>, Refusal> {
         // A pod would get answers that the server's guards allow only to its neighbour.
-        let cache = self.policies.closest(|traffic| traffic.cache.as_ref());
-        let Some((_, settings)) = cache.filter(|_| !self.policies.serve_pods()) else {
-            return self.converted(exchange, body).await;
+        let cache = self.policies.most_specific_setting(|traffic| traffic.cache.as_ref());
+        let Some((_, settings)) = cache.filter(|_| !self.policies.serve_mesh_pods()) else {
+            return self.send_with_grpc_conversion(exchange, body).await;
         };
         let scope = format!("{} {} {}", self.route.source, self.route.rule, self.upstream.name);
         let miss = match self.shared.filters.cache.look_up(
@@ -123,92 +141,110 @@ impl Leg<'_> {
             &mut exchange.request,
             &body,
         ) {
-            cache::Lookup::Hit(response) => return Ok(response),
-            cache::Lookup::Miss(miss) => miss,
+            cache::CacheLookup::Hit(response) => return Ok(response),
+            cache::CacheLookup::Miss(miss) => miss,
         };
-        Ok(miss.complete(self.converted(exchange, body).await?))
+        Ok(miss.update_cache(self.send_with_grpc_conversion(exchange, body).await?))
     }
 
-    async fn converted(
+    async fn send_with_grpc_conversion(
         &self,
         exchange: &mut Exchange,
         body: Body,
     ) -> Result<Response<Body>, Refusal> {
         let head = &mut exchange.request.head;
-        if let Some(web) = grpc_web::Call::of(head)
-            .filter(|_| self.policies.traffic().any(|traffic| traffic.grpc_web))
+        if let Some(web) = grpc_web::GrpcWebCall::from_request(head)
+            .filter(|_| self.policies.traffic_settings().any(|traffic| traffic.grpc_web))
         {
-            let body = web.request(head, body).await?;
-            return Ok(web.response(self.guarded(exchange, body, true).await?));
+            let body = web.convert_request(head, body).await?;
+            return Ok(web.convert_response(
+                self.send_with_wake_up_and_breaker(exchange, body, true).await?,
+            ));
         }
-        match self.policies.closest(|traffic| traffic.transcoder.as_ref()) {
+        match self.policies.most_specific_setting(|traffic| traffic.transcoder.as_ref()) {
             Some((_, transcoder)) if !message::is_grpc(&head.headers) => {
-                let (binding, body) = transcoder.request(head, body).await?;
-                binding.response(self.guarded(exchange, body, true).await?).await
+                let (binding, body) = transcoder.transcode_request(head, body).await?;
+                binding
+                    .transcode_response(
+                        self.send_with_wake_up_and_breaker(exchange, body, true).await?,
+                    )
+                    .await
             }
-            _ => self.guarded(exchange, body, false).await,
+            _ => self.send_with_wake_up_and_breaker(exchange, body, false).await,
         }
     }
 
-    async fn guarded(
+    async fn send_with_wake_up_and_breaker(
         &self,
         exchange: &mut Exchange,
         body: Body,
         is_converted: bool,
     ) -> Result<Response<Body>, Refusal> {
         let state = &self.shared.filters;
-        let sleeps = self.policies.closest(|traffic| traffic.scale_to_zero.as_ref());
-        if let Some((_, settings)) = sleeps {
-            Box::pin(state.sleepers.wake(state, settings, self.upstream, &mut exchange.grant))
-                .await?;
+        let scale_to_zero =
+            self.policies.most_specific_setting(|traffic| traffic.scale_to_zero.as_ref());
+        if let Some((_, settings)) = scale_to_zero {
+            Box::pin(state.sleepers.wake_deployment(
+                state,
+                settings,
+                self.upstream,
+                &mut exchange.grant,
+            ))
+            .await?;
         }
-        let breaker = self.policies.closest(|traffic| traffic.circuit_breaker.as_ref());
+        let breaker =
+            self.policies.most_specific_setting(|traffic| traffic.circuit_breaker.as_ref());
         let breaker = breaker.map(|(policy, settings)| {
-            let pod =
-                self.policies.serve_pods().then(|| format!(" for {}", exchange.request.client));
+            let pod = self
+                .policies
+                .serve_mesh_pods()
+                .then(|| format!(" for {}", exchange.request.client));
             (
                 format!("{} of {}{}", self.upstream.name, policy.name, pod.unwrap_or_default()),
                 settings,
             )
         });
         if let Some((circuit, settings)) = &breaker {
-            state.enter_circuit(circuit, settings, &mut exchange.grant)?;
+            state.pass_circuit_breaker(circuit, settings, &mut exchange.grant)?;
         }
-        let mut call = self.call(&exchange.request);
+        let mut call = self.prepare_call(&exchange.request);
         if is_converted {
-            (call.passes_resets, call.origin) = (false, None);
+            call.passes_resets = false;
+            call.origin = None;
         }
         let sending = std::pin::pin!(call.send(body, &mut exchange.endpoint));
-        let outcome = match sleeps {
+        let outcome = match scale_to_zero {
             Some((_, settings)) => {
-                Box::pin(state.sleepers.awake_during(state, settings, self.upstream, sending)).await
+                Box::pin(state.sleepers.keep_awake_during(state, settings, self.upstream, sending))
+                    .await
             }
             None => sending.await,
         };
         let status = outcome
             .as_ref()
-            .map(|response| call.status(response))
+            .map(|response| call.effective_status(response))
             .map_err(|refusal| refusal.status);
         if let Some((circuit, settings)) = breaker
-            && let Some(has_failed) = call.has_failed(status)
+            && let Some(has_failed) = call.has_backend_failed(status)
         {
-            state.circuits.record(circuit, settings, has_failed, std::time::Instant::now());
+            state.circuits.record_outcome(circuit, settings, has_failed, std::time::Instant::now());
         }
         outcome
     }
 
-    fn call<'a>(&'a self, request: &'a Request) -> Call<'a> {
-        let call = filters::delivery::call(self.route, self.policies, self.upstream, request);
-        Call { upload: self.upload.as_ref(), ..call }
+    fn prepare_call<'a>(&'a self, request: &'a Request) -> UpstreamCall<'a> {
+        let call =
+            filters::delivery::plan_backend_call(self.route, self.policies, self.upstream, request);
+        UpstreamCall { upload: self.upload.as_ref(), ..call }
     }
 }
 
-fn limit(
-    shared: &Shared,
+fn limit_request_body(
+    shared: &SharedState,
     policies: Policies<'_>,
     request: &Request,
     body: Body,
-) -> (Body, Option<Arc<Progress>>) {
+) -> (Body, Option<Arc<UploadProgress>>) {
     if body.is_end_stream() {
         return (Body::empty(), None);
     }
@@ -218,9 +254,11 @@ fn limit(
     }
     let is_http2 = request.head.version == http::Version::HTTP_2;
     // A gRPC stream may be silent for as long as it likes, and a hop sets no limits.
-    let streams = request.origin.is_some() || (is_http2 && message::is_grpc(&request.head.headers));
-    let idle = (!streams).then_some(shared.options.client_timeout);
+    let may_stay_idle =
+        request.origin.is_some() || (is_http2 && message::is_grpc(&request.head.headers));
+    let idle = (!may_stay_idle).then_some(shared.options.client_timeout);
     let progress = Some(Arc::default());
-    let limits = Limits { max_bytes, idle, progress: progress.clone(), ..Limits::default() };
-    (Body::limited(body, limits), progress)
+    let limits =
+        BodyLimits { max_bytes, idle, progress: progress.clone(), ..BodyLimits::default() };
+    (Body::with_limits(body, limits), progress)
 }

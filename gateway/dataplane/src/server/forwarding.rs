@@ -8,8 +8,8 @@ use ipnet::IpNet;
 
 use super::listen::Connection;
 use crate::message;
-use crate::message::headers::{REQUEST_ID, dashed, remove_where};
-use crate::request::{Request, host_of};
+use crate::message::headers::{REQUEST_ID, remove_where, underscores_to_dashes};
+use crate::request::{Request, host_of_authority};
 
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -17,7 +17,7 @@ const PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Headers that backends believe, so that no client may supply them.
-const RESERVED: [&str; 17] = [
+const RESERVED_HEADERS: [&str; 17] = [
     "forwarded",
     "proxy",
     "ssl-client-cert",
@@ -63,67 +63,76 @@ pub struct Edge {
 
 /// A proxy's statement about the URL that its client asked for.
 #[derive(Default)]
-struct Origin<'a> {
+struct ForwardedOrigin<'a> {
     scheme: Option<&'a str>,
     host: Option<&'a str>,
     port: Option<&'a str>,
 }
 
 impl Edge {
-    pub(super) fn trusts(&self, address: IpAddr) -> bool {
+    pub(super) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         self.trusted.iter().any(|range| range.contains(&address))
     }
 
     /// Takes the client's address, scheme, host and port from the headers of a trusted proxy.
-    pub(super) fn identify(&self, request: &mut Request) {
-        if !self.trusts(request.client) {
+    pub(super) fn identify_client(&self, request: &mut Request) {
+        if !self.is_trusted_proxy(request.client) {
             return;
         }
         let headers = &request.head.headers;
-        let (client, origin) = self.read(headers, request.client);
+        let (client, origin) = self.read_forwarded_headers(headers, request.client);
         if self.forwarded_address {
             request.client = client;
         }
         if !self.forwarded_origin {
             return;
         }
-        let host = origin.host.filter(|host| host_of(host).is_some());
+        let host = origin.host.filter(|host| host_of_authority(host).is_some());
         match origin.scheme.map(str::to_ascii_lowercase).as_deref() {
             Some("https" | "wss") => (request.tls, request.port) = (true, 443),
             Some("http" | "ws") => (request.tls, request.port) = (false, 80),
             _ => {}
         }
-        let own_host = origin.scheme.and(message::text(headers, http::header::HOST));
-        let port = origin.port.or_else(|| Some(host.or(own_host)?.rsplit_once(':')?.1));
+        let host_header = origin.scheme.and(message::header_text(headers, http::header::HOST));
+        // Without a forwarded port, use the port that is part of the host.
+        let port_in_host = || {
+            let (_, port) = host.or(host_header)?.rsplit_once(':')?;
+            Some(port)
+        };
+        let port = origin.port.or_else(port_in_host);
         request.port = port.and_then(|port| port.parse().ok()).unwrap_or(request.port);
         request.forwarded_host = host.and_then(|host| host.parse().ok());
     }
 
     /// Reads one family of headers, since a proxy passes the other one on from its client.
-    fn read<'a>(&self, headers: &'a HeaderMap, proxy: IpAddr) -> (IpAddr, Origin<'a>) {
+    fn read_forwarded_headers<'a>(
+        &self,
+        headers: &'a HeaderMap,
+        proxy: IpAddr,
+    ) -> (IpAddr, ForwardedOrigin<'a>) {
         let is_standard = headers.contains_key(FORWARDED)
             && !headers.contains_key(FOR)
             && !headers.contains_key(PROTO);
         let name = self.address_header.clone().unwrap_or(if is_standard { FORWARDED } else { FOR });
         let mut client = proxy;
-        let mut origin = Origin::default();
+        let mut origin = ForwardedOrigin::default();
         if name != FORWARDED {
-            let first = |name| message::items(headers, name).next();
+            let first = |name| message::comma_separated_items(headers, name).next();
             let host = first(self.host_header.clone().unwrap_or(HOST));
-            origin = Origin { scheme: first(PROTO), host, port: first(PORT) };
+            origin = ForwardedOrigin { scheme: first(PROTO), host, port: first(PORT) };
         }
         // Each proxy appends its client, so all hops before an untrusted one are hearsay.
         let values = headers.get_all(&name).into_iter();
         for hop in values.flat_map(|value| value.as_bytes().split(|&byte| byte == b',')).rev() {
             let mut hop = str::from_utf8(hop).unwrap_or_default().trim();
             if name == FORWARDED {
-                origin.scheme = parameter(hop, "proto").or(origin.scheme);
-                origin.host = parameter(hop, "host").or(origin.host);
-                hop = parameter(hop, "for").unwrap_or_default();
+                origin.scheme = forwarded_parameter(hop, "proto").or(origin.scheme);
+                origin.host = forwarded_parameter(hop, "host").or(origin.host);
+                hop = forwarded_parameter(hop, "for").unwrap_or_default();
             }
-            let Some(address) = address(hop) else { break };
+            let Some(address) = parse_ip_address(hop) else { break };
             client = address;
-            if !self.trusts(client) {
+            if !self.is_trusted_proxy(client) {
                 break;
             }
         }
@@ -131,12 +140,12 @@ impl Edge {
     }
 
     /// Describes the client to the backend, in place of what the client claims.
-    pub(super) fn add_headers(&self, request: &mut Request, connection: &Connection) {
+    pub(super) fn add_forwarding_headers(&self, request: &mut Request, connection: &Connection) {
         let scheme = HeaderValue::from_static(request.scheme());
         let peer = request.peer.address;
         let client = match request.client == peer {
             true => connection.client_header.clone(),
-            false => message::value(request.client.to_string()),
+            false => message::header_value_or_empty(request.client.to_string()),
         };
         let port = match request.port {
             80 => HeaderValue::from_static("80"),
@@ -144,9 +153,11 @@ impl Edge {
             other => other.into(),
         };
         let headers = &mut request.head.headers;
-        let chain = (self.full_chain && self.trusts(peer)).then(|| message::joined(headers, &FOR));
-        let chain = chain.flatten().map(|chain| message::value(format!("{chain}, {peer}")));
-        self.remove_claims(headers);
+        let chain = (self.full_chain && self.is_trusted_proxy(peer))
+            .then(|| message::joined_header_values(headers, &FOR));
+        let chain =
+            chain.flatten().map(|chain| message::header_value_or_empty(format!("{chain}, {peer}")));
+        self.remove_untrusted_headers(headers);
         let added = [
             (FOR, chain.unwrap_or_else(|| client.clone())),
             (const { HeaderName::from_static("x-real-ip") }, client),
@@ -162,40 +173,55 @@ impl Edge {
             headers.insert(name, value);
         }
         if self.original_uri {
-            headers.insert("x-original-uri", message::value(request.sent.to_string()));
+            headers.insert(
+                "x-original-uri",
+                message::header_value_or_empty(request.sent_target.to_string()),
+            );
         }
     }
 
     /// Removes reserved headers in all spellings, and keeps two of them under other names.
-    fn remove_claims(&self, headers: &mut HeaderMap) {
-        let claims = [
+    fn remove_untrusted_headers(&self, headers: &mut HeaderMap) {
+        let originals = [
             ("x-original-forwarded-for", self.address_header.clone().unwrap_or(FOR)),
             ("x-original-forwarded-host", self.host_header.clone().unwrap_or(HOST)),
         ]
-        .map(|(kept, name)| Some((kept, message::value(message::joined(headers, &name)?.into()))));
+        .map(|(new_name, name)| {
+            Some((
+                new_name,
+                message::header_value_or_empty(
+                    message::joined_header_values(headers, &name)?.into(),
+                ),
+            ))
+        });
         remove_where(headers, |name| {
             // The gateway itself answers `Expect`.
             name == "expect"
                 || self.drop_underscores && name.contains('_')
-                || RESERVED.iter().any(|it| it.len() == name.len() && dashed(name).eq(it.bytes()))
+                || RESERVED_HEADERS.iter().any(|reserved| {
+                    reserved.len() == name.len() && underscores_to_dashes(name).eq(reserved.bytes())
+                })
         });
-        for (name, value) in claims.into_iter().flatten() {
+        for (name, value) in originals.into_iter().flatten() {
             headers.insert(name, value);
         }
     }
 }
 
 /// Returns a parameter of one element of `Forwarded` (RFC 7239), unless it is repeated.
-fn parameter<'a>(element: &'a str, name: &str) -> Option<&'a str> {
+fn forwarded_parameter<'a>(element: &'a str, name: &str) -> Option<&'a str> {
     let pairs = element.split(';').filter_map(|pair| pair.trim().split_once('='));
     let mut named = pairs.filter(|(key, _)| key.eq_ignore_ascii_case(name));
     named.next().xor(named.next()).map(|(_, value)| value.trim_matches('"'))
 }
 
 /// Parses an address with or without brackets and a port.
-fn address(text: &str) -> Option<IpAddr> {
-    let alone = text.trim_matches(['[', ']']).parse::<IpAddr>();
-    Some(alone.or_else(|_| text.parse::<SocketAddr>().map(|it| it.ip())).ok()?.to_canonical())
+fn parse_ip_address(text: &str) -> Option<IpAddr> {
+    let address = match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => address,
+        Err(_) => text.parse::<SocketAddr>().ok()?.ip(),
+    };
+    Some(address.to_canonical())
 }
 
 #[cfg(test)]
@@ -219,14 +245,19 @@ mod tests {
         ] {
             for (peer, expected) in [("10.0.0.1", expected), ("::9", "::9 http://:80")] {
                 let mut head = http::Request::get("/");
-                for (name, value) in headers.split('|').map(|it| it.split_once(": ").unwrap()) {
+                for (name, value) in headers.split('|').map(|line| line.split_once(": ").unwrap()) {
                     head = head.header(name.replace("X-", "x-forwarded-"), value);
                 }
                 let head = head.body(()).unwrap().into_parts().0;
-                let mut it = Request::new(head, peer.parse().unwrap(), false, 80);
-                edge.identify(&mut it);
-                let got =
-                    format!("{} {}://{}:{}", it.client, it.scheme(), it.public_host(), it.port);
+                let mut request = Request::new(head, peer.parse().unwrap(), false, 80);
+                edge.identify_client(&mut request);
+                let got = format!(
+                    "{} {}://{}:{}",
+                    request.client,
+                    request.scheme(),
+                    request.public_host(),
+                    request.port
+                );
                 assert_eq!(got, expected, "{headers}");
             }
         }

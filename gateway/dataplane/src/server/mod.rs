@@ -39,7 +39,7 @@ pub use crate::request::Peer;
 use crate::table::{Dialler, Table};
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::tunnels::Tunnels;
+use crate::telemetry::tunnels::TunnelMetrics;
 
 /// Settings of the process.
 #[derive(Clone, Debug)]
@@ -64,21 +64,21 @@ pub struct Options {
 
 /// A running proxy. Dropping it closes all connections at once.
 pub struct Proxy {
-    shared: Arc<Shared>,
-    sockets: Mutex<listen::Sockets>,
+    shared: Arc<SharedState>,
+    sockets: Mutex<listen::ListeningSockets>,
     _workers: DropGuard,
 }
 
 /// The state that outlives a table.
-pub(crate) struct Shared {
+pub(crate) struct SharedState {
     options: Options,
     workers: Vec<Handle>,
-    filters: Arc<filters::State>,
+    filters: Arc<filters::FilterState>,
     table: Mutex<Table>,
-    admission: Arc<listen::Admission>,
+    connection_limiter: Arc<listen::ConnectionLimiter>,
     edge: RwLock<Edge>,
     dialler: RwLock<Dialler>,
-    tunnels: Tunnels,
+    tunnels: TunnelMetrics,
     metrics: Metrics,
     access_log: Option<AccessLog>,
     /// Sockets, client connections and tunnels, which a drain waits for.
@@ -106,13 +106,13 @@ impl Proxy {
     pub fn start(options: Options) -> io::Result<Self> {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedState {
             workers: (0..options.workers.max(1))
-                .map(|_| worker::start(&options, stop.clone()))
+                .map(|_| worker::start_worker_thread(&options, stop.clone()))
                 .collect::<io::Result<_>>()?,
-            filters: filters::State::new(options.scale_tx.clone()),
+            filters: filters::FilterState::new(options.scale_tx.clone()),
             table: Default::default(),
-            admission: listen::Admission::new(options.max_connections),
+            connection_limiter: listen::ConnectionLimiter::new(options.max_connections),
             edge: Default::default(),
             dialler: Default::default(),
             tunnels: Default::default(),
@@ -128,9 +128,9 @@ impl Proxy {
     /// The next call tries failed sockets again.
     pub fn apply(&self, table: &Table) -> Vec<io::Result<SocketAddr>> {
         let mut sockets = self.sockets.lock();
-        let Shared { filters, workers, .. } = &*self.shared;
-        filters.sleepers.apply(filters, &workers[0], table);
-        let addresses = sockets.apply(&self.shared, table);
+        let SharedState { filters, workers, .. } = &*self.shared;
+        filters.sleepers.ensure_timers(filters, &workers[0], table);
+        let addresses = sockets.apply_table(&self.shared, table);
         self.shared.metrics.prune_if_grown(table);
         *self.shared.table.lock() = table.clone();
         addresses
@@ -154,7 +154,7 @@ impl Proxy {
         hop: Arc<dyn Hop>,
         changes: watch::Receiver<()>,
     ) -> io::Result<Serving> {
-        self.sockets.lock().adopt(
+        self.sockets.lock().serve_hop_socket(
             &self.shared,
             socket.into(),
             listen::HopListener { side, hop, changes },
@@ -165,19 +165,19 @@ impl Proxy {
     pub fn forget(&self, dialler: &Dialler) {
         for worker in &self.shared.workers {
             let dialler = dialler.clone();
-            worker.spawn(async move { crate::upstream::pool::forget(&dialler) });
+            worker.spawn(async move { crate::upstream::pool::remove_connections_of(&dialler) });
         }
     }
 
     /// Serves metrics to everyone, and explanations and shared counters to holders of the token.
     pub fn serve_admin(&self, bind: SocketAddr, token: String) -> io::Result<SocketAddr> {
         self.shared.filters.peers.set_token(&token)?;
-        listen::serve_admin(&self.shared, bind)
+        listen::open_admin_port(&self.shared, bind)
     }
 
     /// Sets the admin addresses of this gateway and of all that are ready.
-    pub fn set_peers(&self, own: SocketAddr, all: Vec<SocketAddr>) {
-        self.shared.filters.peers.set(own, all);
+    pub fn set_peers(&self, own_address: SocketAddr, all: Vec<SocketAddr>) {
+        self.shared.filters.peers.set_addresses(own_address, all);
     }
 
     /// Sets the origin of calls to peers. Its identity takes the place of the token.
@@ -188,8 +188,9 @@ impl Proxy {
     /// Answers a peer's call to a shared rate limit, for an admin port that has authenticated it.
     pub fn answer_peer(&self, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         let take = serde_json::from_slice(body).ok().filter(|_| path == "/peer/take")?;
-        serde_json::to_vec(&self.shared.filters.counters.take(&take, std::time::Instant::now()))
-            .ok()
+        let verdict =
+            self.shared.filters.counters.count_and_decide(&take, std::time::Instant::now());
+        serde_json::to_vec(&verdict).ok()
     }
 
     /// Stops listening, and gives open requests up to `grace` to finish.

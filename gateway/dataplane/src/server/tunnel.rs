@@ -20,32 +20,38 @@ const MAX_READ_BYTES: usize = 128 << 10;
 /// The rest of a tunnel's life after its socket has left the table: no policy reaches it then.
 const ORPHAN_GRACE: Duration = Duration::from_secs(30);
 /// Time for the other direction to deliver what a peer sent before it closed.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const DELAY_AFTER_WRITE_ERROR: Duration = Duration::from_millis(100);
 
 /// A stream, and the bytes that were already read from it.
-pub(super) type End = (Box<dyn Io>, Vec<u8>);
+pub(super) type TunnelEnd = (Box<dyn Io>, Vec<u8>);
 
 /// Copies both ways until both have ended, or `revoked` returns. Adds to `sent_bytes` what the
 /// client gets. Returns `true` if it was revoked.
-pub(super) async fn relay(
+pub(super) async fn relay_both_directions(
     totals: &Totals,
-    [client, backend]: [End; 2],
+    [client, backend]: [TunnelEnd; 2],
     sent_bytes: &mut u64,
     revoked: impl Future<Output = ()>,
 ) -> bool {
     let mut received_bytes = 0;
     let (from_client, to_client) = split(client.0);
     let (from_backend, to_backend) = split(backend.0);
-    let up = copy(from_client, to_backend, client.1, &totals.received, &mut received_bytes);
-    let down = copy(from_backend, to_client, backend.1, &totals.sent, sent_bytes);
+    let upload = copy_one_direction(
+        from_client,
+        to_backend,
+        client.1,
+        &totals.received,
+        &mut received_bytes,
+    );
+    let download = copy_one_direction(from_backend, to_client, backend.1, &totals.sent, sent_bytes);
     tokio::select! {
-        _ = async { tokio::try_join!(up, down) } => false,
+        _ = async { tokio::try_join!(upload, download) } => false,
         () = revoked => true,
     }
 }
 
 /// Waits for the next table. Returns `false` when the tunnel has to end without one.
-pub(super) async fn next_table(connection: &Connection, changes: &mut PortRx) -> bool {
+pub(super) async fn wait_for_next_table(connection: &Connection, changes: &mut PortRx) -> bool {
     if changes.changed().await.is_ok() {
         return true;
     }
@@ -59,27 +65,34 @@ pub(super) async fn next_table(connection: &Connection, changes: &mut PortRx) ->
 
 /// Tests whether a route can stand for an earlier one. Moving traffic to other backends ends no
 /// tunnel, but another owner does, and so does a backend that became invalid or has other grants.
-pub(super) fn succeeds(old: (&Source, &[Backend]), new: (&Source, &[Backend])) -> bool {
-    let rights = |upstream: &Upstream| upstream.endpoints.fence().map(Fence::id);
-    let is_valid = !new.1.is_empty() && new.1.iter().all(|it| it.upstream.is_ok());
-    let stands = |before: &Upstream| {
-        let same = new.1.iter().flat_map(|it| &it.upstream).find(|it| it.name == before.name);
-        same.map_or(is_valid, |after| rights(before).zip(rights(after)).is_none_or(|(a, b)| a == b))
+pub(super) fn may_stay_open(old: (&Source, &[Backend]), new: (&Source, &[Backend])) -> bool {
+    let (old_source, old_backends) = old;
+    let (new_source, new_backends) = new;
+    let grants_id = |upstream: &Upstream| upstream.endpoints.fence().map(Fence::id);
+    let are_new_backends_valid =
+        !new_backends.is_empty() && new_backends.iter().all(|backend| backend.upstream.is_ok());
+    let is_still_allowed = |before: &Upstream| {
+        let mut new_upstreams = new_backends.iter().flat_map(|backend| &backend.upstream);
+        let Some(after) = new_upstreams.find(|upstream| upstream.name == before.name) else {
+            return are_new_backends_valid;
+        };
+        grants_id(before).zip(grants_id(after)).is_none_or(|(old_id, new_id)| old_id == new_id)
     };
-    old.0.namespace == new.0.namespace && old.1.iter().flat_map(|it| &it.upstream).all(stands)
+    let mut old_upstreams = old_backends.iter().flat_map(|backend| &backend.upstream);
+    old_source.namespace == new_source.namespace && old_upstreams.all(is_still_allowed)
 }
 
-async fn copy(
+async fn copy_one_direction(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut buffer: Vec<u8>,
     total_bytes: &AtomicU64,
-    own_bytes: &mut u64,
+    tunnel_bytes: &mut u64,
 ) -> io::Result<()> {
     let mut last_read = io::Result::Ok(1);
     loop {
         total_bytes.fetch_add(buffer.len() as u64, Relaxed);
-        *own_bytes += buffer.len() as u64;
+        *tunnel_bytes += buffer.len() as u64;
         let has_ended = matches!(last_read, Ok(0));
         let writing = async {
             to.write_all(&buffer).await?;
@@ -87,7 +100,7 @@ async fn copy(
             if has_ended { to.shutdown().await } else { Ok(()) }
         };
         if let Err(error) = writing.await {
-            tokio::time::sleep(LAST_WORDS).await;
+            tokio::time::sleep(DELAY_AFTER_WRITE_ERROR).await;
             return Err(error);
         }
         if last_read? == 0 {

@@ -7,27 +7,30 @@ use hyper_util::rt::TokioIo;
 
 use super::exchange::Exchange;
 use super::listen::Connection;
-use super::tunnel::{self, End};
-use crate::upstream::Opened;
-use crate::upstream::http1::Upgraded;
+use super::tunnel::{self, TunnelEnd};
+use crate::upstream::OpenedStream;
+use crate::upstream::http1::UpgradedConnection;
 
 /// Serves a tunnel at the edge, until it ends or a new table refuses its request.
-pub(super) async fn serve(
+pub(super) async fn serve_upgraded_connection(
     connection: Arc<Connection>,
     mut exchange: Box<Exchange>,
-    backend: Option<Upgraded>,
+    backend: Option<UpgradedConnection>,
 ) -> Option<()> {
     let mut admitted = exchange.admitted.take()?;
-    let mut changes = connection.changes()?;
+    let mut changes = connection.port_changes()?;
     let client = exchange.request.head.extensions.remove::<OnUpgrade>()?.await.ok()?;
-    let client: End = (Box::new(TokioIo::new(client)), Vec::new());
+    let client: TunnelEnd = (Box::new(TokioIo::new(client)), Vec::new());
     let mut reason = None;
     let revoked = async {
-        while reason.is_none() && tunnel::next_table(&connection, &mut changes).await {
-            reason = Box::pin(admitted.check(&connection)).await.err().map(|it| it.reason);
+        while reason.is_none() && tunnel::wait_for_next_table(&connection, &mut changes).await {
+            reason = Box::pin(admitted.check_against_newest_table(&connection))
+                .await
+                .err()
+                .map(|refusal| refusal.reason);
         }
     };
-    if relay(&connection, &mut exchange, client, backend?.take()?, revoked).await? {
+    if relay_and_count(&connection, &mut exchange, client, backend?.take()?, revoked).await? {
         let reason = reason.as_deref().unwrap_or("the port is gone");
         exchange.reason = Some(format!("tunnel closed: {reason}"));
     }
@@ -35,14 +38,14 @@ pub(super) async fn serve(
 }
 
 /// As [`tunnel::relay`], with the bytes counted for the exchange and its route.
-pub(super) async fn relay(
+pub(super) async fn relay_and_count(
     connection: &Connection,
     exchange: &mut Exchange,
-    client: End,
-    backend: Opened,
+    client: TunnelEnd,
+    backend: OpenedStream,
     revoked: impl Future<Output = ()>,
 ) -> Option<bool> {
-    let totals = connection.shared.tunnels.of(&exchange.route.as_ref()?.source);
+    let totals = connection.shared.tunnels.totals_for_route(&exchange.route.as_ref()?.source);
     let ends = [client, (backend.io, backend.early)];
-    Some(tunnel::relay(&totals, ends, &mut exchange.sent_bytes, revoked).await)
+    Some(tunnel::relay_both_directions(&totals, ends, &mut exchange.sent_bytes, revoked).await)
 }

@@ -9,7 +9,10 @@ use super::Options;
 use crate::upstream;
 
 /// Starts a thread that runs until `stop` is cancelled.
-pub(super) fn start(options: &Options, stop: CancellationToken) -> io::Result<Handle> {
+pub(super) fn start_worker_thread(
+    options: &Options,
+    stop: CancellationToken,
+) -> io::Result<Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(32)

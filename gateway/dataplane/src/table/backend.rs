@@ -52,8 +52,10 @@ impl Upstream {
     pub fn from_url(url: &str) -> Result<(Self, String), String> {
         let invalid = || format!("{url:?} is not an http or https URL");
         let uri: http::Uri = url.parse().map_err(|_| invalid())?;
-        let authority =
-            uri.authority().filter(|a| !a.as_str().contains(['@', '$'])).ok_or_else(invalid)?;
+        let authority = uri
+            .authority()
+            .filter(|authority| !authority.as_str().contains(['@', '$']))
+            .ok_or_else(invalid)?;
         let host = authority.host().trim_matches(['[', ']']);
         let (default_port, tls) = match uri.scheme_str() {
             Some("http") => (80, None),

@@ -35,17 +35,23 @@ pub enum AppProtocol {
 
 impl Destination {
     /// Whether requests may fare differently, so that none may pass unread.
-    pub(crate) fn reads_requests(&self) -> bool {
+    pub(crate) fn must_parse_requests(&self) -> bool {
         self.routes.is_some() || Guards(&self.policies).judges_requests()
     }
 
     /// Returns the servers, unless a route or policy could answer a request without them.
-    pub(crate) fn only_upstream(&self) -> Option<&Upstream> {
+    pub(crate) fn required_upstream(&self) -> Option<&Upstream> {
         let mut settings = self.policies.iter().flat_map(|policy| &policy.traffic);
-        let needs_none = self.routes.is_some()
-            || settings
-                .any(|it| it.waits_for_backend() || it.has_fixed_response() || it.fault.is_some());
-        self.route.backends.first()?.upstream.as_ref().ok().filter(|_| !needs_none)
+        let works_without_endpoints = self.routes.is_some()
+            || settings.any(|traffic| {
+                traffic.waits_for_backend()
+                    || traffic.has_fixed_response()
+                    || traffic.fault.is_some()
+            });
+        if works_without_endpoints {
+            return None;
+        }
+        self.route.backends.first()?.upstream.as_ref().ok()
     }
 
     /// Forwards everything to one address.

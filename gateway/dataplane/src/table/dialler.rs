@@ -54,12 +54,12 @@ impl Dialler {
     }
 
     /// Sets the hop limit by which NetworkPolicies tell the gateway from forwarded clients.
-    pub(crate) fn mark(socket: &SockRef<'_>, to: SocketAddr) -> io::Result<()> {
-        const HOPS: u32 = 255;
+    pub(crate) fn mark_with_max_ttl(socket: &SockRef<'_>, to: SocketAddr) -> io::Result<()> {
+        const MAX_TTL: u32 = 255;
         if to.ip().to_canonical().is_ipv4() {
-            socket.set_ttl_v4(HOPS)
+            socket.set_ttl_v4(MAX_TTL)
         } else {
-            socket.set_unicast_hops_v6(HOPS)
+            socket.set_unicast_hops_v6(MAX_TTL)
         }
     }
 
@@ -74,7 +74,7 @@ impl Dial for Dialler {
             return dial.socket(to);
         }
         let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        Self::mark(&SockRef::from(&socket), to)?;
+        Self::mark_with_max_ttl(&SockRef::from(&socket), to)?;
         Ok(socket)
     }
 

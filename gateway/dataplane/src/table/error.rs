@@ -37,7 +37,7 @@ pub trait Within<T> {
 
 impl<T, E: Into<ConfigError>> Within<T> for Result<T, E> {
     fn within(self, place: impl Display) -> ConfigResult<T> {
-        self.map_err(|error| error.into().prefixed(&place))
+        self.map_err(|error| error.into().with_prefix(&place))
     }
 }
 
@@ -48,7 +48,7 @@ impl ConfigError {
     }
 
     /// Is not generic, so that all callers of `within` share its code.
-    fn prefixed(self, place: &dyn Display) -> Self {
+    fn with_prefix(self, place: &dyn Display) -> Self {
         Self { message: format!("{place}: {}", self.message), ..self }
     }
 }

@@ -6,13 +6,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-type Check = dyn Fn(SocketAddr) -> Result<(), String> + Send + Sync;
+type AddressCheckFn = dyn Fn(SocketAddr) -> Result<(), String> + Send + Sync;
 
 /// A test of backend addresses.
 #[derive(Clone)]
 pub struct Fence {
     id: u128,
-    check: Arc<Check>,
+    check: Arc<AddressCheckFn>,
 }
 
 impl Fence {
@@ -21,7 +21,7 @@ impl Fence {
         rights: &str,
         check: impl Fn(SocketAddr) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
-        Self { id: crate::message::digest(rights.as_bytes()), check: Arc::new(check) }
+        Self { id: crate::message::truncated_sha256(rights.as_bytes()), check: Arc::new(check) }
     }
 
     /// The same for fences with the same rights.

@@ -17,27 +17,27 @@ use foldhash::fast::RandomState;
 use http::StatusCode;
 use http::request::Parts;
 
-use super::pattern::{Engine, decoded};
+use super::pattern::{RegexEngine, decode_for_matching};
 use super::{Condition, Filter, Match, PathMatch, Pattern, Route, ValueMatch};
 use crate::message;
 
 /// The HTTP routes of a listener.
 #[derive(Default)]
 pub struct Routes {
-    pub(super) issuers: super::tls::Issuers,
-    entries: Vec<Entry>,
+    pub(super) issuers: super::tls::ClientAuthoritiesByHost,
+    entries: Vec<IndexEntry>,
     /// The host pattern and the decoded path of all entries, end to end.
-    text: Vec<u8>,
+    key_bytes: Vec<u8>,
     /// The lengths and kinds of the prefixes, sorted. Only these are probed.
-    prefixes: Vec<(usize, Kind)>,
+    prefixes: Vec<(usize, PathKind)>,
     /// The namespaces of host patterns, oldest first.
     owners: HashMap<Box<str>, Vec<Arc<str>>, RandomState>,
     /// The routes are of Ingresses, so the owner of a wildcard has only one label.
     has_single_labels: bool,
     /// Takes the requests for which an expression is undecided.
-    refusal: OnceLock<Arc<Route>>,
+    rejecting_route: OnceLock<Arc<Route>>,
     hasher: RandomState,
-    pub(super) switch: Option<Box<super::shared::Switch>>,
+    pub(super) frontend_index: Option<Box<super::shared::FrontendIndex>>,
 }
 
 /// The route that takes a request.
@@ -54,7 +54,7 @@ pub struct Found<'a> {
 }
 
 /// Decides the common case without reading its route, which is a cache miss in a large table.
-struct Entry {
+struct IndexEntry {
     hash: u64,
     route: Arc<Route>,
     position: u32,
@@ -62,7 +62,7 @@ struct Entry {
     start: u32,
     host_bytes: u16,
     path_bytes: u32,
-    kind: Kind,
+    kind: PathKind,
     /// The match tests more than its key.
     is_conditional: bool,
     /// See [`Routes::with_reserves`].
@@ -70,21 +70,21 @@ struct Entry {
 }
 
 #[derive(Clone, Copy, Hash, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum PathKind {
     Exact,
     /// A prefix that may end within a segment.
-    Text,
+    TextPrefix,
     Prefix,
     Regex,
     Any,
 }
 
 /// The indexed part of a match. `Regex` and `Any` have no path.
-type Key<'a> = (Kind, &'a [u8]);
+type PathKey<'a> = (PathKind, &'a [u8]);
 
 /// A search among the routes of one host pattern.
 #[derive(Clone, Copy)]
-struct Search<'a> {
+struct RouteSearch<'a> {
     host: &'a str,
     /// The pattern's wildcard stands for several labels.
     is_deep: bool,
@@ -109,10 +109,10 @@ impl Routes {
         routes: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
         reserves: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
     ) -> Self {
-        let mut all = Vec::from_iter(routes);
-        let first_reserve = all.len();
-        all.extend(reserves);
-        Self::index(&all, first_reserve)
+        let mut all_routes = Vec::from_iter(routes);
+        let first_reserve = all_routes.len();
+        all_routes.extend(reserves);
+        Self::build_index(&all_routes, first_reserve)
     }
 
     /// Gives hosts their namespaces, oldest first. A request that no route of such a host
@@ -126,12 +126,12 @@ impl Routes {
     }
 
     /// Not generic, so it is compiled in this crate, which is built for speed.
-    fn index(routes: &[(&str, &Arc<Route>)], first_reserve: usize) -> Self {
+    fn build_index(routes: &[(&str, &Arc<Route>)], first_reserve: usize) -> Self {
         let mut index = Self { entries: Vec::with_capacity(routes.len()), ..Self::default() };
         for (nth, &(host, route)) in routes.iter().enumerate() {
             index.has_single_labels |= route.single_label_wildcard;
             for (position, matched) in (0..).zip(&route.matches) {
-                index.add(
+                index.add_entry(
                     host.trim_start_matches('*'),
                     route,
                     position,
@@ -140,14 +140,14 @@ impl Routes {
                 );
             }
         }
-        index.text.shrink_to_fit();
-        index.issuers = super::tls::Issuers::of(routes);
-        let rank = |entry: &Entry| Reverse(precedence(entry.matched()));
+        index.key_bytes.shrink_to_fit();
+        index.issuers = super::tls::ClientAuthoritiesByHost::from_routes(routes);
+        let rank = |entry: &IndexEntry| Reverse(match_precedence(entry.route_match()));
         index.entries.sort_by(|a, b| a.hash.cmp(&b.hash).then_with(|| rank(a).cmp(&rank(b))));
         index
     }
 
-    fn add(
+    fn add_entry(
         &mut self,
         host: &str,
         route: &Arc<Route>,
@@ -155,34 +155,34 @@ impl Routes {
         matched: &Match,
         is_reserve: bool,
     ) {
-        let (kind, path) = key_of(matched);
-        let path = &*decoded(path);
-        let key: Key<'_> = (kind, path);
-        if let (Kind::Prefix | Kind::Text, Err(place)) =
+        let (kind, path) = path_kind_and_text(matched);
+        let path = &*decode_for_matching(path);
+        let key: PathKey<'_> = (kind, path);
+        if let (PathKind::Prefix | PathKind::TextPrefix, Err(place)) =
             (kind, self.prefixes.binary_search(&(path.len(), kind)))
         {
             self.prefixes.insert(place, (path.len(), kind));
         }
-        self.entries.push(Entry {
+        self.entries.push(IndexEntry {
             hash: self.hasher.hash_one((host, key)),
             route: route.clone(),
             position,
-            start: self.text.len() as u32,
+            start: self.key_bytes.len() as u32,
             host_bytes: host.len() as u16,
             path_bytes: path.len() as u32,
             kind,
             is_reserve,
-            is_conditional: kind == Kind::Regex
+            is_conditional: kind == PathKind::Regex
                 || matched.method.is_some()
                 || !matched.conditions.is_empty(),
         });
-        self.text.extend(host.as_bytes().iter().chain(path));
+        self.key_bytes.extend(host.as_bytes().iter().chain(path));
     }
 
     /// Finds the route for a host in lower case and a normalized path.
     pub fn find(&self, host: &str, path: &str, request: &Parts) -> Option<Found<'_>> {
-        let decoded = &*decoded(path);
-        let mut search = Search {
+        let decoded = &*decode_for_matching(path);
+        let mut search = RouteSearch {
             host,
             is_deep: false,
             namespaces: &[],
@@ -196,57 +196,75 @@ impl Routes {
             search.takes_reserves = !search.namespaces.is_empty();
             search.is_deep =
                 !pattern.is_empty() && host[..host.len() - pattern.len()].contains('.');
-            match self.best(search) {
-                Some(entry) if entry.kind == Kind::Regex => {
-                    return Some(self.review(entry, search));
+            match self.best_entry(search) {
+                Some(entry) if entry.kind == PathKind::Regex => {
+                    return Some(self.review_regex_match(entry, search));
                 }
-                Some(entry) => return Some(entry.found()),
-                None if search.namespaces.is_empty() => search.namespaces = self.owner(search),
+                Some(entry) => return Some(entry.to_found()),
+                None if search.namespaces.is_empty() => {
+                    search.namespaces = self.oldest_owner(search)
+                }
                 None => {}
             }
         }
         None
     }
 
-    fn best(&self, search: Search<'_>) -> Option<&Entry> {
+    fn best_entry(&self, search: RouteSearch<'_>) -> Option<&IndexEntry> {
         let path = search.decoded;
         let probe = |kind, end: usize| {
-            self.candidates(search.host, (kind, &path[..end])).find(|entry| search.admits(entry))
+            self.entries_with_key(search.host, (kind, &path[..end]))
+                .find(|entry| search.accepts_entry(entry))
         };
-        let partial = || {
+        let best_prefix_or_regex = || {
             let fitting = self.prefixes.partition_point(|(end, _)| *end <= path.len());
             let prefix = self.prefixes[..fitting].iter().rev().find_map(|&(end, kind)| {
                 let ends_segment = path.get(end).is_none_or(|&byte| byte == b'/');
-                if ends_segment || kind == Kind::Text { probe(kind, end) } else { None }
+                if ends_segment || kind == PathKind::TextPrefix { probe(kind, end) } else { None }
             });
-            let both = probe(Kind::Regex, 0).into_iter().chain(prefix);
-            both.max_by(|a, b| precedence(a.matched()).cmp(&precedence(b.matched())))
+            let regex_and_prefix = probe(PathKind::Regex, 0).into_iter().chain(prefix);
+            regex_and_prefix.max_by(|a, b| {
+                match_precedence(a.route_match()).cmp(&match_precedence(b.route_match()))
+            })
         };
-        probe(Kind::Exact, path.len()).or_else(partial).or_else(|| probe(Kind::Any, 0))
+        probe(PathKind::Exact, path.len())
+            .or_else(best_prefix_or_regex)
+            .or_else(|| probe(PathKind::Any, 0))
     }
 
     /// The owner of the searched host, as a list of at most one.
-    fn owner(&self, search: Search<'_>) -> &[Arc<str>] {
-        let covers = !(search.is_deep && self.has_single_labels);
-        self.owners.get(search.host).filter(|_| covers).and_then(|all| all.get(..1)).unwrap_or(&[])
+    fn oldest_owner(&self, search: RouteSearch<'_>) -> &[Arc<str>] {
+        // A wildcard of an Ingress matches only one label, so its owner does not own deeper names.
+        if search.is_deep && self.has_single_labels {
+            return &[];
+        }
+        self.owners.get(search.host).and_then(|namespaces| namespaces.get(..1)).unwrap_or(&[])
     }
 
     /// Checks an expression that has won by its length.
-    fn review<'a>(&'a self, entry: &'a Entry, search: Search<'_>) -> Found<'a> {
-        let found = entry.found();
+    fn review_regex_match<'a>(
+        &'a self,
+        entry: &'a IndexEntry,
+        search: RouteSearch<'_>,
+    ) -> Found<'a> {
+        let found = entry.to_found();
         let Some(pattern) = found.pattern else { return found };
-        let all = self.owners.get(search.host).map(Vec::as_slice).unwrap_or_default();
+        let owners = self.owners.get(search.host).map(Vec::as_slice).unwrap_or_default();
         // `/.*` is longer than an older namespace's `/`, but no more specific.
-        if let Some(rank @ 1..) = all.iter().position(|own| *own == entry.route.source.namespace)
+        if let Some(rank @ 1..) =
+            owners.iter().position(|owner| *owner == entry.route.source.namespace)
             && search.namespaces.is_empty()
-            && let Some(older) = self.best(Search { namespaces: &all[..rank], ..search })
-            && older.kind != Kind::Any
-            && swallows(pattern, older.matched().path.stem())
+            && let Some(older) =
+                self.best_entry(RouteSearch { namespaces: &owners[..rank], ..search })
+            && older.kind != PathKind::Any
+            && captures_whole_prefix(pattern, older.route_match().path.required_prefix())
         {
-            return self.review(older, search);
+            return self.review_regex_match(older, search);
         }
-        if pattern.backtracks() && pattern.decide_path(search.path, search.decoded).is_err() {
-            let route = self.refusal.get_or_init(|| {
+        if pattern.uses_backtracking()
+            && pattern.try_match_path(search.path, search.decoded).is_err()
+        {
+            let route = self.rejecting_route.get_or_init(|| {
                 let reason = "the path exceeds the limits of an expression with look-around";
                 let filters = vec![Filter::Refuse(StatusCode::BAD_REQUEST, reason.to_owned())];
                 Arc::new(Route { matches: vec![Match::default()], filters, ..Route::default() })
@@ -264,24 +282,24 @@ impl Routes {
     /// As [`Self::iter`] without reserves, with each host in the form of [`host_patterns`].
     pub fn hosts(&self) -> impl Iterator<Item = (&str, &Arc<Route>)> {
         self.entries.iter().filter(|entry| !entry.is_reserve).map(|entry| {
-            let host = &self.text[entry.start as usize..][..usize::from(entry.host_bytes)];
+            let host = &self.key_bytes[entry.start as usize..][..usize::from(entry.host_bytes)];
             (std::str::from_utf8(host).unwrap_or_default(), &entry.route)
         })
     }
 
-    fn candidates(&self, host: &str, key: Key<'_>) -> impl Iterator<Item = &Entry> {
+    fn entries_with_key(&self, host: &str, key: PathKey<'_>) -> impl Iterator<Item = &IndexEntry> {
         let (kind, path) = key;
         let hash = self.hasher.hash_one((host, key));
         let start = self.entries.partition_point(|entry| entry.hash < hash);
-        self.entries[start..].iter().take_while(move |entry| entry.hash == hash).filter(
-            move |entry| {
-                let (own_host, rest) =
-                    self.text[entry.start as usize..].split_at(entry.host_bytes.into());
-                entry.kind == kind
-                    && own_host == host.as_bytes()
-                    && &rest[..entry.path_bytes as usize] == path
-            },
-        )
+        let has_key = move |entry: &&IndexEntry| {
+            let (entry_host, after_host) =
+                self.key_bytes[entry.start as usize..].split_at(entry.host_bytes.into());
+            entry.kind == kind
+                && entry_host == host.as_bytes()
+                && &after_host[..entry.path_bytes as usize] == path
+        };
+        // Different keys can have the same hash, so the keys are compared as well.
+        self.entries[start..].iter().take_while(move |entry| entry.hash == hash).filter(has_key)
     }
 }
 
@@ -291,31 +309,32 @@ pub fn host_patterns(host: &str) -> impl Iterator<Item = &str> {
     std::iter::once(host).chain(domains).chain([""])
 }
 
-impl Search<'_> {
-    fn admits(&self, entry: &Entry) -> bool {
+impl RouteSearch<'_> {
+    fn accepts_entry(&self, entry: &IndexEntry) -> bool {
         !(self.is_deep && entry.route.single_label_wildcard)
             && (self.namespaces.is_empty()
                 || self.namespaces.contains(&entry.route.source.namespace))
             && (self.takes_reserves || !entry.is_reserve)
-            && (!entry.is_conditional || self.satisfies(entry.matched()))
+            && (!entry.is_conditional || self.satisfies_conditions(entry.route_match()))
     }
 
     /// Tests the parts of a match that its key leaves open.
-    fn satisfies(&self, matched: &Match) -> bool {
-        let fails = |pattern: &Pattern| pattern.decide_path(self.path, self.decoded) == Ok(false);
+    fn satisfies_conditions(&self, matched: &Match) -> bool {
+        let fails =
+            |pattern: &Pattern| pattern.try_match_path(self.path, self.decoded) == Ok(false);
         matched.method.as_ref().is_none_or(|method| *method == self.request.method)
             && matched.conditions.iter().all(|condition| condition.holds(self.request))
             && !matches!(&matched.path, PathMatch::Regex(pattern) if fails(pattern))
     }
 }
 
-impl Entry {
-    fn matched(&self) -> &Match {
+impl IndexEntry {
+    fn route_match(&self) -> &Match {
         &self.route.matches[self.position as usize]
     }
 
-    fn found(&self) -> Found<'_> {
-        let matched = self.matched();
+    fn to_found(&self) -> Found<'_> {
+        let matched = self.route_match();
         let pattern = match self.is_conditional.then_some(&matched.path) {
             Some(PathMatch::Regex(pattern)) => Some(pattern),
             _ => None,
@@ -328,7 +347,9 @@ impl Condition {
     /// Tests the condition against a request.
     pub fn holds(&self, request: &Parts) -> bool {
         let (value, expected) = match self {
-            Self::Header(name, expected) => (message::joined(&request.headers, name), expected),
+            Self::Header(name, expected) => {
+                (message::joined_header_values(&request.headers, name), expected)
+            }
             Self::Query(name, expected) => (message::query_parameter(&request.uri, name), expected),
             Self::Cookie(name, expected) => {
                 (message::cookie(&request.headers, name).map(Into::into), expected)
@@ -343,20 +364,20 @@ impl Condition {
     }
 }
 
-fn key_of(matched: &Match) -> (Kind, &str) {
+fn path_kind_and_text(matched: &Match) -> (PathKind, &str) {
     match &matched.path {
-        PathMatch::Exact(path) => (Kind::Exact, path),
-        PathMatch::Prefix(prefix) => (Kind::Prefix, prefix.trim_end_matches('/')),
+        PathMatch::Exact(path) => (PathKind::Exact, path),
+        PathMatch::Prefix(prefix) => (PathKind::Prefix, prefix.trim_end_matches('/')),
         PathMatch::Regex(pattern) => match &pattern.regex {
-            Engine::Prefix { text, ignores_case: false } => (Kind::Text, text),
-            _ => (Kind::Regex, ""),
+            RegexEngine::Prefix { text, ignores_case: false } => (PathKind::TextPrefix, text),
+            _ => (PathKind::Regex, ""),
         },
-        PathMatch::Any => (Kind::Any, ""),
+        PathMatch::Any => (PathKind::Any, ""),
     }
 }
 
 /// Gateway API's order: path length, method, number of headers, number of query parameters.
-fn precedence(matched: &Match) -> (usize, bool, usize, usize) {
+fn match_precedence(matched: &Match) -> (usize, bool, usize, usize) {
     let length = match &matched.path {
         PathMatch::Exact(path) | PathMatch::Prefix(path) => path.trim_end_matches('/').len().max(1),
         PathMatch::Regex(pattern) => pattern.length,
@@ -371,7 +392,7 @@ fn precedence(matched: &Match) -> (usize, bool, usize, usize) {
 }
 
 /// Tests whether an expression takes a whole prefix: its root, or a name that nobody would list.
-fn swallows(pattern: &Pattern, prefix: &str) -> bool {
+fn captures_whole_prefix(pattern: &Pattern, prefix: &str) -> bool {
     pattern.is_match(prefix) || pattern.is_match(&format!("{}/~", prefix.trim_end_matches('/')))
 }
 

@@ -16,32 +16,32 @@ use super::traffic::ConnectionPool;
 
 /// The loads of one backend. The key is a hash, since a dialler keeps its pod's namespace open.
 #[derive(Default)]
-pub(crate) struct Loads(Mutex<HashMap<u64, Weak<Load>>>);
+pub(crate) struct LoadsByClient(Mutex<HashMap<u64, Weak<ClientLoad>>>);
 
-pub(crate) struct Load {
+pub(crate) struct ClientLoad {
     connections: Arc<Semaphore>,
     pending: Arc<Semaphore>,
     requests: Arc<Semaphore>,
 }
 
 /// A part of a load, until it is dropped.
-pub(crate) struct Ticket {
-    load: Arc<Load>,
+pub(crate) struct PoolPermit {
+    load: Arc<ClientLoad>,
     _connection: Option<OwnedSemaphorePermit>,
     _request: Option<OwnedSemaphorePermit>,
 }
 
 /// The requests of which a client has too many.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Excess {
+pub(crate) enum ExceededLimit {
     #[error("pending requests")]
     Pending,
     #[error("open requests")]
     Open,
 }
 
-impl Loads {
-    pub(crate) fn of(&self, client: &Dialler, limits: &ConnectionPool) -> Arc<Load> {
+impl LoadsByClient {
+    pub(crate) fn for_client(&self, client: &Dialler, limits: &ConnectionPool) -> Arc<ClientLoad> {
         let key = BuildHasherDefault::<DefaultHasher>::new().hash_one((client, limits));
         let mut loads = self.0.lock();
         loads.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -50,7 +50,7 @@ impl Loads {
                     let limit = limit.map_or(usize::MAX, |limit| limit as usize);
                     Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)))
                 });
-            let load = Arc::new(Load { connections, pending, requests });
+            let load = Arc::new(ClientLoad { connections, pending, requests });
             loads.retain(|_, load| load.strong_count() > 0);
             loads.insert(key, Arc::downgrade(&load));
             load
@@ -58,33 +58,36 @@ impl Loads {
     }
 }
 
-impl Load {
+impl ClientLoad {
     /// Admits a connection without HTTP, if there is room.
-    pub(crate) fn stream(self: Arc<Self>) -> Option<Ticket> {
-        let _connection = Some(take(&self.connections)?);
-        Some(Ticket { load: self, _connection, _request: None })
+    pub(crate) fn admit_stream(self: Arc<Self>) -> Option<PoolPermit> {
+        let _connection = Some(try_acquire_permit(&self.connections)?);
+        Some(PoolPermit { load: self, _connection, _request: None })
     }
 
     /// Admits a request, or names the limit. With HTTP/1 it waits for a connection's turn.
-    pub(crate) async fn request(self: Arc<Self>, is_http2: bool) -> Result<Ticket, Excess> {
-        let mut _connection = (!is_http2).then(|| take(&self.connections)).flatten();
+    pub(crate) async fn admit_request(
+        self: Arc<Self>,
+        is_http2: bool,
+    ) -> Result<PoolPermit, ExceededLimit> {
+        let mut _connection = (!is_http2).then(|| try_acquire_permit(&self.connections)).flatten();
         if !is_http2 && _connection.is_none() {
-            let _pending = take(&self.pending).ok_or(Excess::Pending)?;
+            let _pending = try_acquire_permit(&self.pending).ok_or(ExceededLimit::Pending)?;
             _connection = self.connections.clone().acquire_owned().await.ok();
         }
-        let _request = Some(take(&self.requests).ok_or(Excess::Open)?);
-        Ok(Ticket { load: self, _connection, _request })
+        let _request = Some(try_acquire_permit(&self.requests).ok_or(ExceededLimit::Open)?);
+        Ok(PoolPermit { load: self, _connection, _request })
     }
 }
 
-impl Ticket {
+impl PoolPermit {
     /// Counts the request as pending while its connection opens, if there is room.
-    pub(crate) fn pend(&self) -> Option<OwnedSemaphorePermit> {
-        take(&self.load.pending)
+    pub(crate) fn try_count_as_pending(&self) -> Option<OwnedSemaphorePermit> {
+        try_acquire_permit(&self.load.pending)
     }
 }
 
-fn take(semaphore: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+fn try_acquire_permit(semaphore: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
     semaphore.clone().try_acquire_owned().ok()
 }
 
@@ -102,21 +105,22 @@ mod tests {
             max_requests: Some(2),
             max_requests_per_connection: None,
         };
-        let loads = Loads::default();
-        let own = Dialler::PROCESS;
-        let other = Dialler::new(Dialler::default());
-        let connect =
-            |client, is_http2| loads.of(client, &limits).request(is_http2).now_or_never().unwrap();
-        let first = connect(own, false).unwrap();
-        let stream = connect(own, true).unwrap();
-        assert_eq!(connect(own, true).err().unwrap().to_string(), "open requests");
-        let mut second = Box::pin(loads.of(own, &limits).request(false));
+        let loads = LoadsByClient::default();
+        let process = Dialler::PROCESS;
+        let pod = Dialler::new(Dialler::default());
+        let connect = |client, is_http2| {
+            loads.for_client(client, &limits).admit_request(is_http2).now_or_never().unwrap()
+        };
+        let first = connect(process, false).unwrap();
+        let stream = connect(process, true).unwrap();
+        assert_eq!(connect(process, true).err().unwrap().to_string(), "open requests");
+        let mut second = Box::pin(loads.for_client(process, &limits).admit_request(false));
         assert!(second.as_mut().now_or_never().is_none());
-        assert_eq!(connect(own, false).err().unwrap().to_string(), "pending requests");
+        assert_eq!(connect(process, false).err().unwrap().to_string(), "pending requests");
         drop(stream);
         // A full queue refuses only those that need a new connection.
-        assert!(connect(own, true).unwrap().pend().is_none());
-        assert!(connect(&other, false).is_ok());
+        assert!(connect(process, true).unwrap().try_count_as_pending().is_none());
+        assert!(connect(&pod, false).is_ok());
         drop(first);
         assert!(second.now_or_never().unwrap().is_ok());
     }

@@ -34,7 +34,7 @@ pub use destination::AppProtocol as Speaks;
 pub use destination::{AppProtocol, Destination};
 pub use dialler::{Dial, Dialler};
 pub use endpoints::Endpoints;
-pub(crate) use endpoints::{EndpointState, Health, Members, RetryDebt};
+pub(crate) use endpoints::{EndpointHealth, EndpointSnapshot, EndpointState, RetryDebt};
 pub use error::{ConfigError, ConfigResult, Within};
 pub use fence::Fence;
 pub use filter::*;
@@ -136,21 +136,21 @@ impl Port {
 
     /// Returns the listener with the most specific host name that covers `host`.
     pub fn listener(&self, host: &str) -> Option<&Listener> {
-        most_specific(self.listeners_for(host)?, host, |listener| &listener.hostname)
+        most_specific_for_host(self.listeners_for_host(host)?, host, |listener| &listener.hostname)
     }
 }
 
 /// Returns the first item among those whose host name covers `host` most closely.
-pub(crate) fn most_specific<'a, T>(
+pub(crate) fn most_specific_for_host<'a, T>(
     items: &'a [T],
     host: &str,
     name: fn(&T) -> &str,
 ) -> Option<&'a T> {
     let pattern = |item: &'a T| name(item).trim_start_matches('*');
-    let covers = |item: &&'a T| match pattern(item) {
+    let matches_host = |item: &&'a T| match pattern(item) {
         "" => true,
         domain if domain.starts_with('.') => host.ends_with(domain),
         exact => exact == host,
     };
-    items.iter().filter(covers).min_by_key(|item| Reverse(pattern(item).len()))
+    items.iter().filter(matches_host).min_by_key(|item| Reverse(pattern(item).len()))
 }

@@ -15,18 +15,18 @@ use regex::bytes::{Regex, RegexBuilder};
 use super::{ConfigResult, Within as _, invalid};
 
 /// Matching takes time in proportion to the compiled size.
-const MAX_BYTES: usize = 32 << 10;
+const MAX_COMPILED_BYTES: usize = 32 << 10;
 const MAX_BACKTRACKS: usize = 10_000;
 /// Each backtrack may read the whole text again.
 const MAX_BACKTRACKED_BYTES: usize = 2048;
-const SPECIAL: &str = r"\.+*?()|[{^$";
+const METACHARACTERS: &str = r"\.+*?()|[{^$";
 
 /// A regular expression of bounded size.
 #[derive(Clone, Debug)]
 pub struct Pattern {
-    pub(crate) regex: Engine,
+    pub(crate) regex: RegexEngine,
     /// The text with which every matching path starts.
-    pub(super) stem: Box<str>,
+    pub(super) required_prefix: Box<str>,
     /// The length as the user wrote it, which decides precedence.
     pub length: usize,
     /// See `ValueMatch::unless`.
@@ -35,10 +35,10 @@ pub struct Pattern {
 
 /// A match has exceeded the limits of backtracking. A guard must not take that for "no match".
 #[derive(Debug, PartialEq)]
-pub(crate) struct Undecided;
+pub(crate) struct MatchUndecided;
 
 #[derive(Clone, Debug)]
-pub(crate) enum Engine {
+pub(crate) enum RegexEngine {
     Prefix { text: Box<str>, ignores_case: bool },
     Linear(Regex),
     Backtracking(Arc<fancy_regex::Regex>),
@@ -47,29 +47,30 @@ pub(crate) enum Engine {
 impl Pattern {
     /// Matches the whole text, as in Gateway API.
     pub fn whole(expression: &str) -> Result<Self, String> {
-        Ok(Self::new(expression, linear("^", expression, "$"))?)
+        Ok(Self::new(expression, compile_linear("^", expression, "$"))?)
     }
 
     /// Matches the start of the text in either case, as paths do in ingress-nginx.
     pub fn start(expression: &str) -> Result<Self, String> {
-        if !expression.contains(|c: char| SPECIAL.contains(c)) {
+        if !expression.contains(|c: char| METACHARACTERS.contains(c)) {
             return Ok(Self::literal_prefix(expression));
         }
-        let engine = linear("(?i)^", expression, "").or_else(|_| backtracking("(?i)^", expression));
+        let engine = compile_linear("(?i)^", expression, "")
+            .or_else(|_| compile_backtracking("(?i)^", expression));
         Ok(Self::new(expression, engine)?)
     }
 
     /// Matches any part of the text.
     pub fn anywhere(expression: &str) -> Result<Self, String> {
-        Ok(Self::new(expression, linear("", expression, ""))?)
+        Ok(Self::new(expression, compile_linear("", expression, ""))?)
     }
 
     /// Matches what starts with `text`, also within a segment: `/admin` covers `/admin.php`.
     pub fn prefix(text: &str) -> Self {
-        let regex = Engine::Prefix { text: text.into(), ignores_case: false };
+        let regex = RegexEngine::Prefix { text: text.into(), ignores_case: false };
         Self {
             regex,
-            stem: text.into(),
+            required_prefix: text.into(),
             length: text.trim_end_matches('/').len().max(1),
             is_negated: false,
         }
@@ -78,54 +79,67 @@ impl Pattern {
     /// Matches the literal start of an expression, in either case. It has the expression's
     /// precedence and takes all its matches, so a route whose expression is invalid fails closed.
     pub fn literal_prefix(expression: &str) -> Self {
-        let stem = stem(expression);
-        let regex = Engine::Prefix { text: stem.clone(), ignores_case: true };
-        Self { regex, stem, length: expression.len(), is_negated: false }
+        let prefix = common_literal_prefix(expression);
+        let regex = RegexEngine::Prefix { text: prefix.clone(), ignores_case: true };
+        Self { regex, required_prefix: prefix, length: expression.len(), is_negated: false }
     }
 
     /// Matches any part of the text, also with look-around.
-    pub(super) fn in_snippet(expression: &str) -> ConfigResult<Self> {
-        let engine = linear("", expression, "").or_else(|_| backtracking("", expression));
-        Ok(Self { stem: "".into(), ..Self::new(expression, engine)? })
+    pub(super) fn for_snippet(expression: &str) -> ConfigResult<Self> {
+        let engine =
+            compile_linear("", expression, "").or_else(|_| compile_backtracking("", expression));
+        Ok(Self { required_prefix: "".into(), ..Self::new(expression, engine)? })
     }
 
     /// Returns the whole match and each group, or nothing without a match.
-    pub(crate) fn search(&self, text: &str) -> Result<Vec<String>, Undecided> {
+    pub(crate) fn search_groups(&self, text: &str) -> Result<Vec<String>, MatchUndecided> {
         let text = text.as_bytes();
-        let spans =
-            if self.decide(text)? { self.spans(text).ok_or(Undecided)? } else { Vec::new() };
+        let spans = if self.try_match(text)? {
+            self.group_ranges(text).ok_or(MatchUndecided)?
+        } else {
+            Vec::new()
+        };
         Ok(spans.into_iter().map(|span| String::from_utf8_lossy(&text[span]).into()).collect())
     }
 
     /// Tests a text. An undecided match counts as one.
     pub fn is_match(&self, text: &str) -> bool {
-        self.decide(text.as_bytes()) != Ok(false)
+        self.try_match(text.as_bytes()) != Ok(false)
     }
 
     /// Tests a path, given with its [`decoded`] form.
-    pub(super) fn decide_path(&self, path: &str, decoded: &[u8]) -> Result<bool, Undecided> {
-        if self.backtracks() {
-            return self.decide(if self.reads_escapes() { path.as_bytes() } else { decoded });
+    pub(super) fn try_match_path(
+        &self,
+        path: &str,
+        decoded: &[u8],
+    ) -> Result<bool, MatchUndecided> {
+        if self.uses_backtracking() {
+            let text = if self.matches_escaped_path() { path.as_bytes() } else { decoded };
+            return self.try_match(text);
         }
-        Ok(self.is_match(path) || (path.len() != decoded.len() && self.decide(decoded)?))
+        Ok(self.is_match(path) || (path.len() != decoded.len() && self.try_match(decoded)?))
     }
 
     /// Tests whether the expression has look-around, which may exclude paths, and fails on `path`.
-    pub(crate) fn excludes(&self, path: &str) -> bool {
-        self.backtracks() && !self.reads_escapes() && self.decide(&decoded(path)) != Ok(true)
+    pub(crate) fn excludes_path(&self, path: &str) -> bool {
+        self.uses_backtracking()
+            && !self.matches_escaped_path()
+            && self.try_match(&decode_for_matching(path)) != Ok(true)
     }
 
-    pub(super) fn backtracks(&self) -> bool {
-        matches!(self.regex, Engine::Backtracking(_))
+    pub(super) fn uses_backtracking(&self) -> bool {
+        matches!(self.regex, RegexEngine::Backtracking(_))
     }
 
     /// Returns the whole match and each group, with the escapes that they have in `path`. A
     /// group that took no part is empty.
-    pub(crate) fn groups(&self, path: &str) -> Vec<String> {
-        let plain = self.reads_escapes().then(|| self.spans(path.as_bytes())).flatten();
-        let spans = plain.or_else(|| {
-            let spans = self.spans(&decoded(path))?.into_iter();
-            Some(spans.map(|span| offset(path, span.start)..offset(path, span.end)).collect())
+    pub(crate) fn path_groups(&self, path: &str) -> Vec<String> {
+        let escaped_spans =
+            self.matches_escaped_path().then(|| self.group_ranges(path.as_bytes())).flatten();
+        let spans = escaped_spans.or_else(|| {
+            let spans = self.group_ranges(&decode_for_matching(path))?.into_iter();
+            let in_path = |position: usize| offset_in_escaped_path(path, position);
+            Some(spans.map(|span| in_path(span.start)..in_path(span.end)).collect())
         });
         let bytes = |span: Range<usize>| path.as_bytes().get(span).unwrap_or_default();
         spans
@@ -136,48 +150,57 @@ impl Pattern {
     }
 
     /// An escape must not lead past the exclusion in `(?!café)`.
-    fn reads_escapes(&self) -> bool {
-        !matches!(&self.regex, Engine::Backtracking(regex) if !regex.as_str().contains('%'))
+    fn matches_escaped_path(&self) -> bool {
+        !matches!(&self.regex, RegexEngine::Backtracking(regex) if !regex.as_str().contains('%'))
     }
 
-    fn decide(&self, text: &[u8]) -> Result<bool, Undecided> {
-        let stem = self.stem.as_bytes();
-        let has_stem = || text.get(..stem.len()).is_some_and(|own| own.eq_ignore_ascii_case(stem));
+    fn try_match(&self, text: &[u8]) -> Result<bool, MatchUndecided> {
+        let prefix = self.required_prefix.as_bytes();
+        let has_prefix =
+            || text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
         match &self.regex {
-            Engine::Prefix { ignores_case: true, .. } => Ok(has_stem()),
-            Engine::Prefix { .. } => Ok(text.starts_with(stem)),
-            Engine::Linear(regex) => Ok(regex.is_match(text)),
-            Engine::Backtracking(_) if text.len() > MAX_BACKTRACKED_BYTES => {
-                (!has_stem()).then_some(false).ok_or(Undecided)
+            RegexEngine::Prefix { ignores_case: true, .. } => Ok(has_prefix()),
+            RegexEngine::Prefix { .. } => Ok(text.starts_with(prefix)),
+            RegexEngine::Linear(regex) => Ok(regex.is_match(text)),
+            RegexEngine::Backtracking(_) if text.len() > MAX_BACKTRACKED_BYTES => {
+                // The text is too long to backtrack, so only a missing prefix gives a result.
+                if has_prefix() { Err(MatchUndecided) } else { Ok(false) }
             }
-            Engine::Backtracking(regex) => regex.is_match(text).or(Err(Undecided)),
+            RegexEngine::Backtracking(regex) => regex.is_match(text).or(Err(MatchUndecided)),
         }
     }
 
-    fn spans(&self, text: &[u8]) -> Option<Vec<Range<usize>>> {
+    fn group_ranges(&self, text: &[u8]) -> Option<Vec<Range<usize>>> {
         Some(match &self.regex {
-            Engine::Prefix { .. } => vec![self.decide(text).ok()?.then_some(0..self.stem.len())?],
-            Engine::Linear(regex) => {
+            RegexEngine::Prefix { .. } => {
+                vec![self.try_match(text).ok()?.then_some(0..self.required_prefix.len())?]
+            }
+            RegexEngine::Linear(regex) => {
                 let groups = regex.captures(text)?;
                 groups.iter().map(|group| group.map_or(0..0, |group| group.range())).collect()
             }
-            Engine::Backtracking(regex) => {
+            RegexEngine::Backtracking(regex) => {
                 let groups = regex.captures(text).ok()??;
                 groups.iter().map(|group| group.map_or(0..0, |group| group.range())).collect()
             }
         })
     }
 
-    fn new(expression: &str, engine: ConfigResult<Engine>) -> ConfigResult<Self> {
+    fn new(expression: &str, engine: ConfigResult<RegexEngine>) -> ConfigResult<Self> {
         let regex = engine.within(format_args!("invalid regular expression {expression:?}"))?;
         if regex.captures_len() > 33 {
             return Err(invalid!("{expression:?} has more than 32 groups; use (?:...)"));
         }
-        Ok(Self { regex, stem: stem(expression), length: expression.len(), is_negated: false })
+        Ok(Self {
+            regex,
+            required_prefix: common_literal_prefix(expression),
+            length: expression.len(),
+            is_negated: false,
+        })
     }
 }
 
-impl Engine {
+impl RegexEngine {
     pub(crate) fn captures_len(&self) -> usize {
         match self {
             Self::Prefix { .. } => 1,
@@ -187,7 +210,7 @@ impl Engine {
     }
 }
 
-impl fmt::Display for Engine {
+impl fmt::Display for RegexEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Prefix { text, ignores_case } => {
@@ -201,20 +224,20 @@ impl fmt::Display for Engine {
 
 /// Decodes a path for matching, so that `/caf%C3%A9` is `/café`. Slashes and control
 /// characters keep their escapes: one would add a segment, the other stop a `.*`.
-pub(super) fn decoded(path: &str) -> Cow<'_, [u8]> {
+pub(super) fn decode_for_matching(path: &str) -> Cow<'_, [u8]> {
     if !path.contains('%') {
         return Cow::Borrowed(path.as_bytes());
     }
-    Cow::Owned(decode(path).map(|(_, byte)| byte).collect())
+    Cow::Owned(decoded_bytes_with_offsets(path).map(|(_, byte)| byte).collect())
 }
 
 /// Converts a position in the [`decoded`] path to one in `path`.
-pub(super) fn offset(path: &str, position: usize) -> usize {
-    decode(path).nth(position).map_or(path.len(), |(start, _)| start)
+pub(super) fn offset_in_escaped_path(path: &str, position: usize) -> usize {
+    decoded_bytes_with_offsets(path).nth(position).map_or(path.len(), |(start, _)| start)
 }
 
 /// Yields each decoded byte with its position in `path`.
-fn decode(path: &str) -> impl Iterator<Item = (usize, u8)> {
+fn decoded_bytes_with_offsets(path: &str) -> impl Iterator<Item = (usize, u8)> {
     let mut next = 0;
     std::iter::from_fn(move || {
         let start: usize = next;
@@ -228,48 +251,50 @@ fn decode(path: &str) -> impl Iterator<Item = (usize, u8)> {
     })
 }
 
-fn linear(before: &str, expression: &str, after: &str) -> ConfigResult<Engine> {
+fn compile_linear(before: &str, expression: &str, after: &str) -> ConfigResult<RegexEngine> {
     // Classes are ASCII, as in PCRE and RE2: a single Unicode `\w` would exceed the limit.
     let build = |text: &str| {
         RegexBuilder::new(text)
             .unicode(false)
-            .size_limit(MAX_BYTES)
-            .dfa_size_limit(4 * MAX_BYTES)
+            .size_limit(MAX_COMPILED_BYTES)
+            .dfa_size_limit(4 * MAX_COMPILED_BYTES)
             .build()
     };
     // Compiled alone first, because `a)|(b` would escape the anchors.
     let built = build(expression).and_then(|_| build(&format!("{before}(?:{expression}){after}")));
-    built.map(Engine::Linear).map_err(|err| {
+    built.map(RegexEngine::Linear).map_err(|err| {
         err.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").into()
     })
 }
 
-fn backtracking(before: &str, expression: &str) -> ConfigResult<Engine> {
+fn compile_backtracking(before: &str, expression: &str) -> ConfigResult<RegexEngine> {
     let tree = Expr::parse_tree(expression).map_err(|err| err.to_string())?;
-    if expression.len() > 1024 || tree.expr.has_descendant_or_self(escapes_limit) {
+    if expression.len() > 1024 || tree.expr.has_descendant_or_self(evades_backtrack_limit) {
         return Err("it could run too long; shorten it, and nest no repetitions".into());
     }
     let built = fancy_regex::RegexBuilder::new(&format!("{before}(?:{expression})"))
         .bytes_mode(BytesMode::Ascii)
         .backtrack_limit(MAX_BACKTRACKS)
-        .delegate_size_limit(MAX_BYTES)
-        .delegate_dfa_size_limit(MAX_BYTES)
+        .delegate_size_limit(MAX_COMPILED_BYTES)
+        .delegate_dfa_size_limit(MAX_COMPILED_BYTES)
         .build();
-    built.map(|regex| Engine::Backtracking(Arc::new(regex))).map_err(|err| invalid!("{err}"))
+    built.map(|regex| RegexEngine::Backtracking(Arc::new(regex))).map_err(|err| invalid!("{err}"))
 }
 
 /// Finds the forms that take long without backtracking, which alone is counted.
-fn escapes_limit(part: &Expr) -> bool {
-    let looks = |inner: &Expr| matches!(inner, Expr::LookAround(..));
-    let repeats = |inner: &Expr| matches!(inner, Expr::Repeat { hi: 2.., .. });
-    let counts = |inner: &Expr| matches!(inner, Expr::Repeat { lo: 2.., .. });
+fn evades_backtrack_limit(part: &Expr) -> bool {
+    let is_look_around = |inner: &Expr| matches!(inner, Expr::LookAround(..));
+    let may_repeat = |inner: &Expr| matches!(inner, Expr::Repeat { hi: 2.., .. });
+    let must_repeat = |inner: &Expr| matches!(inner, Expr::Repeat { lo: 2.., .. });
     matches!(part, Expr::SubroutineCall(_) | Expr::Absent(_) | Expr::Repeat { lo: 257.., .. })
-        || (repeats(part) && part.has_descendant(looks) && part.has_descendant(repeats))
-        || (counts(part) && part.has_descendant(counts))
+        || (may_repeat(part)
+            && part.has_descendant(is_look_around)
+            && part.has_descendant(may_repeat))
+        || (must_repeat(part) && part.has_descendant(must_repeat))
 }
 
 /// The literal start that all alternatives of an expression share. It need not be valid.
-fn stem(expression: &str) -> Box<str> {
+fn common_literal_prefix(expression: &str) -> Box<str> {
     let mut depth = 0;
     let mut in_class = false;
     let mut escaped = false;
@@ -285,10 +310,10 @@ fn stem(expression: &str) -> Box<str> {
         }
         false
     });
-    let shared = |a: String, b: String| -> String {
+    let common_prefix = |a: String, b: String| -> String {
         a.chars().zip(b.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect()
     };
-    alternatives.map(literal_start).reduce(shared).unwrap_or_default().into()
+    alternatives.map(literal_start).reduce(common_prefix).unwrap_or_default().into()
 }
 
 fn literal_start(alternative: &str) -> String {
@@ -297,7 +322,7 @@ fn literal_start(alternative: &str) -> String {
     loop {
         let literal = match rest.next() {
             Some('\\') => rest.next().filter(char::is_ascii_punctuation),
-            other => other.filter(|c| !SPECIAL.contains(*c)),
+            other => other.filter(|c| !METACHARACTERS.contains(*c)),
         };
         match literal.filter(|_| !rest.as_str().starts_with(['?', '*', '{'])) {
             Some(literal) => start.push(literal),
@@ -325,8 +350,12 @@ mod tests {
             ("/a/b", "/a%2Fb", None),
         ] {
             let pattern = Pattern::start(expression).unwrap();
-            assert_eq!(pattern.decide_path(path, &decoded(path)), Ok(expected.is_some()), "{path}");
-            assert_eq!(pattern.groups(path).pop().as_deref(), expected, "{path}");
+            assert_eq!(
+                pattern.try_match_path(path, &decode_for_matching(path)),
+                Ok(expected.is_some()),
+                "{path}"
+            );
+            assert_eq!(pattern.path_groups(path).pop().as_deref(), expected, "{path}");
         }
     }
 
@@ -347,7 +376,7 @@ mod tests {
             ("/admin[(]|/api(", "/a"),
             ("/a)|b", ""),
         ] {
-            assert_eq!(&*stem(expression), expected, "{expression}");
+            assert_eq!(&*common_literal_prefix(expression), expected, "{expression}");
         }
     }
 }

@@ -10,22 +10,24 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use super::{Dial, Dialler};
 
 /// Weak, since a dialler keeps its pod's network namespace open. `None` is the process.
-type Client = Option<Weak<dyn Dial>>;
+type ClientKey = Option<Weak<dyn Dial>>;
 
 #[derive(Default)]
-pub(crate) struct PerClient<T>(Mutex<Vec<(Client, T)>>);
+pub(crate) struct PerClient<T>(Mutex<Vec<(ClientKey, T)>>);
 
 impl<T: Default> PerClient<T> {
     /// Locks the state of a client. A new client removes that of the departed ones.
-    pub(crate) fn of(&self, client: &Dialler) -> MappedMutexGuard<'_, T> {
-        MutexGuard::map(self.0.lock(), |all| {
-            let is_own = |of: &Client| of.as_ref().map(|it| it.as_ptr().cast()) == client.id();
-            let index = all.iter().position(|(of, _)| is_own(of)).unwrap_or_else(|| {
-                all.retain(|(of, _)| of.as_ref().is_none_or(|it| it.strong_count() > 0));
-                all.push((client.0.as_ref().map(Arc::downgrade), T::default()));
-                all.len() - 1
-            });
-            &mut all[index].1
+    pub(crate) fn lock_for_client(&self, client: &Dialler) -> MappedMutexGuard<'_, T> {
+        MutexGuard::map(self.0.lock(), |entries| {
+            let is_this_client =
+                |key: &ClientKey| key.as_ref().map(|dial| dial.as_ptr().cast()) == client.id();
+            if let Some(index) = entries.iter().position(|(key, _)| is_this_client(key)) {
+                return &mut entries[index].1;
+            }
+            entries.retain(|(key, _)| key.as_ref().is_none_or(|dial| dial.strong_count() > 0));
+            let index = entries.len();
+            entries.push((client.0.as_ref().map(Arc::downgrade), T::default()));
+            &mut entries[index].1
         })
     }
 }
@@ -40,8 +42,8 @@ mod tests {
         for round in 0..10 {
             let pod = Dialler::new(Dialler::default());
             let seen = [&pod, &pod.clone(), Dialler::PROCESS].map(|client| {
-                *counts.of(client) += 1;
-                *counts.of(client)
+                *counts.lock_for_client(client) += 1;
+                *counts.lock_for_client(client)
             });
             assert_eq!(seen, [1, 2, round + 1]);
         }

@@ -50,16 +50,19 @@ impl Policy {
     /// name. They yield to the route's own, and go before the listener's. Guards have no effect.
     pub fn for_upstream(name: &str, policies: Vec<Arc<Self>>) -> Arc<Self> {
         let mut wrapper = Self { name: format!("policies of {name}"), ..Self::default() };
-        wrapper.traffic_mut().of_upstream = Some((name.to_owned(), policies));
+        wrapper.traffic_mut().upstream_policies = Some((name.to_owned(), policies));
         Arc::new(wrapper)
     }
 
-    pub(super) fn is_guard(&self) -> bool {
+    pub(super) fn restricts_access(&self) -> bool {
         self.invalid.is_some()
             || self.basic_auth.is_some()
             || !(self.allow.is_empty() && self.deny.is_empty())
             || self.traffic.as_deref().is_some_and(|traffic| {
-                traffic.fixed_response.as_ref().is_some_and(|it| !it.status.is_success())
+                traffic
+                    .fixed_response
+                    .as_ref()
+                    .is_some_and(|response| !response.status.is_success())
                     || traffic.authenticates()
                     || traffic.access.authorization.is_some()
                     || traffic.edits.may_refuse()
@@ -111,10 +114,13 @@ impl BasicAuth {
             let problem = match line.split(':').collect::<Vec<_>>()[..] {
                 // A user's first line counts, even if it locks the account.
                 [user, _, ..] if !seen.insert(user) => None,
-                [user, hash, ..] => check_hash(user, hash)
-                    .map(|()| users.push((user.to_owned(), hash.to_owned())))
-                    .err()
-                    .map(String::from),
+                [user, hash, ..] => match check_password_hash(user, hash) {
+                    Ok(()) => {
+                        users.push((user.to_owned(), hash.to_owned()));
+                        None
+                    }
+                    Err(error) => Some(String::from(error)),
+                },
                 _ => Some("a line of the htpasswd file is not user:hash".to_owned()),
             };
             skipped = skipped.or(problem);
@@ -132,7 +138,7 @@ pub fn parse_range(text: &str) -> Result<IpNet, AddrParseError> {
 }
 
 /// Refuses unknown schemes, and costs that would keep other routes' users waiting.
-fn check_hash(user: &str, hash: &str) -> ConfigResult<()> {
+fn check_password_hash(user: &str, hash: &str) -> ConfigResult<()> {
     let rounds = |field: &str| field.strip_prefix("rounds=")?.parse::<u32>().ok();
     match hash.split('$').collect::<Vec<_>>()[..] {
         ["", "2a" | "2b" | "2y", cost, ..] if cost.len() != 2 || cost > "14" => {

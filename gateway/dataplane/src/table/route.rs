@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{HeaderName, Method};
 
-use super::pattern::{Engine, Pattern, decoded, offset};
+use super::pattern::{Pattern, RegexEngine, decode_for_matching, offset_in_escaped_path};
 use super::{Backend, Filter, Policy};
 use crate::stats::Counters;
 
@@ -107,34 +107,35 @@ impl ValueMatch {
 impl Route {
     /// Tests whether the route refuses some clients. Limits do not count.
     pub fn is_guarded(&self) -> bool {
-        let guards =
+        let can_reject =
             |filter: &Filter| matches!(filter, Filter::ExternalAuth(_) | Filter::Refuse(..));
-        self.filters.iter().any(guards) || self.policies.iter().any(|policy| policy.is_guard())
+        self.filters.iter().any(can_reject)
+            || self.policies.iter().any(|policy| policy.restricts_access())
     }
 }
 
 impl PathMatch {
     /// Returns the part of a matching path after the literal prefix.
-    pub(crate) fn rest<'a>(&self, path: &'a str) -> &'a str {
-        let prefix = decoded(self.stem().trim_end_matches('/'));
+    pub(crate) fn path_after_prefix<'a>(&self, path: &'a str) -> &'a str {
+        let prefix = decode_for_matching(self.required_prefix().trim_end_matches('/'));
         match self {
-            Self::Regex(pattern) if !matches!(pattern.regex, Engine::Prefix { .. }) => path,
-            _ => path.get(offset(path, prefix.len())..).unwrap_or_default(),
+            Self::Regex(pattern) if !matches!(pattern.regex, RegexEngine::Prefix { .. }) => path,
+            _ => path.get(offset_in_escaped_path(path, prefix.len())..).unwrap_or_default(),
         }
     }
 
     /// Tests whether nginx would have the path as a regular expression.
-    pub(crate) fn is_expression(&self) -> bool {
+    pub(crate) fn is_regex_in_nginx(&self) -> bool {
         matches!(self, Self::Regex(pattern)
-            if !matches!(pattern.regex, Engine::Prefix { ignores_case: false, .. }))
+            if !matches!(pattern.regex, RegexEngine::Prefix { ignores_case: false, .. }))
     }
 
     /// The text with which the matching paths start.
-    pub(crate) fn stem(&self) -> &str {
+    pub(crate) fn required_prefix(&self) -> &str {
         match self {
             Self::Any => "",
             Self::Exact(path) | Self::Prefix(path) => path,
-            Self::Regex(pattern) => &pattern.stem,
+            Self::Regex(pattern) => &pattern.required_prefix,
         }
     }
 }

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::ptr;
 use std::sync::Arc;
 
-use super::{Listener, Port, Protocol, Routes, Serves, host_patterns, most_specific};
+use super::{Listener, Port, Protocol, Routes, Serves, host_patterns, most_specific_for_host};
 
 /// The receivers of the hosts of one pattern, as positions among the parts of a shared port.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,7 +30,7 @@ impl Share {
     }
 }
 
-pub(super) struct Switch {
+pub(super) struct FrontendIndex {
     hosts: HashMap<Box<str>, Share, foldhash::fast::RandomState>,
     /// The listeners of each part.
     parts: Vec<Range<usize>>,
@@ -48,7 +48,7 @@ impl Port {
         });
         let hosts = hosts.iter().map(|&(pattern, share)| (pattern.into(), share)).collect();
         let mut routes = Routes::default();
-        routes.switch = Some(Box::new(Switch { hosts, parts: ranges.collect() }));
+        routes.frontend_index = Some(Box::new(FrontendIndex { hosts, parts: ranges.collect() }));
         let mut listeners = vec![Listener {
             name: String::new(),
             hostname: String::new(),
@@ -68,29 +68,32 @@ impl Port {
     ///
     /// A load balancer sends one name for all hosts, or none. So the name chooses only among
     /// the listeners of the same frontend, as it would if that frontend were alone.
-    pub(crate) fn is_selected(&self, server_name: &str, listener: &Listener) -> bool {
-        let all = self.listeners();
-        let mut parts =
-            self.switch().into_iter().flat_map(|it| &it.parts).map(|it| &all[it.clone()]);
-        let own = parts.find(|part| part.as_ptr_range().contains(&ptr::from_ref(listener)));
-        most_specific(own.unwrap_or(all), server_name, |it| &it.hostname)
-            .is_some_and(|named| ptr::eq(named, listener))
+    pub(crate) fn is_selected_by_sni(&self, server_name: &str, listener: &Listener) -> bool {
+        let all_listeners = self.listeners();
+        let ranges = self.frontend_index().into_iter().flat_map(|index| &index.parts);
+        let mut frontends = ranges.map(|range| &all_listeners[range.clone()]);
+        let same_frontend =
+            frontends.find(|frontend| frontend.as_ptr_range().contains(&ptr::from_ref(listener)));
+        let candidates = same_frontend.unwrap_or(all_listeners);
+        let selected =
+            most_specific_for_host(candidates, server_name, |candidate| &candidate.hostname);
+        selected.is_some_and(|selected| ptr::eq(selected, listener))
     }
 
-    fn switch(&self) -> Option<&Switch> {
+    fn frontend_index(&self) -> Option<&FrontendIndex> {
         let Serves::Http(first) = &self.listeners().first()?.serves else { return None };
-        first.switch.as_deref()
+        first.frontend_index.as_deref()
     }
 
     /// The listeners of the frontend that has `host`.
-    pub(super) fn listeners_for(&self, host: &str) -> Option<&[Listener]> {
-        let all = self.listeners();
-        let Some(switch) = self.switch() else { return Some(all) };
+    pub(super) fn listeners_for_host(&self, host: &str) -> Option<&[Listener]> {
+        let all_listeners = self.listeners();
+        let Some(index) = self.frontend_index() else { return Some(all_listeners) };
         let (pattern, share) =
-            host_patterns(host).find_map(|pattern| Some((pattern, switch.hosts.get(pattern)?)))?;
+            host_patterns(host).find_map(|pattern| Some((pattern, index.hosts.get(pattern)?)))?;
         let is_deep = host[..host.len() - pattern.len()].contains('.');
         let part = if is_deep { share.deep } else { share.near };
-        all.get(switch.parts.get(part?)?.clone())
+        all_listeners.get(index.parts.get(part?)?.clone())
     }
 }
 
@@ -111,7 +114,7 @@ mod tests {
         let [first, second] = [0, 1].map(|index| Share::new(Some(index), None));
         let port = part.shared(&[&part, &part], &[("", first), ("any", second), ("own", second)]);
         for (host, expected) in [("any", [true, true, false]), ("own", [false, false, true])] {
-            let selects = |name| port.is_selected(name, port.listener(host).unwrap());
+            let selects = |name| port.is_selected_by_sni(name, port.listener(host).unwrap());
             assert_eq!(["", "balancer", "own"].map(selects), expected, "{host}");
         }
     }

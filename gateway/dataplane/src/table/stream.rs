@@ -22,10 +22,10 @@ impl StreamRoute {
     /// invalid one refuses every client.
     pub fn guarded(mut self: Arc<Self>, policies: &[Arc<Policy>]) -> Arc<Self> {
         if !policies.is_empty() && !self.backends.is_empty() {
-            let endpoints = Endpoints::carrying(policies);
+            let endpoints = Endpoints::with_stream_policies(policies);
             let upstream = Ok(Upstream { endpoints, ..Upstream::default() });
-            let carrier = Backend { weight: 0, upstream, filters: Vec::new() };
-            Arc::make_mut(&mut self).backends.push(carrier);
+            let placeholder = Backend { weight: 0, upstream, filters: Vec::new() };
+            Arc::make_mut(&mut self).backends.push(placeholder);
         }
         self
     }
@@ -34,6 +34,6 @@ impl StreamRoute {
     pub fn admits(&self, client: IpAddr) -> bool {
         let upstreams = self.backends.iter().flat_map(|backend| &backend.upstream);
         let mut policies = upstreams.flat_map(|upstream| &upstream.endpoints.stream_policies);
-        policies.all(|policy| policy.check_client(client.to_canonical()).is_ok())
+        policies.all(|policy| policy.check_client_address(client.to_canonical()).is_ok())
     }
 }

@@ -15,14 +15,14 @@ const MAX_VARIABLES: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Template {
     /// Each variable with the text before it.
-    parts: Vec<(String, Name)>,
+    parts: Vec<(String, TemplateVariable)>,
     /// The text after the last variable.
     pub(crate) tail: String,
 }
 
 /// A variable in a template.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Name {
+pub(crate) enum TemplateVariable {
     Common(Variable),
     /// A variable as nginx reads it, which has a value only on a route with a snippet. `set` can
     /// assign any name, so the name stays beside the property that it stands for otherwise.
@@ -73,15 +73,19 @@ pub enum Variable {
 impl Template {
     /// Parses a template. An unknown variable is an error.
     pub fn parse(text: &str) -> Result<Self, String> {
-        Ok(Self::with(text, &|_| false)?)
+        Ok(Self::parse_with_variables(text, &|_| false)?)
     }
 
     /// Also accepts the variables of snippets that pass `is_known`.
-    pub(super) fn with(text: &str, is_known: &dyn Fn(&str) -> bool) -> ConfigResult<Self> {
-        let template = Self::split(text, &|name| {
-            let other = Some(name.to_ascii_lowercase()).filter(|name| is_known(name));
-            let identity = (name == "client_identity").then_some(Name::Identity);
-            variable(name).map(Name::Common).or(other.as_deref().map(Name::of_snippet)).or(identity)
+    pub(super) fn parse_with_variables(
+        text: &str,
+        is_known: &dyn Fn(&str) -> bool,
+    ) -> ConfigResult<Self> {
+        let template = Self::split_at_variables(text, &|name| {
+            let snippet_name = Some(name.to_ascii_lowercase()).filter(|name| is_known(name));
+            let snippet_variable = snippet_name.as_deref().map(TemplateVariable::from_snippet_name);
+            let identity = (name == "client_identity").then_some(TemplateVariable::Identity);
+            variable_by_name(name).map(TemplateVariable::Common).or(snippet_variable).or(identity)
         })?;
         if template.parts.len() > MAX_VARIABLES {
             return Err(invalid!("a template may have at most {MAX_VARIABLES} variables"));
@@ -89,8 +93,11 @@ impl Template {
         Ok(template)
     }
 
-    /// Finds the variables in a text. A name for which `variable` has no result is an error.
-    pub(super) fn split(text: &str, variable: &dyn Fn(&str) -> Option<Name>) -> ConfigResult<Self> {
+    /// Finds the variables in a text. A name for which `resolve` has no result is an error.
+    pub(super) fn split_at_variables(
+        text: &str,
+        resolve: &dyn Fn(&str) -> Option<TemplateVariable>,
+    ) -> ConfigResult<Self> {
         let ends_name = |c: char| !c.is_ascii_alphanumeric() && c != '_';
         let mut parts = Vec::new();
         let mut tail = String::new();
@@ -110,7 +117,7 @@ impl Template {
                 continue;
             }
             let variable =
-                variable(name).ok_or_else(|| invalid!("unknown variable ${name} in {text:?}"))?;
+                resolve(name).ok_or_else(|| invalid!("unknown variable ${name} in {text:?}"))?;
             parts.push((std::mem::take(&mut tail), variable));
         }
         Ok(Self { parts, tail: tail + rest })
@@ -118,11 +125,16 @@ impl Template {
 
     /// Renders the template. Values are never searched for further variables.
     pub fn render(&self, value: &dyn Fn(&Variable) -> String) -> String {
-        self.render_after(&mut |_, name| name.common().map(value).unwrap_or_default())
+        self.render_with_preceding_text(&mut |_, name| {
+            name.as_common_variable().map(value).unwrap_or_default()
+        })
     }
 
     /// As [`Self::render`], for values that depend on the text before them.
-    pub(crate) fn render_after(&self, value: &mut dyn FnMut(&str, &Name) -> String) -> String {
+    pub(crate) fn render_with_preceding_text(
+        &self,
+        value: &mut dyn FnMut(&str, &TemplateVariable) -> String,
+    ) -> String {
         let mut text = String::new();
         for (literal, variable) in &self.parts {
             text.push_str(literal);
@@ -134,10 +146,10 @@ impl Template {
 
     /// Iterates over the variables.
     pub fn variables(&self) -> impl Iterator<Item = &Variable> {
-        self.names().filter_map(Name::common)
+        self.all_variables().filter_map(TemplateVariable::as_common_variable)
     }
 
-    pub(crate) fn names(&self) -> impl Iterator<Item = &Name> {
+    pub(crate) fn all_variables(&self) -> impl Iterator<Item = &TemplateVariable> {
         self.parts.iter().map(|(_, name)| name)
     }
 
@@ -147,10 +159,10 @@ impl Template {
 
     /// Returns the variable if the template consists of nothing else.
     pub fn only_variable(&self) -> Option<&Variable> {
-        self.only_name()?.common()
+        self.only_template_variable()?.as_common_variable()
     }
 
-    pub(crate) fn only_name(&self) -> Option<&Name> {
+    pub(crate) fn only_template_variable(&self) -> Option<&TemplateVariable> {
         match self.parts.as_slice() {
             [(literal, name)] if literal.is_empty() && self.tail.is_empty() => Some(name),
             _ => None,
@@ -158,13 +170,13 @@ impl Template {
     }
 }
 
-impl Name {
+impl TemplateVariable {
     /// Takes a name in lower case.
-    pub(crate) fn of_snippet(name: &str) -> Self {
-        Self::OfSnippet(name.to_owned(), variable(name))
+    pub(crate) fn from_snippet_name(name: &str) -> Self {
+        Self::OfSnippet(name.to_owned(), variable_by_name(name))
     }
 
-    fn common(&self) -> Option<&Variable> {
+    fn as_common_variable(&self) -> Option<&Variable> {
         match self {
             Self::Common(variable) => Some(variable),
             Self::OfSnippet(..) | Self::Identity => None,
@@ -172,7 +184,7 @@ impl Name {
     }
 }
 
-pub(super) fn variable(name: &str) -> Option<Variable> {
+pub(super) fn variable_by_name(name: &str) -> Option<Variable> {
     Some(match name {
         "scheme" | "pass_access_scheme" => Variable::Scheme,
         "host" | "server_name" => Variable::Host,
@@ -205,7 +217,9 @@ mod tests {
     #[test]
     fn variables_are_found_in_text() {
         let render = |text| {
-            Template::parse(text).ok().map(|template| template.render(&|v| format!("<{v:?}>")))
+            Template::parse(text)
+                .ok()
+                .map(|template| template.render(&|variable| format!("<{variable:?}>")))
         };
         for (text, expected) in [
             ("/$12", Some("/<Capture(1)>2")),

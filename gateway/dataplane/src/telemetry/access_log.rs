@@ -27,13 +27,13 @@ const KEPT_BYTES: usize = 64 << 10;
 const MAX_VALUE_BYTES: usize = 1024;
 
 pub(crate) struct AccessLog {
-    pending: Arc<Mutex<Batch>>,
+    pending: Arc<Mutex<RecordBatch>>,
     wake_tx: mpsc::SyncSender<()>,
     dropped: AtomicU64,
 }
 
 /// A finished request.
-pub(crate) struct Entry<'a> {
+pub(crate) struct AccessLogEntry<'a> {
     pub(crate) request: &'a Request,
     pub(crate) method: &'a http::Method,
     /// The address that the client dialled, if that is not the gateway's.
@@ -47,14 +47,14 @@ pub(crate) struct Entry<'a> {
 }
 
 #[derive(Default)]
-struct Batch {
-    records: Vec<Record>,
+struct RecordBatch {
+    records: Vec<LogRecord>,
     /// The values of all records in a row. They are copies, since the originals would
     /// keep read buffers and old tables alive.
     values: String,
 }
 
-struct Record {
+struct LogRecord {
     time: SystemTime,
     client: IpAddr,
     destination: Option<SocketAddr>,
@@ -70,7 +70,7 @@ struct Record {
 
 /// Formatted values of the previous line. Under load, the next one mostly has the same.
 #[derive(Default)]
-struct Recent {
+struct PreviousLineCache {
     time: Option<(i64, String)>,
     client: Option<(IpAddr, String)>,
 }
@@ -81,17 +81,17 @@ impl AccessLog {
         let log = Self { pending: Arc::default(), wake_tx, dropped: 0.into() };
         let pending = log.pending.clone();
         std::thread::Builder::new().name("access-log".into()).spawn(move || {
-            let mut spare = Batch::default();
+            let mut spare = RecordBatch::default();
             for () in wake_rx {
                 std::thread::sleep(BATCH_PERIOD);
-                flush(&pending, &mut spare);
+                write_pending_records(&pending, &mut spare);
             }
         })?;
         Ok(log)
     }
 
-    pub(crate) fn record(&self, entry: &Entry<'_>) {
-        let Entry { request, source, endpoint, .. } = *entry;
+    pub(crate) fn record(&self, entry: &AccessLogEntry<'_>) {
+        let AccessLogEntry { request, source, endpoint, .. } = *entry;
         let values = [
             request.id.to_str().unwrap_or_default(),
             entry.method.as_str(),
@@ -101,7 +101,7 @@ impl AccessLog {
             source.map_or("", |source| &source.name),
             endpoint.map_or("", |endpoint| &endpoint.pod),
             request.user.as_deref().unwrap_or_default(),
-            message::text(&request.head.headers, USER_AGENT).unwrap_or_default(),
+            message::header_text(&request.head.headers, USER_AGENT).unwrap_or_default(),
             entry.reason.unwrap_or_default(),
         ];
         let mut batch = self.pending.lock();
@@ -112,7 +112,7 @@ impl AccessLog {
         if batch.records.is_empty() {
             let _ = self.wake_tx.try_send(());
         }
-        let record = Record {
+        let record = LogRecord {
             time: SystemTime::now(),
             client: request.client,
             destination: entry.destination,
@@ -120,28 +120,30 @@ impl AccessLog {
             sent_bytes: entry.sent_bytes,
             elapsed: entry.elapsed,
             route_kind: source.map(|source| source.kind),
-            address: endpoint.filter(|to| to.pod.is_empty()).map(|to| to.address.clone()),
+            address: endpoint
+                .filter(|endpoint| endpoint.pod.is_empty())
+                .map(|endpoint| endpoint.address.clone()),
             lengths: values.map(|value| batch.add_value(value)),
         };
         batch.records.push(record);
     }
 
-    pub(crate) fn dropped(&self) -> u64 {
+    pub(crate) fn dropped_line_count(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
     pub(crate) fn flush(&self) {
-        flush(&self.pending, &mut Batch::default());
+        write_pending_records(&self.pending, &mut RecordBatch::default());
     }
 }
 
-fn flush(pending: &Mutex<Batch>, spare: &mut Batch) {
+fn write_pending_records(pending: &Mutex<RecordBatch>, spare: &mut RecordBatch) {
     let mut stdout = io::stdout().lock();
     std::mem::swap(&mut *pending.lock(), spare);
     spare.drain_to(&mut stdout);
 }
 
-impl Batch {
+impl RecordBatch {
     /// Returns the length that was added.
     fn add_value(&mut self, value: &str) -> u16 {
         let value = &value[..value.floor_char_boundary(MAX_VALUE_BYTES)];
@@ -153,9 +155,9 @@ impl Batch {
     fn drain_to(&mut self, output: &mut impl Write) {
         let mut lines = Vec::new();
         let mut values = &self.values[..];
-        let mut recent = Recent::default();
+        let mut previous = PreviousLineCache::default();
         for record in self.records.drain(..) {
-            record.write_line(&mut lines, &mut values, &mut recent);
+            record.write_line(&mut lines, &mut values, &mut previous);
             if lines.len() >= KEPT_BYTES {
                 let _ = output.write_all(&lines);
                 lines.clear();
@@ -164,55 +166,60 @@ impl Batch {
         let _ = output.write_all(&lines);
         self.values.clear();
         self.values.shrink_to(KEPT_BYTES);
-        self.records.shrink_to(KEPT_BYTES / size_of::<Record>());
+        self.records.shrink_to(KEPT_BYTES / size_of::<LogRecord>());
     }
 }
 
-impl Record {
+impl LogRecord {
     /// Takes this record's values from the start of `values`.
-    fn write_line(&self, line: &mut Vec<u8>, values: &mut &str, recent: &mut Recent) {
+    fn write_line(&self, line: &mut Vec<u8>, values: &mut &str, previous: &mut PreviousLineCache) {
         let [id, method, host, path, namespace, name, pod, user, agent, reason] =
             self.lengths.map(|length| {
-                let value;
-                (value, *values) = values.split_at(length.into());
+                let (value, remaining) = values.split_at(length.into());
+                *values = remaining;
                 value
             });
         let time = jiff::Timestamp::try_from(self.time).unwrap_or_default();
-        let start =
-            reuse(&mut recent.time, time.as_millisecond(), || format!("{{\"time\":\"{time:.3}\""));
+        let start = format_or_reuse(&mut previous.time, time.as_millisecond(), || {
+            format!("{{\"time\":\"{time:.3}\"")
+        });
         line.extend_from_slice(start.as_bytes());
-        text(line, "id", id);
-        text(line, "client", reuse(&mut recent.client, self.client, || self.client.to_string()));
-        text(line, "method", method);
-        text(line, "host", host);
-        text(line, "path", path);
+        write_json_string_field(line, "id", id);
+        write_json_string_field(
+            line,
+            "client",
+            format_or_reuse(&mut previous.client, self.client, || self.client.to_string()),
+        );
+        write_json_string_field(line, "method", method);
+        write_json_string_field(line, "host", host);
+        write_json_string_field(line, "path", path);
         let numbers = [
             ("status", self.status.as_u16().into()),
             ("bytes", self.sent_bytes),
             ("micros", self.elapsed.as_micros() as u64),
         ];
         for (name, number) in numbers {
-            key(line, name);
+            write_json_key(line, name);
             line.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
         }
         if let Some(kind) = self.route_kind {
-            text(line, "route", &[kind, " ", namespace, "/", name].concat());
+            write_json_string_field(line, "route", &[kind, " ", namespace, "/", name].concat());
         }
         if let Some(address) = &self.address {
-            text(line, "endpoint", &address.to_string());
+            write_json_string_field(line, "endpoint", &address.to_string());
         }
         if let Some(destination) = self.destination {
-            text(line, "destination", &destination.to_string());
+            write_json_string_field(line, "destination", &destination.to_string());
         }
-        text(line, "pod", pod);
-        text(line, "user", user);
-        text(line, "agent", agent);
-        text(line, "reason", reason);
+        write_json_string_field(line, "pod", pod);
+        write_json_string_field(line, "user", user);
+        write_json_string_field(line, "agent", agent);
+        write_json_string_field(line, "reason", reason);
         line.extend_from_slice(b"}\n");
     }
 }
 
-fn reuse<K: PartialEq>(
+fn format_or_reuse<K: PartialEq>(
     last: &mut Option<(K, String)>,
     key: K,
     format: impl Fn() -> String,
@@ -221,15 +228,15 @@ fn reuse<K: PartialEq>(
     &last.get_or_insert_with(|| (key, format())).1
 }
 
-fn key(line: &mut Vec<u8>, name: &str) {
+fn write_json_key(line: &mut Vec<u8>, name: &str) {
     for piece in [",\"", name, "\":"] {
         line.extend_from_slice(piece.as_bytes());
     }
 }
 
-fn text(line: &mut Vec<u8>, name: &str, value: &str) {
+fn write_json_string_field(line: &mut Vec<u8>, name: &str, value: &str) {
     if !value.is_empty() {
-        key(line, name);
+        write_json_key(line, name);
         let _ = serde_json::to_writer(line, value);
     }
 }
@@ -238,10 +245,10 @@ fn text(line: &mut Vec<u8>, name: &str, value: &str) {
 mod tests {
     use super::*;
 
-    fn add(batch: &mut Batch, path: &str, agent: &str) {
+    fn add_record(batch: &mut RecordBatch, path: &str, agent: &str) {
         let values =
             ["7", "GET", "shop.test", path, "default", "shop", "shop-0", "", agent, "late"];
-        let record = Record {
+        let record = LogRecord {
             time: SystemTime::UNIX_EPOCH + Duration::from_millis(1500),
             client: [10, 0, 0, 1].into(),
             destination: Some(([10, 0, 0, 2], 80).into()),
@@ -255,7 +262,7 @@ mod tests {
         batch.records.push(record);
     }
 
-    fn drained(batch: &mut Batch) -> String {
+    fn drain_to_string(batch: &mut RecordBatch) -> String {
         let mut output = Vec::new();
         batch.drain_to(&mut output);
         String::from_utf8(output).unwrap()
@@ -263,8 +270,8 @@ mod tests {
 
     #[test]
     fn a_clients_text_stays_within_its_field() {
-        let mut batch = Batch::default();
-        add(&mut batch, "/a", "\"}\n");
+        let mut batch = RecordBatch::default();
+        add_record(&mut batch, "/a", "\"}\n");
         let expected = concat!(
             r#"{"time":"1970-01-01T00:00:01.500Z","id":"7","client":"10.0.0.1","method":"GET","#,
             r#""host":"shop.test","path":"/a","status":504,"bytes":9,"micros":80,"#,
@@ -272,16 +279,16 @@ mod tests {
             r#""pod":"shop-0","agent":"\"}\n","reason":"late"}"#,
             "\n",
         );
-        assert_eq!(drained(&mut batch), expected);
-        assert_eq!(drained(&mut batch), "");
+        assert_eq!(drain_to_string(&mut batch), expected);
+        assert_eq!(drain_to_string(&mut batch), "");
     }
 
     #[test]
     fn each_line_of_a_large_batch_has_its_own_values() {
-        let mut batch = Batch::default();
+        let mut batch = RecordBatch::default();
         let paths = Vec::from_iter((1..1000).map(|length| "€".repeat(length)));
-        paths.iter().for_each(|path| add(&mut batch, path, "curl"));
-        let output = drained(&mut batch);
+        paths.iter().for_each(|path| add_record(&mut batch, path, "curl"));
+        let output = drain_to_string(&mut batch);
         assert_eq!(output.lines().count(), paths.len());
         for (line, path) in output.lines().zip(&paths) {
             let line: serde_json::Value = serde_json::from_str(line).unwrap();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use skiff_metrics::Family;
 
-use super::metrics::{CLASSES, Metrics, RouteStats, labels};
+use super::metrics::{Metrics, RouteStats, STATUS_CLASSES, route_labels};
 use crate::filters::Policies;
 use crate::request::Request;
 use crate::stats::{Consumer, Stats};
@@ -27,18 +27,19 @@ pub struct ConsumerStats {
 
 /// The policy that publishes the name of a request's consumer, if there is one.
 #[derive(Default)]
-pub(crate) struct Naming(Option<Arc<Traffic>>);
+pub(crate) struct ConsumerNaming(Option<Arc<Traffic>>);
 
-impl Naming {
-    pub(crate) fn of(policies: Policies<'_>) -> Self {
-        let by_template = policies.closest(|traffic| traffic.consumer.as_ref());
-        let by_key = || Some(policies.closest(|traffic| traffic.api_keys.as_ref())?.0);
+impl ConsumerNaming {
+    pub(crate) fn from_policies(policies: Policies<'_>) -> Self {
+        let by_template = policies.most_specific_setting(|traffic| traffic.consumer.as_ref());
+        let by_key =
+            || Some(policies.most_specific_setting(|traffic| traffic.api_keys.as_ref())?.0);
         let policy = by_template.map(|(policy, _)| policy).or_else(by_key);
         Self(policy.and_then(|policy| policy.traffic.clone()))
     }
 
     /// Only an authenticated request has a consumer, so strangers cannot add series.
-    pub(crate) fn consumer(&self, request: &Request) -> Option<Consumer> {
+    pub(crate) fn consumer_of_request(&self, request: &Request) -> Option<Consumer> {
         let user = request.user.as_ref()?;
         let (name, is_public) = match self.0.as_deref() {
             Some(Traffic { consumer: Some(template), .. }) => (request.render(template), true),
@@ -50,11 +51,11 @@ impl Naming {
 }
 
 impl Metrics {
-    pub(crate) fn consumers(&self, has_token: bool) -> Vec<ConsumerStats> {
+    pub(crate) fn consumer_stats(&self, has_token: bool) -> Vec<ConsumerStats> {
         let mut all = Vec::new();
-        for (source, tally) in self.tallies() {
+        for (source, counters) in self.counters_by_source() {
             let mut sums = BTreeMap::<String, Stats>::new();
-            for (consumer, stats) in tally.lock().consumers() {
+            for (consumer, stats) in counters.lock().stats_by_consumer() {
                 let name = if has_token || consumer.is_public {
                     consumer.name.as_str()
                 } else {
@@ -71,14 +72,15 @@ impl Metrics {
     }
 }
 
-pub(super) fn family(consumers: Vec<ConsumerStats>) -> Family {
+pub(super) fn consumer_requests_metric(consumers: Vec<ConsumerStats>) -> Family {
     let mut family = Family::counter(
         "skiff_gateway_consumer_requests_total",
         "Authenticated requests by route, consumer and status class.",
     );
     for ConsumerStats { consumer, route } in consumers {
-        let labels = labels([&route.kind, &route.namespace, &route.name]);
-        for (code, count) in CLASSES.into_iter().zip(route.stats.classes).filter(|one| one.1 > 0) {
+        let labels = route_labels([&route.kind, &route.namespace, &route.name]);
+        let counts = STATUS_CLASSES.into_iter().zip(route.stats.classes);
+        for (code, count) in counts.filter(|(_, count)| *count > 0) {
             family.add(&[&labels[..], &[("consumer", &consumer), ("code", code)]].concat(), count);
         }
     }

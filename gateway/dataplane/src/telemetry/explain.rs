@@ -43,87 +43,95 @@ pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanati
         .fold(builder, |builder, (name, value)| builder.header(name, value));
     let (mut head, ()) = builder.body(())?.into_parts();
     let tls = head.uri.scheme_str() == Some("https");
-    let number = head.uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
+    let port_number = head.uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
     if head.headers.contains_key(http::header::HOST) {
-        head.uri = message::target(&head.uri).parse()?;
+        head.uri = message::request_target(&head.uri).parse()?;
     }
-    let mut all = Vec::new();
-    for port in table
-        .ports()
-        .filter(|port| port.number == number && matches!(port.protocol, Protocol::Tls(_)) == tls)
-    {
+    let mut explanations = Vec::new();
+    for port in table.ports().filter(|port| {
+        port.number == port_number && matches!(port.protocol, Protocol::Tls(_)) == tls
+    }) {
         let mut explanation = Explanation::default();
-        let mut request = Request::new(head.clone(), Ipv4Addr::UNSPECIFIED.into(), tls, number);
-        explanation.outcome = explanation.follow(port, &mut request).unwrap_or_else(|refusal| {
-            let location =
-                refusal.headers.iter().filter_map(|(_, value)| value.to_str().ok()).next();
-            format!("{}: {}", refusal.status, location.unwrap_or(&refusal.reason))
-        });
+        let mut request =
+            Request::new(head.clone(), Ipv4Addr::UNSPECIFIED.into(), tls, port_number);
+        explanation.outcome =
+            explanation.trace_request(port, &mut request).unwrap_or_else(|refusal| {
+                let location =
+                    refusal.headers.iter().filter_map(|(_, value)| value.to_str().ok()).next();
+                format!("{}: {}", refusal.status, location.unwrap_or(&refusal.reason))
+            });
         // A frontend has its own port, and a share of the node's.
-        if !all.contains(&explanation) {
-            all.push(explanation);
+        if !explanations.contains(&explanation) {
+            explanations.push(explanation);
         }
     }
     // The first two steps are the listener and the route.
-    let furthest = all.iter().map(|explanation| explanation.steps.len().min(2)).max();
-    all.retain(|explanation| Some(explanation.steps.len()) >= furthest);
-    if all.is_empty() {
+    let furthest = explanations.iter().map(|explanation| explanation.steps.len().min(2)).max();
+    explanations.retain(|explanation| Some(explanation.steps.len()) >= furthest);
+    if explanations.is_empty() {
         let protocol = if tls { "HTTPS" } else { "HTTP" };
-        all.push(Explanation {
+        explanations.push(Explanation {
             steps: Vec::new(),
-            outcome: format!("no listener serves {protocol} on port {number}"),
+            outcome: format!("no listener serves {protocol} on port {port_number}"),
         });
     }
-    Ok(all)
+    Ok(explanations)
 }
 
 impl Explanation {
-    fn follow(&mut self, port: &Port, request: &mut Request) -> Result<String, Refusal> {
+    fn trace_request(&mut self, port: &Port, request: &mut Request) -> Result<String, Refusal> {
         request.normalize()?;
         let Some(listener) = port.listener(&request.host) else {
             return Ok(format!("no listener on port {} serves {}", port.number, request.host));
         };
-        self.step("Listener", format!("{}, port {}", listener.name, port.number));
+        self.add_step("Listener", format!("{}, port {}", listener.name, port.number));
         if let Serves::Streams(routes) = &listener.serves {
-            let Some((_, route)) = most_specific(routes, &request.host, |(host, _)| host) else {
+            let Some((_, route)) = most_specific_for_host(routes, &request.host, |(host, _)| host)
+            else {
                 return Ok("no route matches; the connection is closed".into());
             };
-            self.step("Route", route.source.to_string());
-            self.backends(&route.backends, None, None, |_| None)?;
+            self.add_step("Route", route.source.to_string());
+            self.add_backend_steps(&route.backends, None, None, |_| None)?;
             return Ok("the connection is forwarded".into());
         }
-        let Found { route, matched, .. } = request.route(listener)?;
-        self.step("Route", format!("{}, rule {}", route.source, route.rule));
-        self.step("Match", describe_match(matched));
-        edit::before_policies(route, request)?;
+        let Found { route, matched, .. } = request.route_and_run_snippets(listener)?;
+        self.add_step("Route", format!("{}, rule {}", route.source, route.rule));
+        self.add_step("Match", describe_match(matched));
+        edit::respond_before_policies(route, request)?;
         for policy in listener.policies.iter().chain(&route.policies) {
-            self.step("Policy", format!("{}: {}", policy.name, policy.describe()));
+            self.add_step("Policy", format!("{}: {}", policy.name, policy.describe_features()));
             policy.check_valid()?;
         }
-        let pinned = balance::pinned(route, &request.head);
+        let pinned = balance::pinned_backend(route, &request.head);
         for filter in &route.filters {
-            self.step("Filter", describe_filter(filter));
-            edit::request(filter, matched, request)?;
+            self.add_step("Filter", describe_filter(filter));
+            edit::apply_request_filter(filter, matched, request)?;
         }
         let policies = Policies::new(&listener.policies, &route.policies);
-        if let Some((policy, fixed)) = policies.closest(|traffic| traffic.fixed_response.as_ref()) {
+        if let Some((policy, fixed)) =
+            policies.most_specific_setting(|traffic| traffic.fixed_response.as_ref())
+        {
             return Ok(format!("{}: the fixed response of {}", fixed.status, policy.name));
         }
-        crate::filters::snippet::request(request);
-        let session = balance::session(route, &request.head.headers);
-        let ready =
-            self.backends(&route.backends, pinned, session, |one| balance::fallback(route, one));
-        if ready.is_err() && policies.traffic().any(|traffic| traffic.scale_to_zero.is_some()) {
+        crate::filters::snippet::edit_backend_request_headers(request);
+        let session = balance::session_token(route, &request.head.headers);
+        let ready = self.add_backend_steps(&route.backends, pinned, session, |backend| {
+            balance::fallback_backend(route, backend)
+        });
+        if ready.is_err()
+            && policies.traffic_settings().any(|traffic| traffic.scale_to_zero.is_some())
+        {
             return Ok("the request waits while the Deployment scales up from zero".into());
         }
-        let host = message::text(&request.head.headers, http::header::HOST).unwrap_or_default();
+        let host =
+            message::header_text(&request.head.headers, http::header::HOST).unwrap_or_default();
         ready.map(|()| {
             format!("forwarded as {} {} with host {host}", request.head.method, request.head.uri)
         })
     }
 
     /// Lists the possible backends and endpoints, and fails if none can answer.
-    fn backends<'a>(
+    fn add_backend_steps<'a>(
         &mut self,
         backends: &'a [Backend],
         pinned: Option<&Backend>,
@@ -132,10 +140,11 @@ impl Explanation {
     ) -> Result<(), Refusal> {
         let total: f64 = backends.iter().map(|backend| f64::from(backend.weight)).sum();
         let mut outcome = Err(Refusal::internal("the route has no valid backend"));
-        for backend in backends
-            .iter()
-            .filter(|b| pinned.map_or(b.weight > 0, |pinned| std::ptr::eq(*b, pinned)))
-        {
+        let is_candidate = |backend: &Backend| match pinned {
+            Some(pinned) => std::ptr::eq(backend, pinned),
+            None => backend.weight > 0,
+        };
+        for backend in backends.iter().filter(|backend| is_candidate(backend)) {
             let share = match pinned {
                 Some(_) => "selected by header or cookie".to_owned(),
                 None => format!(
@@ -151,15 +160,18 @@ impl Explanation {
                 None => (backend, share),
             };
             let name = describe_backend(backend);
-            self.step("Backend", format!("{name}, {share}"));
-            backend.filters.iter().for_each(|filter| self.step("Filter", describe_filter(filter)));
+            self.add_step("Backend", format!("{name}, {share}"));
+            backend
+                .filters
+                .iter()
+                .for_each(|filter| self.add_step("Filter", describe_filter(filter)));
             let Ok(upstream) = &backend.upstream else { continue };
             outcome =
                 outcome.map_err(|_| Refusal::unavailable(format!("{name} has no ready endpoint")));
             let endpoints = upstream.endpoints.get();
             let sticky = endpoints.iter().find(|endpoint| Some(endpoint.token()) == session);
             for Endpoint { address, pod } in sticky.map_or(&*endpoints, std::slice::from_ref) {
-                self.step(
+                self.add_step(
                     "Endpoint",
                     if pod.is_empty() {
                         address.to_string()
@@ -173,7 +185,7 @@ impl Explanation {
         outcome
     }
 
-    fn step(&mut self, stage: &str, description: String) {
+    fn add_step(&mut self, stage: &str, description: String) {
         self.steps.push((stage.to_owned(), description));
     }
 }
@@ -182,7 +194,7 @@ fn describe_backend(backend: &Backend) -> String {
     backend
         .upstream
         .as_ref()
-        .map_or_else(|cause| format!("invalid ({cause})"), |to| to.name.clone())
+        .map_or_else(|cause| format!("invalid ({cause})"), |upstream| upstream.name.clone())
 }
 
 fn describe_match(matched: &Match) -> String {

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use skiff_metrics::Family;
 
 use super::consumers::{self, ConsumerStats};
-use crate::stats::{Answer, BOUNDS, Consumer, Stats, Tally};
+use crate::stats::{Consumer, LATENCY_BOUNDS, RecentResponse, RouteCounters, Stats};
 use crate::table::{Protocol, Route, Serves, Source, Table};
 
-pub(super) const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+pub(super) const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 /// The counters of one route.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub struct RouteStats {
 pub(crate) struct RouteReport {
     #[serde(flatten)]
     counters: RouteStats,
-    recent: Vec<Answer>,
+    recent: Vec<RecentResponse>,
 }
 
 /// The counters that belong to no route.
@@ -50,18 +50,22 @@ pub(crate) struct ProcessStats {
 
 #[derive(Default)]
 pub(crate) struct Metrics {
-    routes: Mutex<HashMap<Source, Arc<Mutex<Tally>>, foldhash::fast::RandomState>>,
+    routes: Mutex<HashMap<Source, Arc<Mutex<RouteCounters>>, foldhash::fast::RandomState>>,
     /// The number of routes after the last pruning.
-    kept: AtomicUsize,
+    routes_after_pruning: AtomicUsize,
 }
 
 impl Metrics {
-    pub(crate) fn record(&self, source: &Source, status: StatusCode, elapsed: Duration) {
-        let stats = self.stats(source);
-        let mut tally = stats.lock();
-        tally.record(None, status, elapsed.as_secs_f64());
+    pub(crate) fn record_for_source(&self, source: &Source, status: StatusCode, elapsed: Duration) {
+        let shared_counters = self.counters_for_source(source);
+        let mut counters = shared_counters.lock();
+        counters.count_request(None, status, elapsed.as_secs_f64());
         let by_gateway = !status.is_success();
-        tally.remember(Answer { status: status.as_u16(), by_gateway, started: Instant::now() });
+        counters.remember_response(RecentResponse {
+            status: status.as_u16(),
+            by_gateway,
+            started: Instant::now(),
+        });
     }
 
     pub(crate) fn record_route(
@@ -73,23 +77,24 @@ impl Metrics {
         started: Instant,
         elapsed: Duration,
     ) {
-        let mut tally = route.counters.0.get_or_init(|| self.stats(&route.source)).lock();
-        tally.record(consumer, status, elapsed.as_secs_f64());
-        tally.remember(Answer { status: status.as_u16(), by_gateway, started });
+        let mut counters =
+            route.counters.0.get_or_init(|| self.counters_for_source(&route.source)).lock();
+        counters.count_request(consumer, status, elapsed.as_secs_f64());
+        counters.remember_response(RecentResponse { status: status.as_u16(), by_gateway, started });
     }
 
-    fn stats(&self, source: &Source) -> Arc<Mutex<Tally>> {
+    fn counters_for_source(&self, source: &Source) -> Arc<Mutex<RouteCounters>> {
         self.routes.lock().entry(source.clone()).or_default().clone()
     }
 
     /// Bounds the memory of deleted routes without a pass over the table at each change.
     pub(crate) fn prune_if_grown(&self, table: &Table) {
-        if self.routes.lock().len() > 2 * self.kept.load(Relaxed) + 100 {
-            self.prune(table);
+        if self.routes.lock().len() > 2 * self.routes_after_pruning.load(Relaxed) + 100 {
+            self.prune_deleted_routes(table);
         }
     }
 
-    pub(crate) fn prune(&self, table: &Table) {
+    pub(crate) fn prune_deleted_routes(&self, table: &Table) {
         let mut live = HashSet::new();
         for port in table.ports() {
             if let Protocol::Tcp(route) | Protocol::Udp(route) = &port.protocol {
@@ -109,28 +114,28 @@ impl Metrics {
         routes.retain(|source, stats| {
             source.kind.is_empty() || live.contains(source) || Arc::strong_count(stats) > 1
         });
-        self.kept.store(routes.len(), Relaxed);
+        self.routes_after_pruning.store(routes.len(), Relaxed);
     }
 
-    pub(crate) fn snapshot(&self, table: &Mutex<Table>) -> Vec<RouteStats> {
-        self.prune(&table.lock());
-        let total = |(source, tally): (Source, Arc<Mutex<Tally>>)| {
-            RouteStats::new(&source, tally.lock().total.clone())
+    pub(crate) fn route_stats(&self, table: &Mutex<Table>) -> Vec<RouteStats> {
+        self.prune_deleted_routes(&table.lock());
+        let total = |(source, counters): (Source, Arc<Mutex<RouteCounters>>)| {
+            RouteStats::new(&source, counters.lock().total.clone())
         };
-        self.tallies().into_iter().map(total).collect()
+        self.counters_by_source().into_iter().map(total).collect()
     }
 
-    pub(crate) fn report(&self, table: &Mutex<Table>) -> Vec<RouteReport> {
-        self.prune(&table.lock());
-        let report = |(source, tally): (Source, Arc<Mutex<Tally>>)| {
+    pub(crate) fn route_reports(&self, table: &Mutex<Table>) -> Vec<RouteReport> {
+        self.prune_deleted_routes(&table.lock());
+        let report = |(source, tally): (Source, Arc<Mutex<RouteCounters>>)| {
             let tally = tally.lock();
             let counters = RouteStats::new(&source, tally.total.clone());
             RouteReport { counters, recent: tally.recent.iter().copied().collect() }
         };
-        self.tallies().into_iter().map(report).collect()
+        self.counters_by_source().into_iter().map(report).collect()
     }
 
-    pub(super) fn tallies(&self) -> Vec<(Source, Arc<Mutex<Tally>>)> {
+    pub(super) fn counters_by_source(&self) -> Vec<(Source, Arc<Mutex<RouteCounters>>)> {
         self.routes.lock().clone().into_iter().collect()
     }
 }
@@ -144,12 +149,12 @@ impl RouteStats {
 }
 
 /// The labels that identify a route in each of its series.
-pub(super) fn labels([kind, namespace, name]: [&str; 3]) -> [(&str, &str); 3] {
+pub(super) fn route_labels([kind, namespace, name]: [&str; 3]) -> [(&str, &str); 3] {
     [("kind", kind), ("namespace", namespace), ("route", name)]
 }
 
 /// Renders Prometheus' text format.
-pub(crate) fn render(
+pub(crate) fn render_metrics_page(
     routes: Vec<RouteStats>,
     by_consumer: Vec<ConsumerStats>,
     process: ProcessStats,
@@ -161,17 +166,17 @@ pub(crate) fn render(
         "Time from a request's head to the end of its response, or to connect a stream.",
     );
     for RouteStats { kind, namespace, name, stats } in routes {
-        let labels = labels([&kind, &namespace, &name]);
-        for (code, count) in CLASSES.into_iter().zip(stats.classes) {
+        let labels = route_labels([&kind, &namespace, &name]);
+        for (code, count) in STATUS_CLASSES.into_iter().zip(stats.classes) {
             if count > 0 || code == "5xx" {
                 requests.add(&[&labels[..], &[("code", code)]].concat(), count);
             }
         }
-        durations.add_buckets(&labels, &BOUNDS, &stats.buckets, stats.seconds);
+        durations.add_buckets(&labels, &LATENCY_BOUNDS, &stats.buckets, stats.seconds);
     }
     skiff_metrics::page([
         durations,
-        consumers::family(by_consumer),
+        consumers::consumer_requests_metric(by_consumer),
         skiff_panics::metric(),
         Family::gauge("skiff_gateway_connections", "Open client connections and UDP flows.")
             .with(&[], process.open_connections),

@@ -74,14 +74,14 @@ impl Notes {
         Self { memo: observer.begin(head), ..Self::default() }
     }
 
-    pub(crate) fn head(&mut self, headers: &HeaderMap, latency: Duration) {
+    pub(crate) fn record_response_head(&mut self, headers: &HeaderMap, latency: Duration) {
         self.latency = Some(latency);
         self.response_headers = self.memo.as_ref().map(|_| Box::new(headers.clone()));
-        self.trailers(headers);
+        self.record_grpc_status(headers);
     }
 
-    pub(crate) fn trailers(&mut self, trailers: &HeaderMap) {
-        let status = crate::message::text(trailers, GRPC_STATUS);
+    pub(crate) fn record_grpc_status(&mut self, trailers: &HeaderMap) {
+        let status = crate::message::header_text(trailers, GRPC_STATUS);
         self.grpc_status = status.and_then(|text| text.parse().ok()).or(self.grpc_status);
     }
 }

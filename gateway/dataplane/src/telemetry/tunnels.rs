@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use parking_lot::Mutex;
 use skiff_metrics::Family;
 
-use super::metrics::labels;
+use super::metrics::route_labels;
 use crate::table::Source;
 
 /// Beyond this, a new route displaces those without an open tunnel.
 const MAX_ROUTES: usize = 4096;
 
 #[derive(Default)]
-pub(crate) struct Tunnels(Mutex<BTreeMap<Source, Arc<Totals>>>);
+pub(crate) struct TunnelMetrics(Mutex<BTreeMap<Source, Arc<Totals>>>);
 
 /// Bytes from and to clients.
 #[derive(Default)]
@@ -26,8 +26,8 @@ pub struct Totals {
     pub sent: AtomicU64,
 }
 
-impl Tunnels {
-    pub(crate) fn of(&self, source: &Source) -> Arc<Totals> {
+impl TunnelMetrics {
+    pub(crate) fn totals_for_route(&self, source: &Source) -> Arc<Totals> {
         let mut routes = self.0.lock();
         if routes.len() >= MAX_ROUTES && !routes.contains_key(source) {
             routes.retain(|_, totals| Arc::strong_count(totals) > 1);
@@ -42,7 +42,8 @@ impl Tunnels {
         for (Source { kind, namespace, name }, totals) in self.0.lock().iter() {
             for (direction, bytes) in [("received", &totals.received), ("sent", &totals.sent)] {
                 let labels =
-                    [&labels([kind, namespace, name])[..], &[("direction", direction)]].concat();
+                    [&route_labels([kind, namespace, name])[..], &[("direction", direction)]]
+                        .concat();
                 family.add(&labels, bytes.load(Relaxed));
             }
         }

@@ -14,7 +14,7 @@ const STALL_LIMIT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 
 
 /// Runs an upload until it ends or stalls. It needs a task of its own, since every wake-up
 /// counts as progress.
-pub(super) async fn finish(mut upload: Pin<&mut impl Future>) {
+pub(super) async fn finish_unless_stalled(mut upload: Pin<&mut impl Future>) {
     let mut stall = pin!(sleep(STALL_LIMIT));
     poll_fn(|cx| {
         if stall.is_elapsed() || upload.as_mut().poll(cx).is_ready() {
@@ -33,7 +33,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::message::body::{Body, Limits};
+    use crate::message::body::{Body, BodyLimits};
     use crate::table::{Address, Dialler, Upstream};
     use crate::upstream::{http1, pool};
 
@@ -41,11 +41,13 @@ mod tests {
     async fn a_stalled_upload_ends_only_after_its_response() {
         let (near, mut backend) = tokio::io::duplex(64);
         let address = Address::Name("a".into(), 80);
-        let key = pool::Key::new(&Upstream::default(), &address, Dialler::PROCESS, false);
-        let connection = http1::Connection::new(key, crate::upstream::Opened::in_memory(near));
+        let key = pool::PoolKey::new(&Upstream::default(), &address, Dialler::PROCESS, false);
+        let connection =
+            http1::Connection::new(key, crate::upstream::OpenedStream::in_memory(near));
         let (head, body) = http::Request::new(Body::Full(vec![0_u8; 9999].into())).into_parts();
         backend.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n").await.unwrap();
-        let response = connection.send(&head, body, Limits::default(), None).await.ok().unwrap();
+        let response =
+            connection.send(&head, body, BodyLimits::default(), None).await.ok().unwrap();
         sleep(2 * STALL_LIMIT).await;
         drop(response);
         backend.write_all(b"still open").await.unwrap();

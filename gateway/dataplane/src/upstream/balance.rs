@@ -11,23 +11,23 @@ use http::request::Parts;
 
 use super::pool;
 use crate::message;
-use crate::table::load::Ticket;
+use crate::table::load::PoolPermit;
 use crate::table::traffic::{Balance, Ejection};
 use crate::table::{
-    Address, Affinity, Backend, Dialler, Endpoint, EndpointState, Endpoints, Health, Members,
-    Route, Template,
+    Address, Affinity, Backend, Dialler, Endpoint, EndpointHealth, EndpointSnapshot, EndpointState,
+    Endpoints, Route, Template,
 };
 
 /// The way in which a request picks its endpoint.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Choice<'a> {
+pub(crate) struct EndpointPicker<'a> {
     pub(crate) session: Option<u64>,
-    pub(crate) algorithm: Algorithm,
+    pub(crate) algorithm: BalancingAlgorithm,
     pub(crate) ejection: Option<&'a Ejection>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) enum Algorithm {
+pub(crate) enum BalancingAlgorithm {
     #[default]
     RoundRobin,
     LeastRequest,
@@ -44,23 +44,24 @@ pub(crate) enum Algorithm {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Usage {
+pub(super) enum TrafficKind {
     Request,
     Stream,
 }
 
 /// An endpoint within its list. It counts as an open request until it is dropped.
-pub(crate) struct Chosen(Arc<Members>, usize, Option<Box<Ticket>>);
+pub(crate) struct ChosenEndpoint(Arc<EndpointSnapshot>, usize, Option<Box<PoolPermit>>);
 
 /// Returns the backend of a request.
-pub(crate) fn backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
-    let chosen = pinned(route, head).or_else(|| by_weight(&route.backends))?;
-    Some(fallback(route, chosen).unwrap_or(chosen))
+pub(crate) fn select_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
+    let chosen = pinned_backend(route, head).or_else(|| by_weight(&route.backends))?;
+    Some(fallback_backend(route, chosen).unwrap_or(chosen))
 }
 
 /// Returns the main backend, if it gets the requests of a canary without endpoints.
-pub(crate) fn fallback<'a>(route: &'a Route, chosen: &Backend) -> Option<&'a Backend> {
-    let is_empty = || chosen.upstream.as_ref().map_or(true, |to| to.endpoints.get().is_empty());
+pub(crate) fn fallback_backend<'a>(route: &'a Route, chosen: &Backend) -> Option<&'a Backend> {
+    let is_empty =
+        || chosen.upstream.as_ref().map_or(true, |upstream| upstream.endpoints.get().is_empty());
     route
         .backends
         .first()
@@ -68,16 +69,16 @@ pub(crate) fn fallback<'a>(route: &'a Route, chosen: &Backend) -> Option<&'a Bac
 }
 
 /// Returns the backend that a canary rule or the client's session selects.
-pub(crate) fn pinned<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
+pub(crate) fn pinned_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a Backend> {
     if let Some((_, index)) = route.overrides.iter().find(|(condition, _)| condition.holds(head)) {
         return route.backends.get(*index);
     }
-    let session = session(route, &head.headers)?;
-    let has_session = |to: &Endpoints| position(&to.members(), session).is_some();
-    route
-        .backends
-        .iter()
-        .find(|backend| backend.upstream.as_ref().is_ok_and(|to| has_session(&to.endpoints)))
+    let session = session_token(route, &head.headers)?;
+    let has_session =
+        |endpoints: &Endpoints| session_endpoint_index(&endpoints.snapshot(), session).is_some();
+    route.backends.iter().find(|backend| {
+        backend.upstream.as_ref().is_ok_and(|upstream| has_session(&upstream.endpoints))
+    })
 }
 
 pub(crate) fn by_weight(backends: &[Backend]) -> Option<&Backend> {
@@ -94,13 +95,16 @@ pub(crate) fn by_weight(backends: &[Backend]) -> Option<&Backend> {
 }
 
 /// Picks the endpoint of a TCP connection or a UDP flow.
-pub(crate) fn next(endpoints: &Endpoints) -> Option<Chosen> {
-    Choice::default().pick(endpoints, Dialler::PROCESS, &[])
+pub(crate) fn pick_round_robin(endpoints: &Endpoints) -> Option<ChosenEndpoint> {
+    EndpointPicker::default().pick_endpoint(endpoints, Dialler::PROCESS, &[])
 }
 
-impl Algorithm {
-    pub(crate) fn of(balance: Option<&Balance>, render: &dyn Fn(&Template) -> String) -> Self {
-        let hash = |key: String| message::digest(key.as_bytes()) as u64;
+impl BalancingAlgorithm {
+    pub(crate) fn from_setting(
+        balance: Option<&Balance>,
+        render: &dyn Fn(&Template) -> String,
+    ) -> Self {
+        let hash = |key: String| message::truncated_sha256(key.as_bytes()) as u64;
         match balance {
             None | Some(Balance::RoundRobin) => Self::RoundRobin,
             Some(Balance::LeastRequest) => Self::LeastRequest,
@@ -115,24 +119,25 @@ impl Algorithm {
     }
 }
 
-impl Choice<'_> {
+impl EndpointPicker<'_> {
     /// Picks an endpoint. Those that are down, have `failed` this request, or are ejected
     /// are the last resort.
-    pub(crate) fn pick(
+    pub(crate) fn pick_endpoint(
         &self,
         endpoints: &Endpoints,
         dialler: &Dialler,
         failed: &[Address],
-    ) -> Option<Chosen> {
-        if let Algorithm::Client { key } = self.algorithm {
-            let session = self.session.or(*endpoints.sessions.of(dialler));
-            let choice = Self { session, algorithm: Algorithm::Hash { key, subset: 1 }, ..*self };
-            let chosen = choice.pick(endpoints, dialler, failed)?;
-            *endpoints.sessions.of(dialler) = Some(chosen.token());
+    ) -> Option<ChosenEndpoint> {
+        if let BalancingAlgorithm::Client { key } = self.algorithm {
+            let session = self.session.or(*endpoints.sessions.lock_for_client(dialler));
+            let choice =
+                Self { session, algorithm: BalancingAlgorithm::Hash { key, subset: 1 }, ..*self };
+            let chosen = choice.pick_endpoint(endpoints, dialler, failed)?;
+            *endpoints.sessions.lock_for_client(dialler) = Some(chosen.token());
             return Some(chosen);
         }
-        let members = endpoints.members();
-        let Members { list, states, pods, .. } = &*members;
+        let members = endpoints.snapshot();
+        let EndpointSnapshot { list, states, pods, .. } = &*members;
         let flaws = |index: usize| {
             let address = &list[index].address;
             let is_ejected =
@@ -147,33 +152,43 @@ impl Choice<'_> {
             let failed = failed.last()?;
             pods.iter().find(|pod| pod.0 != pod.1 && list[pod.0].address == *failed).map(address_of)
         };
-        let sticky = other_family().or_else(|| position(&members, self.session?));
+        let sticky = other_family().or_else(|| session_endpoint_index(&members, self.session?));
         // If a retry took a turn, the bad one of two endpoints would get every first attempt.
-        let next = || if failed.is_empty() { endpoints.next_turn() } else { endpoints.peek_turn() };
+        let next = || {
+            if failed.is_empty() {
+                endpoints.next_turn()
+            } else {
+                endpoints.peek_round_robin_counter()
+            }
+        };
         let turn = if sticky.is_some() { 0 } else { next().checked_rem(pods.len())? };
         let mut index = sticky.unwrap_or_else(|| address_of(&pods[turn]));
         let is_first_choice = sticky.is_some()
             || match self.algorithm {
-                Algorithm::RoundRobin => true,
-                Algorithm::LeastRequest => states[index].open_requests.load(Relaxed) == 0,
-                Algorithm::Random | Algorithm::Hash { .. } | Algorithm::Client { .. } => false,
+                BalancingAlgorithm::RoundRobin => true,
+                BalancingAlgorithm::LeastRequest => states[index].open_requests.load(Relaxed) == 0,
+                BalancingAlgorithm::Random
+                | BalancingAlgorithm::Hash { .. }
+                | BalancingAlgorithm::Client { .. } => false,
             };
         if !is_first_choice || flaws(index).contains(&true) {
             // Starting at the turn spreads ties.
-            let all = pods[turn..].iter().chain(&pods[..turn]).map(address_of);
-            let mut best = Vec::from_iter(all.map(|i| (flaws(i), i)));
+            let candidates = pods[turn..].iter().chain(&pods[..turn]).map(address_of);
+            let mut best = Vec::from_iter(candidates.map(|i| (flaws(i), i)));
             if self.ejection.is_some_and(|ejection| ejection.max_percent == 100) {
                 best.retain(|([.., is_ejected], _)| !is_ejected);
             }
             let fewest = best.iter().min()?.0;
             best.retain(|(flaws, _)| *flaws == fewest);
             match self.algorithm {
-                Algorithm::RoundRobin | Algorithm::Random | Algorithm::Client { .. } => {}
-                Algorithm::LeastRequest => {
+                BalancingAlgorithm::RoundRobin
+                | BalancingAlgorithm::Random
+                | BalancingAlgorithm::Client { .. } => {}
+                BalancingAlgorithm::LeastRequest => {
                     best.sort_by_cached_key(|&(_, i)| states[i].open_requests.load(Relaxed));
                     best.truncate(1);
                 }
-                Algorithm::Hash { key, subset } => {
+                BalancingAlgorithm::Hash { key, subset } => {
                     let hasher = BuildHasherDefault::<DefaultHasher>::new();
                     best.sort_by_cached_key(|&(_, i)| hasher.hash_one((key, states[i].token)));
                     best.truncate(subset.max(1));
@@ -182,16 +197,23 @@ impl Choice<'_> {
             index = best[rand::random_range(0..best.len())].1;
         }
         states[index].open_requests.fetch_add(1, Relaxed);
-        Some(Chosen(members, index, None))
+        Some(ChosenEndpoint(members, index, None))
     }
 
     /// Prefers the endpoint that a hop dialled before the request came. With a turn for each,
     /// one of two endpoints would get all connections and the other all requests.
-    pub(super) fn preferring(self, endpoints: &Endpoints, dialled: Option<SocketAddr>) -> Self {
-        let is_free = !matches!(self.algorithm, Algorithm::Hash { .. } | Algorithm::Client { .. });
+    pub(super) fn preferring_dialled_endpoint(
+        self,
+        endpoints: &Endpoints,
+        dialled: Option<SocketAddr>,
+    ) -> Self {
+        let may_choose_freely = !matches!(
+            self.algorithm,
+            BalancingAlgorithm::Hash { .. } | BalancingAlgorithm::Client { .. }
+        );
         let token = || {
-            let address = Address::Ip(dialled.filter(|_| is_free)?);
-            endpoints.get().iter().find(|it| it.address == address).map(Endpoint::token)
+            let address = Address::Ip(dialled.filter(|_| may_choose_freely)?);
+            endpoints.get().iter().find(|endpoint| endpoint.address == address).map(Endpoint::token)
         };
         Self { session: self.session.or_else(token), ..self }
     }
@@ -200,54 +222,55 @@ impl Choice<'_> {
         self.session.is_some()
             || matches!(
                 self.algorithm,
-                Algorithm::Hash { subset: 1, .. } | Algorithm::Client { .. }
+                BalancingAlgorithm::Hash { subset: 1, .. } | BalancingAlgorithm::Client { .. }
             )
     }
 }
 
-impl Chosen {
+impl ChosenEndpoint {
     /// As [`Endpoint::token`], without hashing again.
     pub(crate) fn token(&self) -> u64 {
         self.0.states[self.1].token
     }
 
     /// Keeps a place in the connection pool for as long as the endpoint is in use.
-    pub(crate) fn hold(&mut self, ticket: Option<Box<Ticket>>) {
+    pub(crate) fn keep_pool_ticket(&mut self, ticket: Option<Box<PoolPermit>>) {
         self.2 = ticket;
     }
 
     /// Counts the result of an attempt, and ejects the endpoint if it keeps failing.
-    pub(super) fn record(
+    pub(super) fn record_result(
         &self,
         ejection: &Ejection,
         client: &Dialler,
-        of: Usage,
+        kind: TrafficKind,
         has_failed: bool,
     ) {
         let now = Instant::now();
-        let all = &self.0.states;
-        let own = &self.0.states[self.1].health;
+        let states = &self.0.states;
+        let health = &self.0.states[self.1].health;
         let failures = {
-            let count = &mut own.of(client).consecutive_failures[of as usize];
+            let count = &mut health.lock_for_client(client).consecutive_failures[kind as usize];
             *count = if has_failed { count.saturating_add(1) } else { 0 };
             *count
         };
         let pods = self.0.pods.len();
-        let most = (pods * ejection.max_percent as usize / 100).max(usize::from(pods > 1));
+        let max_ejected = (pods * ejection.max_percent as usize / 100).max(usize::from(pods > 1));
         if failures >= ejection.consecutive_failures.max(1)
-            && all.iter().filter(|state| is_ejected(state, client, now)).count() < most
+            && states.iter().filter(|state| is_ejected(state, client, now)).count() < max_ejected
         {
             let ejected_until = Some(skiff_clock::after(now, ejection.duration));
-            *own.of(client) = Health { ejected_until, ..Health::default() };
+            *health.lock_for_client(client) =
+                EndpointHealth { ejected_until, ..EndpointHealth::default() };
         }
     }
 }
 
 /// Reads the request's affinity token.
-pub(crate) fn session(route: &Route, headers: &HeaderMap) -> Option<u64> {
+pub(crate) fn session_token(route: &Route, headers: &HeaderMap) -> Option<u64> {
     let text = match route.affinity.as_deref()? {
         Affinity::Cookie { name, .. } => message::cookie(headers, name),
-        Affinity::Header(name) => message::text(headers, name),
+        Affinity::Header(name) => message::header_text(headers, name),
     };
     u64::from_str_radix(text?, 16).ok()
 }
@@ -265,22 +288,22 @@ pub(crate) fn start_session(
             let secure = if tls && !attributes.contains("; Secure") { "; Secure" } else { "" };
             headers.append(
                 http::header::SET_COOKIE,
-                message::value(format!("{name}={token}; {attributes}{secure}")),
+                message::header_value_or_empty(format!("{name}={token}; {attributes}{secure}")),
             );
         }
-        Affinity::Header(name) => _ = headers.insert(name, message::value(token)),
+        Affinity::Header(name) => _ = headers.insert(name, message::header_value_or_empty(token)),
     }
 }
 
-fn position(members: &Members, session: u64) -> Option<usize> {
+fn session_endpoint_index(members: &EndpointSnapshot, session: u64) -> Option<usize> {
     members.states.iter().position(|state| state.token == session)
 }
 
 fn is_ejected(state: &EndpointState, client: &Dialler, now: Instant) -> bool {
-    state.health.of(client).ejected_until.is_some_and(|end| now < end)
+    state.health.lock_for_client(client).ejected_until.is_some_and(|end| now < end)
 }
 
-impl std::ops::Deref for Chosen {
+impl std::ops::Deref for ChosenEndpoint {
     type Target = Endpoint;
 
     fn deref(&self) -> &Endpoint {
@@ -288,7 +311,7 @@ impl std::ops::Deref for Chosen {
     }
 }
 
-impl Drop for Chosen {
+impl Drop for ChosenEndpoint {
     fn drop(&mut self) {
         self.0.states[self.1].open_requests.fetch_sub(1, Relaxed);
     }
@@ -301,68 +324,77 @@ mod tests {
 
     use super::*;
 
-    fn list(pods: &str) -> Vec<Endpoint> {
+    fn endpoints_named(pods: &str) -> Vec<Endpoint> {
         let endpoint =
             |pod: &str| Endpoint { address: Address::Name(pod.into(), 80), pod: pod.into() };
         pods.split(' ').map(endpoint).collect()
     }
 
     /// The pods that get requests.
-    fn reached(choice: Choice<'_>, endpoints: &Endpoints) -> String {
-        let pod = |_| choice.pick(endpoints, Dialler::PROCESS, &[]).unwrap().pod.clone();
+    fn picked_pods(choice: EndpointPicker<'_>, endpoints: &Endpoints) -> String {
+        let pod = |_| choice.pick_endpoint(endpoints, Dialler::PROCESS, &[]).unwrap().pod.clone();
         BTreeSet::from_iter((0..64).map(pod)).into_iter().collect()
     }
 
     #[test]
     fn open_requests_count_across_changes_of_the_list() {
-        let choice = Choice { algorithm: Algorithm::LeastRequest, ..Choice::default() };
-        let endpoints = Endpoints::new(list("a b"));
-        let open = next(&endpoints);
-        endpoints.set(list("c b a"));
-        assert_eq!(reached(choice, &endpoints), "bc");
+        let choice = EndpointPicker {
+            algorithm: BalancingAlgorithm::LeastRequest,
+            ..EndpointPicker::default()
+        };
+        let endpoints = Endpoints::new(endpoints_named("a b"));
+        let open = pick_round_robin(&endpoints);
+        endpoints.set(endpoints_named("c b a"));
+        assert_eq!(picked_pods(choice, &endpoints), "bc");
         drop(open);
-        assert_eq!(reached(choice, &endpoints), "abc");
+        assert_eq!(picked_pods(choice, &endpoints), "abc");
     }
 
     #[test]
     fn a_dual_stack_pod_has_one_turn() {
         let addresses = ["10.0.0.1:80", "[fd00::1]:80", "10.0.0.2:80", "[fd00::2]:80"];
         let addresses = addresses.map(|text| Address::Ip(text.parse().unwrap()));
-        let both = list("a a b b").into_iter().zip(addresses.clone());
-        let endpoints =
-            Endpoints::new(both.map(|(of, address)| Endpoint { address, ..of }).collect());
-        let turns = || [(); 4].map(|()| next(&endpoints).unwrap().1);
+        let both = endpoints_named("a a b b").into_iter().zip(addresses.clone());
+        let endpoints = Endpoints::new(
+            both.map(|(endpoint, address)| Endpoint { address, ..endpoint }).collect(),
+        );
+        let turns = || [(); 4].map(|()| pick_round_robin(&endpoints).unwrap().1);
         assert_eq!(turns(), [0, 2, 0, 2]);
         pool::mark_down(Dialler::PROCESS, &addresses[2]);
         assert_eq!(turns(), [0, 3, 0, 3]);
-        let failover = Choice::default().pick(&endpoints, Dialler::PROCESS, &addresses[2..3]);
+        let failover =
+            EndpointPicker::default().pick_endpoint(&endpoints, Dialler::PROCESS, &addresses[2..3]);
         assert_eq!(failover.unwrap().1, 3);
     }
 
     #[test]
     fn an_early_connection_and_its_request_have_one_turn() {
         let addresses = [1, 2].map(|last| SocketAddr::from(([10, 0, 1, last], 80)));
-        let list = addresses.map(|it| Endpoint { address: Address::Ip(it), pod: it.to_string() });
+        let list = addresses
+            .map(|address| Endpoint { address: Address::Ip(address), pod: address.to_string() });
         let endpoints = Endpoints::new(list.into());
         let requests = [(); 4].map(|()| {
-            let dialled = addresses[next(&endpoints).unwrap().1];
-            let choice = Choice::default().preferring(&endpoints, Some(dialled));
-            choice.pick(&endpoints, Dialler::PROCESS, &[]).unwrap().1
+            let dialled = addresses[pick_round_robin(&endpoints).unwrap().1];
+            let choice =
+                EndpointPicker::default().preferring_dialled_endpoint(&endpoints, Some(dialled));
+            choice.pick_endpoint(&endpoints, Dialler::PROCESS, &[]).unwrap().1
         });
         assert_eq!(requests, [0, 1, 0, 1]);
     }
 
     #[test]
     fn a_key_moves_only_with_its_endpoint() {
-        let before = Endpoints::new(list("a b c d"));
-        let after = Endpoints::new(list("d b a"));
+        let before = Endpoints::new(endpoints_named("a b c d"));
+        let after = Endpoints::new(endpoints_named("d b a"));
         let mut owners = BTreeSet::new();
         for key in 0..50 {
-            let hash =
-                |subset| Choice { algorithm: Algorithm::Hash { key, subset }, ..Choice::default() };
-            let owner = reached(hash(1), &before);
-            assert_eq!(reached(hash(1), &after) == owner, owner != "c");
-            assert_eq!(reached(hash(2), &before).len(), 2);
+            let hash = |subset| EndpointPicker {
+                algorithm: BalancingAlgorithm::Hash { key, subset },
+                ..EndpointPicker::default()
+            };
+            let owner = picked_pods(hash(1), &before);
+            assert_eq!(picked_pods(hash(1), &after) == owner, owner != "c");
+            assert_eq!(picked_pods(hash(2), &before).len(), 2);
             owners.insert(owner);
         }
         assert_eq!(String::from_iter(owners), "abcd");
@@ -371,23 +403,30 @@ mod tests {
     #[test]
     fn requests_without_the_key_are_spread() {
         let balance = Balance::Hash(Template::parse("$http_x_user").unwrap(), 1);
-        let endpoints = Endpoints::new(list("a b c"));
+        let endpoints = Endpoints::new(endpoints_named("a b c"));
         for (key, pods) in [("", 3), ("jane", 1)] {
-            let algorithm = Algorithm::of(Some(&balance), &|_| key.into());
-            assert_eq!(reached(Choice { algorithm, ..Choice::default() }, &endpoints).len(), pods);
+            let algorithm = BalancingAlgorithm::from_setting(Some(&balance), &|_| key.into());
+            assert_eq!(
+                picked_pods(EndpointPicker { algorithm, ..EndpointPicker::default() }, &endpoints)
+                    .len(),
+                pods
+            );
         }
     }
 
     #[test]
     fn a_client_keeps_its_endpoint_when_others_join() {
         for key in 0..20 {
-            let choice = Choice { algorithm: Algorithm::Client { key }, ..Choice::default() };
-            let endpoints = Endpoints::new(list("a"));
-            assert_eq!(reached(choice, &endpoints), "a");
-            endpoints.set(list("a b c"));
-            assert_eq!(reached(choice, &endpoints), "a");
-            endpoints.set(list("b c"));
-            assert_eq!(reached(choice, &endpoints).len(), 1);
+            let choice = EndpointPicker {
+                algorithm: BalancingAlgorithm::Client { key },
+                ..EndpointPicker::default()
+            };
+            let endpoints = Endpoints::new(endpoints_named("a"));
+            assert_eq!(picked_pods(choice, &endpoints), "a");
+            endpoints.set(endpoints_named("a b c"));
+            assert_eq!(picked_pods(choice, &endpoints), "a");
+            endpoints.set(endpoints_named("b c"));
+            assert_eq!(picked_pods(choice, &endpoints).len(), 1);
         }
     }
 
@@ -402,19 +441,25 @@ mod tests {
                 max_percent,
                 ..Ejection::default()
             };
-            let endpoints = Endpoints::new(list("a b c d"));
+            let endpoints = Endpoints::new(endpoints_named("a b c d"));
             for results in ["x.x", "xx", ".xx", "xxx"] {
-                let chosen = next(&endpoints).unwrap();
+                let chosen = pick_round_robin(&endpoints).unwrap();
                 for result in results.chars() {
-                    chosen.record(&ejection, Dialler::PROCESS, Usage::Stream, false);
-                    chosen.record(&ejection, Dialler::PROCESS, Usage::Request, result == 'x');
+                    chosen.record_result(&ejection, Dialler::PROCESS, TrafficKind::Stream, false);
+                    chosen.record_result(
+                        &ejection,
+                        Dialler::PROCESS,
+                        TrafficKind::Request,
+                        result == 'x',
+                    );
                 }
             }
-            let choice = Choice { ejection: Some(&ejection), ..Choice::default() };
-            assert_eq!(reached(choice, &endpoints), expected);
-            assert_eq!(reached(Choice::default(), &endpoints), "abcd");
+            let choice = EndpointPicker { ejection: Some(&ejection), ..EndpointPicker::default() };
+            assert_eq!(picked_pods(choice, &endpoints), expected);
+            assert_eq!(picked_pods(EndpointPicker::default(), &endpoints), "abcd");
             let neighbour = Dialler::new(Dialler::default());
-            let picks = (0..4).map(|_| choice.pick(&endpoints, &neighbour, &[]).unwrap().1);
+            let picks =
+                (0..4).map(|_| choice.pick_endpoint(&endpoints, &neighbour, &[]).unwrap().1);
             assert_eq!(BTreeSet::from_iter(picks).len(), 4);
         }
     }

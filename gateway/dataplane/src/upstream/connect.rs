@@ -9,23 +9,25 @@ use tokio::net::TcpStream;
 
 use super::pool::mark_down;
 
-use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES, tune, tune_for_cluster};
+use crate::socket::{
+    Io, ResetSwitch, Socket, TLS_QUEUE_BYTES, set_cluster_tcp_options, set_tcp_options,
+};
 use crate::table::{Address, ClientTls, Dial, Dialler, MESH_HTTP, MESH_TCP, Upstream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A new stream.
-pub(crate) struct Opened {
+pub(crate) struct OpenedStream {
     pub(crate) io: Box<dyn Io>,
     /// The bytes that were read from it, and have yet to reach the client.
     pub(crate) early: Vec<u8>,
-    pub(crate) reset: Reset,
-    pub(super) link: Link,
+    pub(crate) reset: ResetSwitch,
+    pub(super) link: ConnectionInfo,
 }
 
 /// The content of a new stream.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Purpose {
+pub(super) enum ConnectionPurpose {
     Stream,
     /// Requests in the protocol with this ALPN name. With `is_shared` they may be those of several
     /// clients' connections.
@@ -37,7 +39,7 @@ pub(super) enum Purpose {
 
 /// The decisions of a dialler about one connection.
 #[derive(Clone, Copy)]
-pub(super) struct Link {
+pub(super) struct ConnectionInfo {
     pub(super) to: SocketAddr,
     /// The fingerprint of the mesh's TLS settings.
     pub(super) identity: Option<u64>,
@@ -45,11 +47,11 @@ pub(super) struct Link {
     pub(super) is_trunk: bool,
 }
 
-impl Opened {
+impl OpenedStream {
     #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn in_memory(io: impl Io + 'static) -> Self {
-        let link = Link { to: ([0; 4], 0).into(), identity: None, is_trunk: false };
-        Self { io: Box::new(io), early: Vec::new(), reset: Reset::default(), link }
+        let link = ConnectionInfo { to: ([0; 4], 0).into(), identity: None, is_trunk: false };
+        Self { io: Box::new(io), early: Vec::new(), reset: ResetSwitch::default(), link }
     }
 
     pub(crate) fn address(&self) -> Address {
@@ -57,7 +59,7 @@ impl Opened {
     }
 }
 
-impl Link {
+impl ConnectionInfo {
     /// Tests whether they still hold: the other end may have joined or left the mesh.
     pub(super) fn is_current(self, dialler: &Dialler) -> bool {
         let wanted = dialler.identity(self.to).map(|tls| tls.map(|tls| tls.fingerprint));
@@ -66,35 +68,41 @@ impl Link {
 }
 
 /// Opens a stream. An endpoint that cannot be reached is marked as down.
-pub(super) async fn connect(
+pub(super) async fn connect_to_endpoint(
     upstream: &Upstream,
     address: &Address,
     dialler: &Dialler,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     limit: Option<Duration>,
-) -> io::Result<Opened> {
+) -> io::Result<OpenedStream> {
     let opening = async {
-        let addresses = super::resolve::resolve(address, upstream.endpoints.fence()).await?;
-        let (stream, to) = dial(dialler, &addresses).await?;
-        let reset = Reset::default();
+        let addresses =
+            super::resolve::resolve_and_check(address, upstream.endpoints.fence()).await?;
+        let (stream, to) = connect_to_first_reachable(dialler, &addresses).await?;
+        let reset = ResetSwitch::default();
         let (alpn, is_shared) = match purpose {
-            Purpose::Stream => (None, false),
-            Purpose::Http { alpn, is_shared } => (Some(alpn), is_shared),
+            ConnectionPurpose::Stream => (None, false),
+            ConnectionPurpose::Http { alpn, is_shared } => (Some(alpn), is_shared),
         };
-        let mut socket = Socket::relayed(stream, &reset, dialler.is_local(to))?;
+        let mut socket = Socket::for_relay(stream, &reset, dialler.is_local(to))?;
         socket.ignores_broken_pipe = alpn == Some("h2");
         let mut io: Box<dyn Io> = Box::new(socket);
         let identity = dialler.identity(to)?;
         let is_trunk = identity.is_some() && is_shared && upstream.tls.is_none();
         if let Some(identity) = &identity {
             let content = if is_trunk { MESH_HTTP } else { MESH_TCP };
-            io = encrypt(io, identity, address, Some(content)).await?;
+            io = start_tls(io, identity, address, Some(content)).await?;
         }
         if let Some(tls) = &upstream.tls {
-            io = encrypt(io, tls, address, alpn).await?;
+            io = start_tls(io, tls, address, alpn).await?;
         }
         let identity = identity.map(|tls| tls.fingerprint);
-        Ok(Opened { io, early: Vec::new(), reset, link: Link { to, identity, is_trunk } })
+        Ok(OpenedStream {
+            io,
+            early: Vec::new(),
+            reset,
+            link: ConnectionInfo { to, identity, is_trunk },
+        })
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
@@ -106,7 +114,10 @@ pub(super) async fn connect(
 }
 
 /// Connects to the first address that accepts.
-async fn dial(dialler: &Dialler, addresses: &[SocketAddr]) -> io::Result<(TcpStream, SocketAddr)> {
+async fn connect_to_first_reachable(
+    dialler: &Dialler,
+    addresses: &[SocketAddr],
+) -> io::Result<(TcpStream, SocketAddr)> {
     let mut error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for &address in addresses {
         let address = dialler.redirect(address);
@@ -116,7 +127,11 @@ async fn dial(dialler: &Dialler, addresses: &[SocketAddr]) -> io::Result<(TcpStr
         };
         match connecting.await {
             Ok(stream) => {
-                let tune = if dialler.is_local(address) { tune } else { tune_for_cluster };
+                let tune = if dialler.is_local(address) {
+                    set_tcp_options
+                } else {
+                    set_cluster_tcp_options
+                };
                 tune(&socket2::SockRef::from(&stream))?;
                 return Ok((stream, address));
             }
@@ -126,7 +141,7 @@ async fn dial(dialler: &Dialler, addresses: &[SocketAddr]) -> io::Result<(TcpStr
     Err(error)
 }
 
-async fn encrypt(
+async fn start_tls(
     io: Box<dyn Io>,
     tls: &ClientTls,
     address: &Address,

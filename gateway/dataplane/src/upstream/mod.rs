@@ -20,45 +20,45 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use balance::{Choice, Chosen, Usage};
+use balance::{ChosenEndpoint, EndpointPicker, TrafficKind};
 use bytes::Bytes;
-use connect::Link;
-pub(crate) use connect::Opened;
+use connect::ConnectionInfo;
+pub(crate) use connect::OpenedStream;
 use h2::Reason;
 use http::header::{EXPECT, HOST, TRAILER, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Version};
 use http_body::Body as _;
-pub(crate) use origin::Origin;
-use retry::{Attempts, Outcome, Rules};
+pub(crate) use origin::HopClientState;
+use retry::{AttemptCounts, AttemptOutcome, RetryRules};
 use tokio::time::{Instant, timeout_at};
 
-use crate::message::Interim;
-use crate::message::body::{Body, BodyError, Limits, Progress, earliest};
-use crate::message::{self, Loss, Refusal};
-use crate::table::load::Ticket;
+use crate::message::InterimResponseQueue;
+use crate::message::body::{Body, BodyError, BodyLimits, UploadProgress, earliest_deadline};
+use crate::message::{self, Refusal, ResponseLoss};
+use crate::table::load::PoolPermit;
 use crate::table::traffic::ConnectionPool;
 use crate::table::{Address, Dialler, Endpoint, Endpoints, Timeouts, Upstream};
 
 /// A route with retries keeps request bodies up to this size.
 const MAX_REPLAY_BYTES: u64 = 64 << 10;
-const CLOSED: &str = "the backend closed the connection without a response";
+const CLOSED_WITHOUT_RESPONSE: &str = "the backend closed the connection without a response";
 
 /// One request to an upstream.
-pub(crate) struct Call<'a> {
+pub(crate) struct UpstreamCall<'a> {
     pub(crate) upstream: &'a Upstream,
     pub(crate) head: &'a Parts,
     pub(crate) timeouts: Timeouts,
     pub(crate) pool: Option<&'a ConnectionPool>,
     pub(crate) send_timeout: Option<Duration>,
     pub(crate) dialler: &'a Dialler,
-    pub(crate) choice: Choice<'a>,
-    pub(crate) rules: Rules<'a>,
-    pub(crate) buffering: Buffering,
-    pub(crate) upload: Option<&'a Arc<Progress>>,
-    pub(crate) interim: Option<&'a Interim>,
+    pub(crate) choice: EndpointPicker<'a>,
+    pub(crate) rules: RetryRules<'a>,
+    pub(crate) buffering: RequestBuffering,
+    pub(crate) upload: Option<&'a Arc<UploadProgress>>,
+    pub(crate) interim: Option<&'a InterimResponseQueue>,
     /// Present in a hop, which keeps the HTTP version and the hop-by-hop headers.
-    pub(crate) origin: Option<&'a Arc<Origin>>,
+    pub(crate) origin: Option<&'a Arc<HopClientState>>,
     /// The client of a hop has dialled this upstream itself, and no route has chosen it.
     pub(crate) is_unrouted: bool,
     /// The client speaks HTTP/2, and gets the backend's response without conversion.
@@ -67,7 +67,7 @@ pub(crate) struct Call<'a> {
 
 /// The request bodies that are collected first, so that an HTTP/1 backend learns their length.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Buffering {
+pub(crate) enum RequestBuffering {
     /// None, not even for a failover.
     Off,
     /// Those without a length, unless they arrive slowly like a stream.
@@ -76,14 +76,14 @@ pub(crate) enum Buffering {
     Whole,
 }
 
-enum Failure {
+enum AttemptFailure {
     Unreachable(Body, io::Error),
     /// Not processed. With a streamed body, if all that was sent of it is at hand.
     Refused(Option<Body>),
     Reset(Reason),
-    Broken(Loss, String),
+    Broken(ResponseLoss, String),
     /// Broken behind the endpoint's hop, so a stale trunk is not the cause.
-    Unanswered(Loss),
+    Unanswered(ResponseLoss),
     Malformed(String),
     /// HTTP/2 cannot express the request.
     Invalid(String),
@@ -93,7 +93,7 @@ enum Failure {
 }
 
 /// Sends a request of the gateway's own, and reads the whole response.
-pub(crate) async fn fetch(
+pub(crate) async fn fetch_whole_response(
     upstream: &Upstream,
     dialler: &Dialler,
     head: &Parts,
@@ -101,28 +101,33 @@ pub(crate) async fn fetch(
     limit: Duration,
 ) -> Result<Response<Bytes>, Refusal> {
     let timeouts = &Timeouts { request: Some(limit), ..Timeouts::default() };
-    let call = Call { dialler, ..Call::new(upstream, head, timeouts) };
-    let (head, body) = call.send(Body::Full(body), &mut None).await?.into_parts();
-    Ok(Response::from_parts(head, body.read().await.map_err(Refusal::bad_gateway)?.0))
+    let call = UpstreamCall { dialler, ..UpstreamCall::new(upstream, head, timeouts) };
+    let response = call.send(Body::Full(body), &mut None).await?;
+    let (head, body) = response.into_parts();
+    let (data, _trailers) = body.read_to_end().await.map_err(Refusal::bad_gateway)?;
+    Ok(Response::from_parts(head, data))
 }
 
 /// Ensures an HTTP/2 connection to some endpoint for the client of a hop, before its first request.
-pub(crate) async fn ensure_http2(
+pub(crate) async fn ensure_http2_connection(
     upstream: &Upstream,
     dialler: &Dialler,
-    origin: &Arc<Origin>,
+    origin: &Arc<HopClientState>,
 ) -> io::Result<()> {
     let (mut head, ()) = Request::new(()).into_parts();
     head.version = Version::HTTP_2;
-    let call =
-        Call { dialler, origin: Some(origin), ..Call::new(upstream, &head, &Timeouts::default()) };
-    let key = |it: &Endpoint| pool::Key::new(upstream, &it.address, dialler, true);
+    let call = UpstreamCall {
+        dialler,
+        origin: Some(origin),
+        ..UpstreamCall::new(upstream, &head, &Timeouts::default())
+    };
+    let key = |endpoint: &Endpoint| pool::PoolKey::new(upstream, &endpoint.address, dialler, true);
     let mut keys = Vec::from_iter(upstream.endpoints.get().iter().map(key));
-    if keys.iter().any(|key| pool::take(key).is_some()) {
+    if keys.iter().any(|key| pool::take_connection(key).is_some()) {
         return Ok(());
     }
     // The first request will take this turn.
-    let turn = upstream.endpoints.peek_turn().checked_rem(keys.len());
+    let turn = upstream.endpoints.peek_round_robin_counter().checked_rem(keys.len());
     keys.rotate_left(turn.unwrap_or(0));
     let mut error = io::Error::other(format!("{} has no ready endpoint", upstream.name));
     for key in keys {
@@ -135,7 +140,7 @@ pub(crate) async fn ensure_http2(
 }
 
 /// Builds the head of a GET to the host that names the upstream.
-pub(crate) fn get(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
+pub(crate) fn build_get_request(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
     let request = Request::get(target).header(HOST, &upstream.name).body(());
     Ok(request
         .map_err(|err| Refusal::internal(format!("invalid request to {}: {err}", upstream.name)))?
@@ -143,7 +148,7 @@ pub(crate) fn get(upstream: &Upstream, target: &str) -> Result<Parts, Refusal> {
         .0)
 }
 
-impl<'a> Call<'a> {
+impl<'a> UpstreamCall<'a> {
     pub(crate) fn new(upstream: &'a Upstream, head: &'a Parts, timeouts: &Timeouts) -> Self {
         Self {
             upstream,
@@ -152,9 +157,9 @@ impl<'a> Call<'a> {
             pool: None,
             send_timeout: None,
             dialler: Dialler::PROCESS,
-            choice: Choice::default(),
-            rules: Rules::default(),
-            buffering: Buffering::Off,
+            choice: EndpointPicker::default(),
+            rules: RetryRules::default(),
+            buffering: RequestBuffering::Off,
             upload: None,
             interim: None,
             origin: None,
@@ -167,92 +172,108 @@ impl<'a> Call<'a> {
     pub(crate) async fn send(
         &self,
         mut body: Body,
-        endpoint: &mut Option<Chosen>,
+        endpoint: &mut Option<ChosenEndpoint>,
     ) -> Result<Response<Body>, Refusal> {
-        let deadline = earliest(None, self.timeouts.request);
+        let deadline = earliest_deadline(None, self.timeouts.request);
         let buffering = self.buffering_for(&body);
-        if buffering != Buffering::Off {
-            let is_patient = buffering == Buffering::Whole;
-            let collected = until(deadline, Box::pin(self.collect(body, is_patient))).await;
-            body = collected.ok_or(Failure::TimedOut)??;
+        if buffering != RequestBuffering::Off {
+            let waits_for_slow_body = buffering == RequestBuffering::Whole;
+            let collected = run_until_deadline(
+                deadline,
+                Box::pin(self.buffer_request_body(body, waits_for_slow_body)),
+            )
+            .await;
+            body = collected.ok_or(AttemptFailure::TimedOut)??;
         }
-        let recording = self.record(&mut body);
+        let recording = self.record_body_for_retry(&mut body);
         let ticket = match self.pool {
-            Some(limits) => Some(Box::pin(self.queue(limits, deadline)).await?),
+            Some(limits) => Some(Box::pin(self.wait_for_pool_ticket(limits, deadline)).await?),
             None => None,
         };
         if let Some(budget) = self.rules.budget {
-            budget.deposit();
+            budget.credit_request();
         }
         let started = Instant::now();
         let endpoints = &self.upstream.endpoints;
-        let mut attempts = Attempts::default();
+        let mut attempts = AttemptCounts::default();
         let mut failed = Vec::new();
         loop {
-            if let Some(left) = self.rules.wait.and_then(|wait| wait.checked_sub(started.elapsed()))
+            if let Some(wait_left) =
+                self.rules.wait.and_then(|wait| wait.checked_sub(started.elapsed()))
             {
-                until(earliest(deadline, Some(left)), Box::pin(endpoints.serving())).await;
+                run_until_deadline(
+                    earliest_deadline(deadline, Some(wait_left)),
+                    Box::pin(endpoints.wait_until_serving()),
+                )
+                .await;
             }
-            let chosen = self.pick(&failed)?;
+            let chosen = self.pick_endpoint(&failed)?;
             let chosen = endpoint.insert(chosen);
-            let mut reused = attempts.may_reuse();
+            let mut reused = attempts.may_reuse_connection();
             // A stream that was refused may have come back whole.
             let copy = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
-            let mut result =
-                self.attempt(&chosen.address, body, &mut reused, deadline, ticket.as_deref()).await;
-            let outcome = self.judge(chosen, &result, reused)?;
+            let mut result = self
+                .send_once(&chosen.address, body, &mut reused, deadline, ticket.as_deref())
+                .await;
+            let outcome = self.classify_and_record_attempt(chosen, &result, reused)?;
 
             // Another attempt needs the whole body, and a rule that allows it.
-            let unsent = result.as_mut().err().and_then(Failure::take_body);
-            let recorded =
-                recording.as_ref().filter(|_| outcome == Outcome::Refused || self.retries_grpc());
+            let unsent = result.as_mut().err().and_then(AttemptFailure::take_body);
+            let recorded = recording
+                .as_ref()
+                .filter(|_| outcome == AttemptOutcome::Refused || self.retries_grpc());
             let copy = copy.or_else(|| recorded?.get().cloned());
-            let is_final = self.is_tied() && outcome == Outcome::Unreachable { timed_out: false };
-            let again = unsent.or_else(|| copy.map(Body::Full)).filter(|_| !is_final);
-            let again = again.and_then(|body| {
+            let is_final = self.is_tied_to_client()
+                && outcome == AttemptOutcome::Unreachable { timed_out: false };
+            let retry_body = unsent.or_else(|| copy.map(Body::Full)).filter(|_| !is_final);
+            let next_attempt = retry_body.and_then(|body| {
                 // A hop repeats unasked only what its own pooling may have broken.
                 let is_tied = self.origin.is_some_and(|origin| origin.is_tied(false));
                 let may_be_stale =
-                    reused && !is_tied && outcome != Outcome::Broken { reused: false };
+                    reused && !is_tied && outcome != AttemptOutcome::Broken { reused: false };
                 let is_idempotent =
                     self.head.method.is_idempotent() && (may_be_stale || self.origin.is_none());
-                Some((
-                    body,
-                    attempts.plan(&self.rules, outcome, is_idempotent, || started.elapsed())?,
-                ))
+                let elapsed = || started.elapsed();
+                let pause =
+                    attempts.plan_next_attempt(&self.rules, outcome, is_idempotent, elapsed)?;
+                Some((body, pause))
             });
-            let Some((again, pause)) = again else {
-                chosen.hold(ticket);
-                return result.or_else(|err| self.give_up(err));
+            let Some((next_body, pause)) = next_attempt else {
+                chosen.keep_pool_ticket(ticket);
+                return result.or_else(|err| self.respond_to_final_failure(err));
             };
             drop(result);
-            body = again;
+            body = next_body;
             // A session leaves its endpoint only if that is gone.
-            if !self.choice.is_sticky() || matches!(outcome, Outcome::Unreachable { .. }) {
+            if !self.choice.is_sticky() || matches!(outcome, AttemptOutcome::Unreachable { .. }) {
                 failed.retain(|address| *address != chosen.address);
                 failed.push(chosen.address.clone());
             }
             if !pause.is_zero() {
-                until(deadline, Box::pin(tokio::time::sleep(pause))).await;
+                run_until_deadline(deadline, Box::pin(tokio::time::sleep(pause))).await;
             }
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return Err(Failure::TimedOut.into());
+                return Err(AttemptFailure::TimedOut.into());
             }
         }
     }
 
-    fn pick(&self, failed: &[Address]) -> Result<Chosen, Refusal> {
+    fn pick_endpoint(&self, failed: &[Address]) -> Result<ChosenEndpoint, Refusal> {
         let Upstream { name, endpoints, .. } = self.upstream;
-        let dialled = self.origin.and_then(|it| Some(it.own.lock().as_ref()?.link.to));
-        let choice = self.choice.preferring(endpoints, dialled);
+        let dialled = self
+            .origin
+            .and_then(|origin| Some(origin.dedicated_connection.lock().as_ref()?.link.to));
+        let choice = self.choice.preferring_dialled_endpoint(endpoints, dialled);
         let origin = self.origin.filter(|_| self.is_unrouted && self.rules.wait.is_none());
         // Without the mesh, an open connection keeps its pod when that turns unready.
         let unready = || {
-            let last = endpoints.unready_with(origin?.last_endpoint.load(Relaxed))?;
-            balance::next(&Endpoints::new(vec![last]))
+            let last = endpoints.find_unready_by_token(origin?.last_endpoint.load(Relaxed))?;
+            balance::pick_round_robin(&Endpoints::new(vec![last]))
         };
-        let Some(chosen) = choice.pick(endpoints, self.dialler, failed).or_else(unready) else {
-            let loss = (origin.is_some() && endpoints.get().is_empty()).then_some(Loss::Unsent);
+        let Some(chosen) = choice.pick_endpoint(endpoints, self.dialler, failed).or_else(unready)
+        else {
+            let loss =
+                (origin.is_some() && endpoints.get().is_empty()).then_some(ResponseLoss::Unsent);
             return Err(Refusal {
                 loss,
                 ..Refusal::unavailable(format!("{name} has no ready endpoint"))
@@ -264,15 +285,19 @@ impl<'a> Call<'a> {
 
     /// Returns the status that counts for retries and ejection. A gRPC call that fails before
     /// its first message has the status 200, and its code in the head.
-    pub(crate) fn status(&self, response: &Response<Body>) -> StatusCode {
-        let code = message::text(response.headers(), message::GRPC_STATUS)
+    pub(crate) fn effective_status(&self, response: &Response<Body>) -> StatusCode {
+        let code = message::header_text(response.headers(), message::GRPC_STATUS)
             .filter(|_| self.rules.knows_grpc);
-        code.and_then(|code| message::grpc_failure(code.parse().ok()?)).unwrap_or(response.status())
+        code.and_then(|code| message::http_status_for_grpc_failure(code.parse().ok()?))
+            .unwrap_or(response.status())
     }
 
     /// Tells from the status of a response, or of a refusal, whether the backend has failed.
     /// Returns `None` for an error that any client can bring about with a healthy backend.
-    pub(crate) fn has_failed(&self, status: Result<StatusCode, StatusCode>) -> Option<bool> {
+    pub(crate) fn has_backend_failed(
+        &self,
+        status: Result<StatusCode, StatusCode>,
+    ) -> Option<bool> {
         let is_stalled = || self.upload.is_some_and(|upload| upload.awaits_client());
         match status {
             Ok(status) => Some(status.is_server_error()),
@@ -283,14 +308,14 @@ impl<'a> Call<'a> {
     }
 
     /// Waits for a place in the connection pool.
-    async fn queue(
+    async fn wait_for_pool_ticket(
         &self,
         limits: &ConnectionPool,
         deadline: Option<Instant>,
-    ) -> Result<Box<Ticket>, Refusal> {
-        let load = self.upstream.endpoints.loads.of(self.dialler, limits);
-        let ticket = until(deadline, load.request(self.wants_http2())).await;
-        ticket.ok_or(Failure::TimedOut)?.map(Box::new).map_err(|excess| {
+    ) -> Result<Box<PoolPermit>, Refusal> {
+        let load = self.upstream.endpoints.loads.for_client(self.dialler, limits);
+        let ticket = run_until_deadline(deadline, load.admit_request(self.wants_http2())).await;
+        ticket.ok_or(AttemptFailure::TimedOut)?.map(Box::new).map_err(|excess| {
             Refusal::unavailable(format!("too many {excess} for {}", self.upstream.name))
         })
     }
@@ -301,12 +326,12 @@ impl<'a> Call<'a> {
 
     /// Copies a body while it passes: for a trunk whose application has stopped, and for retries
     /// of gRPC, whose client may wait for an answer before it ends the request.
-    fn record(&self, body: &mut Body) -> Option<Arc<OnceLock<Bytes>>> {
-        let may_come_back = matches!(body, Body::Stream(_))
+    fn record_body_for_retry(&self, body: &mut Body) -> Option<Arc<OnceLock<Bytes>>> {
+        let may_be_refused = matches!(body, Body::Stream(_))
             && body.size_hint().lower() <= MAX_REPLAY_BYTES
             && self.dialler != Dialler::PROCESS
             && !self.wants_http2();
-        if !may_come_back && !self.retries_grpc() {
+        if !may_be_refused && !self.retries_grpc() {
             return None;
         }
         let recording = Arc::new(OnceLock::new());
@@ -317,84 +342,105 @@ impl<'a> Call<'a> {
     }
 
     /// Adapts the setting to one body. A body that a retry has to send again is collected whole.
-    fn buffering_for(&self, body: &Body) -> Buffering {
-        let Body::Stream(stream) = body else { return Buffering::Off };
+    fn buffering_for(&self, body: &Body) -> RequestBuffering {
+        let Body::Stream(stream) = body else { return RequestBuffering::Off };
         let length = stream.size_hint().exact();
         let is_replayed = length.is_some_and(|length| length <= MAX_REPLAY_BYTES)
-            && self.rules.repeat_bodies(self.head.method.is_idempotent());
+            && self.rules.needs_body_copy(self.head.method.is_idempotent());
         match self.buffering {
-            Buffering::Off if self.rules.retry.is_none() => Buffering::Off,
+            RequestBuffering::Off if self.rules.retry.is_none() => RequestBuffering::Off,
             // The client waits for the word of the backend.
-            _ if self.origin.is_some() && self.head.headers.contains_key(EXPECT) => Buffering::Off,
-            _ if is_replayed => Buffering::Whole,
-            _ if self.wants_http2() || self.head.headers.contains_key(TRAILER) => Buffering::Off,
-            Buffering::Brief if length.is_some() => Buffering::Off,
+            _ if self.origin.is_some() && self.head.headers.contains_key(EXPECT) => {
+                RequestBuffering::Off
+            }
+            _ if is_replayed => RequestBuffering::Whole,
+            _ if self.wants_http2() || self.head.headers.contains_key(TRAILER) => {
+                RequestBuffering::Off
+            }
+            RequestBuffering::Brief if length.is_some() => RequestBuffering::Off,
             setting => setting,
         }
     }
 
-    async fn collect(&self, body: Body, is_patient: bool) -> Result<Body, BodyError> {
-        let body = body.buffered(is_patient).await?;
-        if self.buffering != Buffering::Whole || body.size_hint().exact().is_some() {
+    async fn buffer_request_body(
+        &self,
+        body: Body,
+        waits_for_slow_body: bool,
+    ) -> Result<Body, BodyError> {
+        let body = body.buffer_in_memory(waits_for_slow_body).await?;
+        if self.buffering != RequestBuffering::Whole || body.size_hint().exact().is_some() {
             return Ok(body);
         }
         // The backend is not idle while it takes the file.
-        let limits = Limits { progress: self.upload.cloned(), ..Limits::default() };
-        Ok(Body::limited(body.spilled(&self.upstream.name).await?, limits))
+        let limits = BodyLimits { progress: self.upload.cloned(), ..BodyLimits::default() };
+        Ok(Body::with_limits(body.buffer_in_file(&self.upstream.name).await?, limits))
     }
 
     /// Classifies an attempt, and counts it for its endpoint. The client's faults are errors.
-    fn judge(
+    fn classify_and_record_attempt(
         &self,
-        endpoint: &Chosen,
-        result: &Result<Response<Body>, Failure>,
+        endpoint: &ChosenEndpoint,
+        result: &Result<Response<Body>, AttemptFailure>,
         reused: bool,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<AttemptOutcome, Refusal> {
         if let (Err(_), Some(err)) = (result, self.upload.and_then(|upload| upload.error.get())) {
             return Err((*err).into());
         }
         let outcome = match result {
-            Ok(response) => Outcome::Status(self.status(response).as_u16()),
-            Err(Failure::Unreachable(_, err)) => {
-                Outcome::Unreachable { timed_out: err.kind() == io::ErrorKind::TimedOut }
+            Ok(response) => AttemptOutcome::Status(self.effective_status(response).as_u16()),
+            Err(AttemptFailure::Unreachable(_, err)) => {
+                AttemptOutcome::Unreachable { timed_out: err.kind() == io::ErrorKind::TimedOut }
             }
-            Err(Failure::Refused(_)) if self.wants_http2() => return Ok(Outcome::Refused),
+            Err(AttemptFailure::Refused(_)) if self.wants_http2() => {
+                return Ok(AttemptOutcome::Refused);
+            }
             // The endpoint's hop reports that its application does not listen.
-            Err(Failure::Refused(_)) => {
+            Err(AttemptFailure::Refused(_)) => {
                 pool::mark_down(self.dialler, &endpoint.address);
-                Outcome::Refused
+                AttemptOutcome::Refused
             }
-            Err(Failure::QueueFull) => return Err(Failure::QueueFull.into()),
-            Err(Failure::Reset(_) | Failure::Unanswered(_)) => Outcome::Broken { reused: false },
-            Err(Failure::Broken(_, cause))
-                if self.origin.is_some_and(|it| it.has_ended.load(Relaxed)) =>
+            Err(AttemptFailure::QueueFull) => return Err(AttemptFailure::QueueFull.into()),
+            Err(AttemptFailure::Reset(_) | AttemptFailure::Unanswered(_)) => {
+                AttemptOutcome::Broken { reused: false }
+            }
+            Err(AttemptFailure::Broken(_, cause))
+                if self.origin.is_some_and(|origin| origin.has_ended.load(Relaxed)) =>
             {
                 return Err(Refusal::new(message::CLIENT_CLOSED, cause));
             }
-            Err(Failure::Broken(..)) => Outcome::Broken { reused },
-            Err(Failure::Malformed(_)) => Outcome::Malformed,
-            Err(Failure::Invalid(cause)) => return Err(Refusal::bad_request(cause)),
-            Err(Failure::TimedOut) => Outcome::TimedOut,
+            Err(AttemptFailure::Broken(..)) => AttemptOutcome::Broken { reused },
+            Err(AttemptFailure::Malformed(_)) => AttemptOutcome::Malformed,
+            Err(AttemptFailure::Invalid(cause)) => return Err(Refusal::bad_request(cause)),
+            Err(AttemptFailure::TimedOut) => AttemptOutcome::TimedOut,
         };
         if let Some(ejection) = self.choice.ejection
-            && let Some(has_failed) =
-                self.has_failed(result.as_ref().map(|it| self.status(it)).map_err(Failure::status))
+            && let Some(has_failed) = self.has_backend_failed(
+                result
+                    .as_ref()
+                    .map(|response| self.effective_status(response))
+                    .map_err(AttemptFailure::status),
+            )
         {
-            let is_excused =
-                ejection.only_gateway_errors && matches!(outcome, Outcome::Status(..502 | 505..));
-            endpoint.record(ejection, self.dialler, Usage::Request, has_failed && !is_excused);
+            let is_excused = ejection.only_gateway_errors
+                && matches!(outcome, AttemptOutcome::Status(..502 | 505..));
+            endpoint.record_result(
+                ejection,
+                self.dialler,
+                TrafficKind::Request,
+                has_failed && !is_excused,
+            );
         }
         Ok(outcome)
     }
 
     /// Passes a reset on to an HTTP/2 client. All other failures become refusals.
-    fn give_up(&self, failure: Failure) -> Result<Response<Body>, Refusal> {
-        let loss = self.origin.and(failure.loss());
+    fn respond_to_final_failure(&self, failure: AttemptFailure) -> Result<Response<Body>, Refusal> {
+        let loss = self.origin.and(failure.response_loss());
         let reason = match failure {
-            Failure::Reset(reason) if self.passes_resets => reason,
-            Failure::Refused(_) if self.passes_resets => Reason::REFUSED_STREAM,
+            AttemptFailure::Reset(reason) if self.passes_resets => reason,
+            AttemptFailure::Refused(_) if self.passes_resets => Reason::REFUSED_STREAM,
             // nginx's conditions come with nginx's status.
-            Failure::Unreachable(_, err)
+            AttemptFailure::Unreachable(_, err)
                 if err.kind() == io::ErrorKind::TimedOut && self.rules.failover.is_some() =>
             {
                 return Err(Refusal { loss, ..Refusal::new(StatusCode::GATEWAY_TIMEOUT, err) });
@@ -408,20 +454,23 @@ impl<'a> Call<'a> {
             return Err(failure.into());
         }
         // The body fails at once, so its reset takes the place of the head in the send queue.
-        let mut response = Response::new(Body::failing(BodyError::Reset(reason)));
+        let mut response = Response::new(Body::failing_with(BodyError::Reset(reason)));
         *response.status_mut() = StatusCode::BAD_GATEWAY;
         Ok(response)
     }
 }
 
-async fn until<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
+async fn run_until_deadline<T>(
+    deadline: Option<Instant>,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     match deadline {
         Some(deadline) => timeout_at(deadline, future).await.ok(),
         None => Some(future.await),
     }
 }
 
-impl Failure {
+impl AttemptFailure {
     fn malformed(cause: &str) -> Self {
         Self::Malformed(format!("the backend's response is invalid: {cause}"))
     }
@@ -434,13 +483,13 @@ impl Failure {
         }
     }
 
-    fn loss(&self) -> Option<Loss> {
+    fn response_loss(&self) -> Option<ResponseLoss> {
         match self {
             // A certificate or protocol that does not fit.
             Self::Unreachable(_, err) if err.kind() == io::ErrorKind::InvalidData => None,
-            Self::Unreachable(..) | Self::Refused(_) => Some(Loss::Unsent),
+            Self::Unreachable(..) | Self::Refused(_) => Some(ResponseLoss::Unsent),
             Self::Broken(loss, _) | Self::Unanswered(loss) => Some(*loss),
-            Self::Malformed(_) => Some(Loss::Unreadable),
+            Self::Malformed(_) => Some(ResponseLoss::Unreadable),
             Self::Reset(_) | Self::Invalid(_) | Self::TimedOut | Self::QueueFull => None,
         }
     }
@@ -454,19 +503,21 @@ impl Failure {
     }
 }
 
-impl From<Failure> for Refusal {
-    fn from(failure: Failure) -> Self {
+impl From<AttemptFailure> for Refusal {
+    fn from(failure: AttemptFailure) -> Self {
         let status = failure.status();
         let reason = match failure {
-            Failure::Unreachable(_, err) => err.to_string(),
-            Failure::Refused(_) => "the backend refused the stream".to_owned(),
-            Failure::Reset(reason) => format!("the backend reset the stream with {reason:?}"),
-            Failure::Broken(_, cause) | Failure::Malformed(cause) | Failure::Invalid(cause) => {
-                cause
+            AttemptFailure::Unreachable(_, err) => err.to_string(),
+            AttemptFailure::Refused(_) => "the backend refused the stream".to_owned(),
+            AttemptFailure::Reset(reason) => {
+                format!("the backend reset the stream with {reason:?}")
             }
-            Failure::Unanswered(_) => CLOSED.to_owned(),
-            Failure::TimedOut => "the backend did not answer in time".to_owned(),
-            Failure::QueueFull => "too many pending requests".to_owned(),
+            AttemptFailure::Broken(_, cause)
+            | AttemptFailure::Malformed(cause)
+            | AttemptFailure::Invalid(cause) => cause,
+            AttemptFailure::Unanswered(_) => CLOSED_WITHOUT_RESPONSE.to_owned(),
+            AttemptFailure::TimedOut => "the backend did not answer in time".to_owned(),
+            AttemptFailure::QueueFull => "too many pending requests".to_owned(),
         };
         Self::new(status, reason)
     }

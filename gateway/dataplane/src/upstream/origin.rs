@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 
-use super::Opened;
-use crate::socket::Reset;
+use super::OpenedStream;
+use crate::socket::ResetSwitch;
 
 /// The flags need no waker: on HTTP/1, one task reads the client and runs the call.
 #[derive(Default)]
-pub(crate) struct Origin {
+pub(crate) struct HopClientState {
     /// The client has dialled one server, and no other can take its place.
     pub(crate) is_direct: bool,
     /// The client is another proxy, which can try another endpoint.
@@ -29,14 +29,14 @@ pub(crate) struct Origin {
     pub(crate) closing: CancellationToken,
     /// An idle HTTP/1 connection for this client alone: a tied one, one that was opened while the
     /// client was silent, or one with a response that the hop cannot read.
-    pub(crate) own: Mutex<Option<Opened>>,
+    pub(crate) dedicated_connection: Mutex<Option<OpenedStream>>,
     /// Resets the HTTP/1 connection on which a request is in flight.
-    pub(super) in_flight: Mutex<Option<Reset>>,
+    pub(super) in_flight: Mutex<Option<ResetSwitch>>,
     /// The token of the endpoint that got the last request.
     pub(crate) last_endpoint: AtomicU64,
 }
 
-impl Origin {
+impl HopClientState {
     pub(crate) fn new(is_direct: bool, closing: CancellationToken) -> Self {
         Self { is_direct, closing, ..Self::default() }
     }
@@ -48,22 +48,28 @@ impl Origin {
     }
 
     /// Lets the client's onward HTTP/1 connections end with a reset.
-    pub(crate) fn pass_reset(&self) {
-        self.in_flight.lock().iter().for_each(Reset::arm);
-        self.own.lock().iter().for_each(|own| own.reset.arm());
+    pub(crate) fn forward_reset(&self) {
+        self.in_flight.lock().iter().for_each(ResetSwitch::reset_on_drop);
+        self.dedicated_connection
+            .lock()
+            .iter()
+            .for_each(|dedicated| dedicated.reset.reset_on_drop());
     }
 
     /// Waits until the server sends on [`Self::own`], or closes it. Cancel-safe.
-    pub(crate) async fn server_stirs(&self) -> io::Result<()> {
-        let read = poll_fn(|cx| match &mut *self.own.lock() {
-            Some(Opened { io, early, .. }) => pin!(io.read_buf(early)).poll(cx),
+    pub(crate) async fn wait_for_server_activity(&self) -> io::Result<()> {
+        let read = poll_fn(|cx| match &mut *self.dedicated_connection.lock() {
+            Some(OpenedStream { io, early, .. }) => pin!(io.read_buf(early)).poll(cx),
             None => Poll::Pending,
         });
         read.await.map(drop)
     }
 
     /// Whether [`Self::own`] has bytes for the client that are no response to a request.
-    pub(crate) fn has_unread(&self) -> bool {
-        self.own.lock().as_ref().is_some_and(|own| !own.early.is_empty())
+    pub(crate) fn has_unread_server_bytes(&self) -> bool {
+        self.dedicated_connection
+            .lock()
+            .as_ref()
+            .is_some_and(|dedicated| !dedicated.early.is_empty())
     }
 }

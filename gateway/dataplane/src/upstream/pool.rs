@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Link, http1, http2, until};
+use super::{ConnectionInfo, http1, http2, run_until_deadline};
 use crate::table::{Address, Dialler, Upstream};
 
 /// An endpoint that cannot be reached is avoided this long.
@@ -33,7 +33,7 @@ const MAX_IDLE_PER_ENDPOINT: usize = 512;
 
 /// Requests with equal keys may use the same connection.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Key {
+pub(super) struct PoolKey {
     pub(super) address: Address,
     pub(super) http2: bool,
     dialler: Dialler,
@@ -48,9 +48,9 @@ pub(super) enum Connection {
 
 #[derive(Default)]
 struct Pool {
-    connections: HashMap<Key, Vec<Pooled>, foldhash::fast::RandomState>,
+    connections: HashMap<PoolKey, Vec<PooledConnection>, foldhash::fast::RandomState>,
     /// Each is cancelled when its HTTP/2 connection is open or has failed.
-    opening: HashMap<Key, CancellationToken>,
+    opening: HashMap<PoolKey, CancellationToken>,
     down_since: HashMap<(Dialler, Address), Instant>,
     /// The start of each server's [`HOP_TURN`], and the closes in it.
     turns: HashMap<Address, (Instant, u8), foldhash::fast::RandomState>,
@@ -59,7 +59,7 @@ struct Pool {
     changed: Rc<Notify>,
 }
 
-struct Pooled {
+struct PooledConnection {
     connection: Connection,
     last_use: Instant,
 }
@@ -76,23 +76,26 @@ pub(crate) fn is_down(dialler: &Dialler, address: &Address) -> bool {
 }
 
 pub(crate) fn mark_down(dialler: &Dialler, address: &Address) {
-    change(|pool, now| _ = pool.down_since.insert((dialler.clone(), address.clone()), now));
+    edit_pool_and_wake_sweeper(|pool, now| {
+        _ = pool.down_since.insert((dialler.clone(), address.clone()), now)
+    });
 }
 
 /// Takes the HTTP/1 connection that was used last, or shares an HTTP/2 connection.
-pub(super) fn take(key: &Key) -> Option<Connection> {
+pub(super) fn take_connection(key: &PoolKey) -> Option<Connection> {
     POOL.with_borrow_mut(|pool| {
         let list = pool.connections.get_mut(key)?;
         let cx = &mut Context::from_waker(Waker::noop());
-        let mut is_usable =
-            |it: &mut Connection| it.is_open(cx) && it.link().is_current(&key.dialler);
+        let mut is_usable = |connection: &mut Connection| {
+            connection.is_open(cx) && connection.link().is_current(&key.dialler)
+        };
         if !key.http2 {
             return std::iter::from_fn(|| list.pop())
                 .find_map(|mut last| is_usable(&mut last.connection).then_some(last.connection));
         }
         list.retain_mut(|pooled| is_usable(&mut pooled.connection));
         list.iter_mut().find_map(|pooled| match &pooled.connection {
-            Connection::Http2(shared) if shared.has_room() => {
+            Connection::Http2(shared) if shared.has_room_for_stream() => {
                 pooled.last_use = Instant::now();
                 Some(Connection::Http2(shared.clone()))
             }
@@ -102,19 +105,19 @@ pub(super) fn take(key: &Key) -> Option<Connection> {
 }
 
 /// Announces a new HTTP/2 connection, so that a burst of requests opens only one.
-pub(super) fn announce(key: &Key) -> DropGuard {
+pub(super) fn announce_opening(key: &PoolKey) -> DropGuard {
     let opened = CancellationToken::new();
-    change(|pool, _| _ = pool.opening.insert(key.clone(), opened.clone()));
+    edit_pool_and_wake_sweeper(|pool, _| _ = pool.opening.insert(key.clone(), opened.clone()));
     opened.drop_guard()
 }
 
 /// Waits for an announced connection with room for a stream.
-pub(super) async fn take_when_open(key: &Key) -> Option<Connection> {
+pub(super) async fn take_when_open(key: &PoolKey) -> Option<Connection> {
     let waiting = async {
         loop {
             let opening = POOL.with_borrow(|pool| pool.opening.get(key).cloned());
             opening.filter(|opened| !opened.is_cancelled())?.cancelled().await;
-            if let Some(shared) = take(key) {
+            if let Some(shared) = take_connection(key) {
                 return Some(shared);
             }
         }
@@ -123,7 +126,7 @@ pub(super) async fn take_when_open(key: &Key) -> Option<Connection> {
 }
 
 /// Keeps an idle HTTP/1 connection.
-pub(super) fn put(mut connection: Box<http1::Connection>) {
+pub(super) fn return_idle_connection(mut connection: Box<http1::Connection>) {
     let address = &connection.key.address;
     let is_over = |since: &Instant| since.elapsed() >= HOP_TURN;
     let has_room = |(since, closes): &(Instant, u8)| is_over(since) || *closes < MAX_CLOSES;
@@ -132,22 +135,27 @@ pub(super) fn put(mut connection: Box<http1::Connection>) {
         && is_over(&connection.opened_at)
         && POOL.with_borrow(|pool| pool.turns.get(address).is_none_or(has_room))
     {
-        change(|pool, now| {
-            let turn = pool.turns.entry(address.clone()).or_insert((now, 0));
-            *turn = if is_over(&turn.0) { (now, 1) } else { (turn.0, turn.1.saturating_add(1)) };
+        edit_pool_and_wake_sweeper(|pool, now| {
+            let (since, closes) = pool.turns.entry(address.clone()).or_insert((now, 0));
+            if is_over(since) {
+                *since = now;
+                *closes = 1;
+            } else {
+                *closes = closes.saturating_add(1);
+            }
         });
         return connection.close();
     }
-    add(connection.key.clone(), Connection::Http1(connection));
+    add_to_pool(connection.key.clone(), Connection::Http1(connection));
 }
 
 /// Offers a new HTTP/2 connection to other requests.
-pub(super) fn share(key: &Key, connection: &http2::Connection) {
-    add(key.clone(), Connection::Http2(connection.clone()));
+pub(super) fn share_http2_connection(key: &PoolKey, connection: &http2::Connection) {
+    add_to_pool(key.clone(), Connection::Http2(connection.clone()));
 }
 
 /// Closes the idle connections of a dialler that is out of use.
-pub(crate) fn forget(dialler: &Dialler) {
+pub(crate) fn remove_connections_of(dialler: &Dialler) {
     POOL.with_borrow_mut(|pool| pool.connections.retain(|key, _| key.dialler != *dialler));
 }
 
@@ -155,29 +163,29 @@ pub(crate) fn forget(dialler: &Dialler) {
 pub(crate) async fn run_sweeper() {
     let changed = POOL.with_borrow(|pool| pool.changed.clone());
     loop {
-        let next_expiry = POOL.with_borrow_mut(|pool| pool.sweep(Instant::now()));
+        let next_expiry = POOL.with_borrow_mut(|pool| pool.remove_expired(Instant::now()));
         if next_expiry.is_none() {
             skiff_malloc::trim();
         }
         tokio::select! {
             biased;
             () = poll_fn(|cx| POOL.with_borrow_mut(|pool| pool.poll_closed(cx))) => {}
-            _ = until(next_expiry, changed.notified()) => {}
+            _ = run_until_deadline(next_expiry, changed.notified()) => {}
         }
         sleep(SWEEP_PAUSE).await;
     }
 }
 
-fn add(key: Key, connection: Connection) {
-    change(|pool, last_use| {
+fn add_to_pool(key: PoolKey, connection: Connection) {
+    edit_pool_and_wake_sweeper(|pool, last_use| {
         let list = pool.connections.entry(key).or_default();
         if list.len() < MAX_IDLE_PER_ENDPOINT {
-            list.push(Pooled { connection, last_use });
+            list.push(PooledConnection { connection, last_use });
         }
     });
 }
 
-fn change(edit: impl FnOnce(&mut Pool, Instant)) {
+fn edit_pool_and_wake_sweeper(edit: impl FnOnce(&mut Pool, Instant)) {
     POOL.with_borrow_mut(|pool| {
         let now = *pool.last_change.insert(Instant::now());
         edit(pool, now);
@@ -185,7 +193,7 @@ fn change(edit: impl FnOnce(&mut Pool, Instant)) {
     });
 }
 
-impl Key {
+impl PoolKey {
     pub(super) fn new(
         upstream: &Upstream,
         address: &Address,
@@ -202,10 +210,12 @@ impl Key {
     }
 }
 
-impl Pooled {
+impl PooledConnection {
     fn expiry(&self) -> Option<Instant> {
         let limit = match &self.connection {
-            Connection::Http1(own) if own.origin.is_some() && !own.link.is_trunk => {
+            Connection::Http1(exclusive)
+                if exclusive.origin.is_some() && !exclusive.link.is_trunk =>
+            {
                 HOP_IDLE_TIMEOUT
             }
             Connection::Http2(shared) if shared.is_tied() => return None,
@@ -216,7 +226,7 @@ impl Pooled {
 }
 
 impl Connection {
-    pub(super) fn link(&self) -> Link {
+    pub(super) fn link(&self) -> ConnectionInfo {
         match self {
             Self::Http1(connection) => connection.link,
             Self::Http2(connection) => connection.link,
@@ -226,7 +236,7 @@ impl Connection {
     /// The end of an idle HTTP/1 connection wakes the task of `cx`. HTTP/2 has a task for that.
     fn is_open(&mut self, cx: &mut Context<'_>) -> bool {
         match self {
-            Self::Http1(connection) => connection.is_quiet(cx),
+            Self::Http1(connection) => connection.is_idle_and_open(cx),
             Self::Http2(connection) => connection.is_open(cx),
         }
     }
@@ -244,7 +254,7 @@ impl Pool {
 
     /// Drops idle connections and old failures. Returns the time of the next sweep, unless
     /// the pool is out of use.
-    fn sweep(&mut self, now: Instant) -> Option<Instant> {
+    fn remove_expired(&mut self, now: Instant) -> Option<Instant> {
         self.connections.retain(|_, list| {
             for idle in list.extract_if(.., |pooled| pooled.expiry().is_some_and(|end| end <= now))
             {
@@ -257,7 +267,7 @@ impl Pool {
         self.turns.retain(|_, (since, _)| now < after(*since, HOP_TURN));
         self.opening.retain(|_, opened| !opened.is_cancelled());
         self.down_since.retain(|_, since| now < after(*since, DOWN_PERIOD));
-        let expiries = self.connections.values().flatten().filter_map(Pooled::expiry);
+        let expiries = self.connections.values().flatten().filter_map(PooledConnection::expiry);
         let expiries = expiries.chain(self.last_change.map(|time| after(time, IDLE_TIMEOUT)));
         expiries.filter(|expiry| now < *expiry).min()
     }

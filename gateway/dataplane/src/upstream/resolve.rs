@@ -15,27 +15,27 @@ thread_local! {
 }
 
 /// Returns at least one address, IPv4 first. The fence's refusal is `PermissionDenied`.
-pub(crate) async fn resolve(
+pub(crate) async fn resolve_and_check(
     address: &Address,
     fence: Option<&Fence>,
 ) -> io::Result<Vec<SocketAddr>> {
-    let mut found = look_up(address).await?;
-    let Some(fence) = fence else { return Ok(found) };
+    let mut addresses = look_up_allowed_addresses(address).await?;
+    let Some(fence) = fence else { return Ok(addresses) };
     let mut refusal = String::new();
-    found.retain(|address| fence.check(*address).map_err(|reason| refusal = reason).is_ok());
-    if found.is_empty() {
+    addresses.retain(|address| fence.check(*address).map_err(|reason| refusal = reason).is_ok());
+    if addresses.is_empty() {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal));
     }
-    Ok(found)
+    Ok(addresses)
 }
 
-async fn look_up(address: &Address) -> io::Result<Vec<SocketAddr>> {
-    let found = match address {
+async fn look_up_allowed_addresses(address: &Address) -> io::Result<Vec<SocketAddr>> {
+    let resolved = match address {
         Address::Ip(address) => return Ok(vec![*address]),
         Address::Name(host, port) => tokio::net::lookup_host((&**host, *port)).await?,
     };
     let (mut allowed, ipv6): (Vec<_>, _) =
-        found.filter(|address| is_allowed(address.ip())).partition(SocketAddr::is_ipv4);
+        resolved.filter(|address| is_allowed(address.ip())).partition(SocketAddr::is_ipv4);
     allowed.extend(ipv6);
     if allowed.is_empty() {
         return Err(io::Error::other("the name has only loopback or link-local addresses"));

@@ -24,7 +24,7 @@ const FREE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The end of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Outcome {
+pub(super) enum AttemptOutcome {
     Status(u16),
     Unreachable {
         timed_out: bool,
@@ -41,10 +41,10 @@ pub(super) enum Outcome {
 
 /// The rules for one request.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Rules<'a> {
+pub(crate) struct RetryRules<'a> {
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) failover: Option<&'a Failover>,
-    pub(crate) budget: Option<Budget<'a>>,
+    pub(crate) budget: Option<RetryBudget<'a>>,
     /// gRPC codes count like statuses, and a call is repeated even without a declared length.
     pub(crate) knows_grpc: bool,
     /// Waits this long for an endpoint that accepts connections.
@@ -53,7 +53,7 @@ pub(crate) struct Rules<'a> {
 
 /// A retry budget: each request pays for a share of a retry.
 #[derive(Clone, Copy)]
-pub(crate) struct Budget<'a> {
+pub(crate) struct RetryBudget<'a> {
     /// `None` for the default budget.
     pub(crate) percent: Option<u32>,
     pub(crate) debts: &'a PerClient<RetryDebt>,
@@ -62,108 +62,118 @@ pub(crate) struct Budget<'a> {
 
 /// The attempts that a request has used.
 #[derive(Default)]
-pub(super) struct Attempts {
+pub(super) struct AttemptCounts {
     refusals: u32,
     failovers: u32,
     retries: u32,
     breaks: u32,
 }
 
-impl Rules<'_> {
+impl RetryRules<'_> {
     /// Tests whether the rules need a copy of the request's body.
-    pub(super) fn repeat_bodies(&self, is_idempotent: bool) -> bool {
+    pub(super) fn needs_body_copy(&self, is_idempotent: bool) -> bool {
         match self.retry {
             Some(retry) => retry.attempts > 0,
-            None => self.failover.is_some_and(|on| on.any_method || is_idempotent),
+            None => self.failover.is_some_and(|failover| failover.any_method || is_idempotent),
         }
     }
 }
 
-impl Attempts {
+impl AttemptCounts {
     /// Returns the pause before the next attempt, or `None` if `outcome` is final.
-    pub(super) fn plan(
+    pub(super) fn plan_next_attempt(
         &mut self,
-        rules: &Rules<'_>,
-        outcome: Outcome,
+        rules: &RetryRules<'_>,
+        outcome: AttemptOutcome,
         is_idempotent: bool,
         elapsed: impl Fn() -> Duration,
     ) -> Option<Duration> {
-        let is_unsent = matches!(outcome, Outcome::Unreachable { .. });
-        let is_broken = matches!(outcome, Outcome::Broken { .. });
+        let is_unsent = matches!(outcome, AttemptOutcome::Unreachable { .. });
+        let is_broken = matches!(outcome, AttemptOutcome::Broken { .. });
         self.breaks += u32::from(is_broken);
-        let repeats_unasked =
+        let repeats_by_default =
             is_broken && is_idempotent && rules.retry.is_none() && rules.failover.is_none();
-        let in_budget = || rules.budget.is_none_or(|it| it.withdraw(Instant::now()));
+        let in_budget = || rules.budget.is_none_or(|budget| budget.try_take_retry(Instant::now()));
         let fails_over = match rules.failover.filter(|_| rules.retry.is_none()) {
-            _ if outcome == Outcome::Refused => spend(&mut self.refusals, MAX_REFUSALS),
-            Some(on) => {
-                // As in nginx, a stale connection never takes a request's only try.
-                let least = u32::from(outcome == Outcome::Broken { reused: true });
-                let limit = on.tries.saturating_sub(1).clamp(least, MAX_RETRIES);
-                covers(on, outcome)
-                    && (is_unsent || is_idempotent || on.any_method)
-                    && on.within.is_none_or(|within| elapsed() < within)
-                    && spend(&mut self.failovers, limit)
+            _ if outcome == AttemptOutcome::Refused => {
+                try_count_attempt(&mut self.refusals, MAX_REFUSALS)
             }
-            None if is_unsent => spend(&mut self.failovers, FAILOVERS),
+            Some(failover) => {
+                // As in nginx, a stale connection never takes a request's only try.
+                let min_failovers = u32::from(outcome == AttemptOutcome::Broken { reused: true });
+                let limit = failover.tries.saturating_sub(1).clamp(min_failovers, MAX_RETRIES);
+                failover_applies_to(failover, outcome)
+                    && (is_unsent || is_idempotent || failover.any_method)
+                    && failover.within.is_none_or(|within| elapsed() < within)
+                    && try_count_attempt(&mut self.failovers, limit)
+            }
+            None if is_unsent => try_count_attempt(&mut self.failovers, FAILOVERS),
             // Only once: the request itself may be the cause.
-            None => repeats_unasked && self.breaks == 1,
+            None => repeats_by_default && self.breaks == 1,
         };
         if fails_over {
             return Some(Duration::ZERO);
         }
         // A server that is ending also resets the immediate repetition, which waits in its backlog.
-        let may_be_away = is_unsent || repeats_unasked && self.breaks == 2;
+        let may_be_away = is_unsent || (repeats_by_default && self.breaks == 2);
         if may_be_away && rules.wait.is_some_and(|wait| elapsed() < wait) {
             return Some(RECONNECT_PERIOD);
         }
         let retry = rules.retry?;
-        let is_wanted = !matches!(outcome, Outcome::Status(code) if !retry.codes.contains(&code));
-        (is_wanted && spend(&mut self.retries, retry.attempts.min(MAX_RETRIES)) && in_budget())
-            .then_some(retry.backoff)
+        let is_wanted =
+            !matches!(outcome, AttemptOutcome::Status(code) if !retry.codes.contains(&code));
+        let may_retry = is_wanted
+            && try_count_attempt(&mut self.retries, retry.attempts.min(MAX_RETRIES))
+            && in_budget();
+        may_retry.then_some(retry.backoff)
     }
 
     /// After a break, other pooled connections may be stale too. After two refusals, the
     /// request goes first on a connection of its own.
-    pub(super) fn may_reuse(&self) -> bool {
+    pub(super) fn may_reuse_connection(&self) -> bool {
         self.breaks == 0 && self.refusals < 2
     }
 }
 
-impl Budget<'_> {
-    pub(super) fn deposit(self) {
-        let debt = &mut self.debts.of(self.client).hundredths;
+impl RetryBudget<'_> {
+    pub(super) fn credit_request(self) {
+        let debt = &mut self.debts.lock_for_client(self.client).hundredths;
         *debt = debt.saturating_sub(self.percent.unwrap_or(DEFAULT_PERCENT));
     }
 
-    fn withdraw(self, now: Instant) -> bool {
-        let mut debt = self.debts.of(self.client);
+    fn try_take_retry(self, now: Instant) -> bool {
+        let mut debt = self.debts.lock_for_client(self.client);
         if debt.hundredths + 100 <= RESERVE * 100 {
             debt.hundredths += 100;
             return true;
         }
-        let whole =
-            skiff_clock::after(debt.allowance_whole.unwrap_or(now).max(now), FREE_RETRY_PERIOD);
-        let is_free = self.percent.is_none() && whole.duration_since(now) <= FREE_RETRY_LIFETIME;
+        let refilled_at = skiff_clock::after(
+            debt.allowance_refilled_at.unwrap_or(now).max(now),
+            FREE_RETRY_PERIOD,
+        );
+        let is_free =
+            self.percent.is_none() && refilled_at.duration_since(now) <= FREE_RETRY_LIFETIME;
         if is_free {
-            debt.allowance_whole = Some(whole);
+            debt.allowance_refilled_at = Some(refilled_at);
         }
         is_free
     }
 }
 
-fn covers(failover: &Failover, outcome: Outcome) -> bool {
+fn failover_applies_to(failover: &Failover, outcome: AttemptOutcome) -> bool {
     match outcome {
-        Outcome::Status(code) => failover.codes.contains(&code),
-        Outcome::TimedOut | Outcome::Unreachable { timed_out: true } => failover.on_timeout,
-        Outcome::Malformed => failover.on_invalid,
-        Outcome::Unreachable { .. } | Outcome::Refused | Outcome::Broken { .. } => {
-            failover.on_error
+        AttemptOutcome::Status(code) => failover.codes.contains(&code),
+        AttemptOutcome::TimedOut | AttemptOutcome::Unreachable { timed_out: true } => {
+            failover.on_timeout
         }
+        AttemptOutcome::Malformed => failover.on_invalid,
+        AttemptOutcome::Unreachable { .. }
+        | AttemptOutcome::Refused
+        | AttemptOutcome::Broken { .. } => failover.on_error,
     }
 }
 
-fn spend(used: &mut u32, limit: u32) -> bool {
+fn try_count_attempt(used: &mut u32, limit: u32) -> bool {
     let has_left = *used < limit;
     *used += u32::from(has_left);
     has_left
@@ -171,14 +181,15 @@ fn spend(used: &mut u32, limit: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::*;
+    use super::AttemptOutcome::*;
     use super::*;
 
     /// Counts the attempts of a request, if each takes a second and ends in `outcome`.
-    fn attempts(rules: &Rules<'_>, outcome: Outcome, is_idempotent: bool) -> u64 {
-        let mut used = Attempts::default();
+    fn count_attempts(rules: &RetryRules<'_>, outcome: AttemptOutcome, is_idempotent: bool) -> u64 {
+        let mut used = AttemptCounts::default();
         let is_last = |count: &u64| {
-            used.plan(rules, outcome, is_idempotent, || Duration::from_secs(*count)).is_none()
+            used.plan_next_attempt(rules, outcome, is_idempotent, || Duration::from_secs(*count))
+                .is_none()
         };
         (1..100).find(is_last).unwrap()
     }
@@ -192,11 +203,11 @@ mod tests {
         let nginx = Failover { on_error: true, on_timeout: true, tries: 3, ..off.clone() };
         let eager = Failover { codes: vec![502], any_method: true, tries: 99, ..off.clone() };
         let brief = Failover { within: Some(Duration::from_secs(2)), ..eager.clone() };
-        let none = Rules::default();
+        let none = RetryRules::default();
         let [off, nginx, eager, brief] =
-            [&off, &nginx, &eager, &brief].map(|on| Rules { failover: Some(on), ..none });
-        let retries = Rules { retry: Some(&retry), ..off };
-        let waits = Rules { wait: Some(Duration::from_secs(20)), ..none };
+            [&off, &nginx, &eager, &brief].map(|on| RetryRules { failover: Some(on), ..none });
+        let retries = RetryRules { retry: Some(&retry), ..off };
+        let waits = RetryRules { wait: Some(Duration::from_secs(20)), ..none };
         let cases = [
             (none, unreachable, [4, 4]),
             (none, broken, [2, 1]),
@@ -216,7 +227,7 @@ mod tests {
             (waits, broken, [3, 1]),
         ];
         for (row, (rules, outcome, get_and_post)) in cases.into_iter().enumerate() {
-            let counted = [true, false].map(|is_get| attempts(&rules, outcome, is_get));
+            let counted = [true, false].map(|is_get| count_attempts(&rules, outcome, is_get));
             assert_eq!(counted, get_and_post, "row {row}: {outcome:?}");
         }
     }
@@ -225,11 +236,12 @@ mod tests {
     fn a_budget_limits_retries_to_a_share_of_the_requests() {
         let retry = Retry { attempts: 3, ..Retry::default() };
         let debts = PerClient::default();
-        let budget = Budget { percent: Some(20), debts: &debts, client: Dialler::PROCESS };
-        let rules = Rules { retry: Some(&retry), budget: Some(budget), ..Rules::default() };
+        let budget = RetryBudget { percent: Some(20), debts: &debts, client: Dialler::PROCESS };
+        let rules =
+            RetryRules { retry: Some(&retry), budget: Some(budget), ..RetryRules::default() };
         let retries = (0..=1000).map(|_| {
-            budget.deposit();
-            attempts(&rules, TimedOut, true) - 1
+            budget.credit_request();
+            count_attempts(&rules, TimedOut, true) - 1
         });
         assert_eq!(retries.sum::<u64>(), 210);
     }
@@ -238,10 +250,12 @@ mod tests {
     fn the_default_budget_also_grows_with_time() {
         let debts = PerClient::default();
         let start = Instant::now();
-        let budget = Budget { percent: None, debts: &debts, client: Dialler::PROCESS };
+        let budget = RetryBudget { percent: None, debts: &debts, client: Dialler::PROCESS };
         let granted = [(0, 0), (1, 0), (1, 10), (3600, 0)].map(|(seconds, requests)| {
-            (0..requests).for_each(|_| budget.deposit());
-            (0..1000).filter(|_| budget.withdraw(start + Duration::from_secs(seconds))).count()
+            (0..requests).for_each(|_| budget.credit_request());
+            (0..1000)
+                .filter(|_| budget.try_take_retry(start + Duration::from_secs(seconds)))
+                .count()
         });
         assert_eq!(granted, [110, 10, 2, 100]);
     }

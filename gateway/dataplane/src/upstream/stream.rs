@@ -4,9 +4,9 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::Opened;
-use super::balance::{Algorithm, Choice, Chosen, Usage};
-use super::connect::{self, Purpose};
+use super::OpenedStream;
+use super::balance::{BalancingAlgorithm, ChosenEndpoint, EndpointPicker, TrafficKind};
+use super::connect::{self, ConnectionPurpose};
 use crate::table::{Dialler, Policy, Template, Upstream};
 
 /// The number of attempts for one connection.
@@ -14,45 +14,57 @@ const TRIES: usize = 3;
 
 /// Connects to an endpoint. For each setting the first policy counts. `endpoint` is the last one
 /// that was tried; the stream counts as load until that is dropped.
-pub(crate) async fn connect(
+pub(crate) async fn connect_to_upstream(
     upstream: &Upstream,
     policies: &[Arc<Policy>],
     client: IpAddr,
     dialler: &Dialler,
-    endpoint: &mut Option<Chosen>,
-) -> io::Result<Opened> {
+    endpoint: &mut Option<ChosenEndpoint>,
+) -> io::Result<OpenedStream> {
     let Upstream { name, endpoints, .. } = upstream;
-    let all = || policies.iter().flat_map(|policy| &policy.traffic);
-    let own = all().flat_map(|it| &it.of_upstream).filter(|(of, _)| of == name);
-    let own = own.flat_map(|(_, policies)| policies).flat_map(|policy| &policy.traffic);
-    let settings = Vec::from_iter(own.chain(all()).map(|traffic| &traffic.delivery));
-    let load = settings.iter().find_map(|it| Some(endpoints.loads.of(dialler, it.pool.as_ref()?)));
+    let general_traffic = || policies.iter().flat_map(|policy| &policy.traffic);
+    let upstream_policies = general_traffic()
+        .flat_map(|traffic| &traffic.upstream_policies)
+        .filter(|(upstream_name, _)| upstream_name == name);
+    let upstream_traffic =
+        upstream_policies.flat_map(|(_, policies)| policies).flat_map(|policy| &policy.traffic);
+    let settings =
+        Vec::from_iter(upstream_traffic.chain(general_traffic()).map(|traffic| &traffic.delivery));
+    let load = settings
+        .iter()
+        .find_map(|delivery| Some(endpoints.loads.for_client(dialler, delivery.pool.as_ref()?)));
     let full = || io::Error::other(format!("too many connections to {name}"));
-    let ticket = load.map(|load| load.stream().map(Box::new).ok_or_else(full)).transpose()?;
-    let balance = settings.iter().find_map(|it| it.balance.as_ref());
-    let choice = Choice {
+    let ticket = load.map(|load| load.admit_stream().map(Box::new).ok_or_else(full)).transpose()?;
+    let balance = settings.iter().find_map(|delivery| delivery.balance.as_ref());
+    let choice = EndpointPicker {
         session: None,
         // The client's address is the only key that a stream has.
-        algorithm: Algorithm::of(balance, &|_: &Template| client.to_string()),
-        ejection: settings.iter().find_map(|it| it.ejection.as_ref()),
+        algorithm: BalancingAlgorithm::from_setting(balance, &|_: &Template| client.to_string()),
+        ejection: settings.iter().find_map(|delivery| delivery.ejection.as_ref()),
     };
-    let limit = settings.iter().find_map(|it| it.connect_timeout);
+    let limit = settings.iter().find_map(|delivery| delivery.connect_timeout);
     // An endpoint with a full backlog may accept later.
     let is_slow = |error: &io::Error| limit.is_none() && error.kind() == io::ErrorKind::TimedOut;
     let mut failed = Vec::new();
     let mut error = None;
     while failed.len() < TRIES
-        && let Some(chosen) = choice.pick(endpoints, dialler, &failed)
+        && let Some(chosen) = choice.pick_endpoint(endpoints, dialler, &failed)
         && (error.as_ref().is_some_and(is_slow) || !failed.contains(&chosen.address))
     {
         let chosen = endpoint.insert(chosen);
-        let opened =
-            connect::connect(upstream, &chosen.address, dialler, Purpose::Stream, limit).await;
+        let opened = connect::connect_to_endpoint(
+            upstream,
+            &chosen.address,
+            dialler,
+            ConnectionPurpose::Stream,
+            limit,
+        )
+        .await;
         if let Some(ejection) = choice.ejection {
-            chosen.record(ejection, dialler, Usage::Stream, opened.is_err());
+            chosen.record_result(ejection, dialler, TrafficKind::Stream, opened.is_err());
         }
         if opened.is_ok() {
-            chosen.hold(ticket);
+            chosen.keep_pool_ticket(ticket);
             return opened;
         }
         error = opened.err();
@@ -78,8 +90,10 @@ mod tests {
         let spec = json!({"connectionPool": {"maxConnections": 1}});
         let policies =
             [Policy::for_upstream("", vec![translate("a", "p", &spec, &|_, _| None).into()])];
-        let opens = async |held: &mut Option<Chosen>| {
-            connect(&upstream, &policies, address.ip(), Dialler::PROCESS, held).await.is_ok()
+        let opens = async |endpoint: &mut Option<ChosenEndpoint>| {
+            connect_to_upstream(&upstream, &policies, address.ip(), Dialler::PROCESS, endpoint)
+                .await
+                .is_ok()
         };
         let mut first = None;
         assert!(opens(&mut first).await && !opens(&mut None).await);

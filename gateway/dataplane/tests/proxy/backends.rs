@@ -10,22 +10,30 @@ use crate::harness::*;
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// A gateway with one worker, and so with one pool.
-fn gateway(backend: SocketAddr) -> Gateway {
-    Gateway::with(Options { workers: 1, ..options() }, http([route("/", &[backend])]))
+fn single_worker_gateway(backend: SocketAddr) -> Gateway {
+    Gateway::with_options(
+        Options { workers: 1, ..test_options() },
+        http_protocol([route("/", &[backend])]),
+    )
 }
 
 /// A gateway, and the connections that it opens, for the test to serve.
-async fn staged() -> (Gateway, mpsc::UnboundedReceiver<TcpStream>) {
+async fn gateway_with_manual_backend() -> (Gateway, mpsc::UnboundedReceiver<TcpStream>) {
     let (stream_tx, stream_rx) = mpsc::unbounded_channel();
-    (gateway(server(move |stream| std::future::ready(stream_tx.send(stream))).await), stream_rx)
+    (
+        single_worker_gateway(
+            spawn_server(move |stream| std::future::ready(stream_tx.send(stream))).await,
+        ),
+        stream_rx,
+    )
 }
 
-async fn send(stream: &mut dyn Io, text: &str) {
-    soon(stream.write_all(text.as_bytes())).await.unwrap();
+async fn write_text(stream: &mut dyn Io, text: &str) {
+    with_test_timeout(stream.write_all(text.as_bytes())).await.unwrap();
 }
 
 async fn is_closed(stream: &mut dyn Io) -> bool {
-    soon(stream.read_u8()).await.is_err()
+    with_test_timeout(stream.read_u8()).await.is_err()
 }
 
 #[tokio::test]
@@ -44,19 +52,19 @@ async fn only_a_clean_exchange_leaves_its_connection_for_the_next() {
         let count = Arc::new(AtomicUsize::new(0));
         let text = reply.clone();
         let counted = count.clone();
-        let backend = server(move |mut stream| {
+        let backend = spawn_server(move |mut stream| {
             counted.fetch_add(1, Ordering::Relaxed);
             let text = text.clone();
             async move {
                 while stream.read_u8().await.is_ok() {
                     read_until(&mut stream, "\r\n\r\n").await;
-                    send(&mut stream, &text).await;
+                    write_text(&mut stream, &text).await;
                 }
             }
         });
-        let gateway = gateway(backend.await);
+        let gateway = single_worker_gateway(backend.await);
         for request in ["GET /", "POST /", "GET http://a/"] {
-            assert_eq!(gateway.ask(request).await.body, "ok", "{reply}");
+            assert_eq!(gateway.send_request(request).await.body, "ok", "{reply}");
         }
         assert_eq!(count.load(Ordering::Relaxed), connections, "{reply}");
     }
@@ -64,18 +72,18 @@ async fn only_a_clean_exchange_leaves_its_connection_for_the_next() {
 
 #[tokio::test]
 async fn an_idle_connection_is_closed_when_the_backend_closes_or_sends() {
-    let (gateway, mut stream_rx) = staged().await;
+    let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     for late in ["", OK, "", OK] {
         let mut client = connect(gateway.address).await;
         // Not idempotent, so a stale connection would end in a 502.
-        send(&mut client, "POST / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-        let mut backend = soon(stream_rx.recv()).await.unwrap();
+        write_text(&mut client, "POST / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+        let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
         read_until(&mut backend, "Content-Length: 0\r\n\r\n").await;
-        send(&mut backend, OK).await;
+        write_text(&mut backend, OK).await;
         read_until(&mut client, "\r\nok").await;
         match late {
             "" => backend.shutdown().await.unwrap(),
-            _ => send(&mut backend, late).await,
+            _ => write_text(&mut backend, late).await,
         }
         // Sooner than a sweep would close it.
         assert!(tokio::time::timeout(scaled(100 * BRIEF), is_closed(&mut backend)).await.unwrap());
@@ -84,92 +92,95 @@ async fn an_idle_connection_is_closed_when_the_backend_closes_or_sends() {
 
 #[tokio::test]
 async fn both_bodies_stream_at_once_with_their_trailers() {
-    let (gateway, mut stream_rx) = staged().await;
+    let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     let mut client = connect(gateway.address).await;
     let head = "PUT /a?b HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nTrailer: sum, host";
-    send(&mut client, &format!("{head}\r\nTransfer-Encoding: chunked\r\n\r\n")).await;
-    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    write_text(&mut client, &format!("{head}\r\nTransfer-Encoding: chunked\r\n\r\n")).await;
+    let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
     let head = read_until(&mut backend, "\r\n\r\n").await;
     for line in ["PUT /a?b HTTP/1.1", "Connection: te", "X-Forwarded-Host: a", "chunked"] {
         assert!(head.contains(&format!("{line}\r\n")), "{head}");
     }
-    send(&mut backend, "HTTP/1.1 200 Fine\r\nTrailer: sum\r\nTransfer-Encoding: chunked\r\n\r\n")
-        .await;
+    write_text(
+        &mut backend,
+        "HTTP/1.1 200 Fine\r\nTrailer: sum\r\nTransfer-Encoding: chunked\r\n\r\n",
+    )
+    .await;
     assert!(read_until(&mut client, "\r\n\r\n").await.starts_with("HTTP/1.1 200 Fine\r\n"));
     for _ in 0..3 {
-        send(&mut client, "4\r\nping\r\n").await;
+        write_text(&mut client, "4\r\nping\r\n").await;
         assert_eq!(read_until(&mut backend, "ping\r\n").await, "4\r\nping\r\n");
-        send(&mut backend, "4\r\npong\r\n").await;
+        write_text(&mut backend, "4\r\npong\r\n").await;
         assert_eq!(read_until(&mut client, "pong\r\n").await, "4\r\npong\r\n");
     }
-    send(&mut client, "0\r\nsum: 1\r\nhost: b\r\nundeclared: 1\r\n\r\n").await;
+    write_text(&mut client, "0\r\nsum: 1\r\nhost: b\r\nundeclared: 1\r\n\r\n").await;
     assert_eq!(read_until(&mut backend, "\r\n\r\n").await, "0\r\nSum: 1\r\n\r\n");
-    send(&mut backend, "0\r\nsum: 2\r\n\r\n").await;
+    write_text(&mut backend, "0\r\nsum: 2\r\n\r\n").await;
     assert_eq!(read_until(&mut client, "\r\n\r\n").await, "0\r\nSum: 2\r\n\r\n");
 }
 
 #[tokio::test]
 async fn an_upload_outlasts_an_early_response() {
-    let (gateway, mut stream_rx) = staged().await;
+    let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     let mut client = connect(gateway.address).await;
-    send(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 8\r\n\r\nsome").await;
-    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    write_text(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 8\r\n\r\nsome").await;
+    let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
     read_until(&mut backend, "\r\n\r\nsome").await;
-    send(&mut backend, OK).await;
+    write_text(&mut backend, OK).await;
     read_until(&mut client, "\r\nok").await;
 
     let mut other = connect(gateway.address).await;
-    send(&mut other, "GET /other HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    let mut second = soon(stream_rx.recv()).await.unwrap();
+    write_text(&mut other, "GET /other HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    let mut second = with_test_timeout(stream_rx.recv()).await.unwrap();
     assert!(read_until(&mut second, "\r\n").await.starts_with("GET /other"));
 
-    send(&mut client, "more").await;
+    write_text(&mut client, "more").await;
     assert_eq!(read_until(&mut backend, "more").await, "more");
 }
 
 #[tokio::test]
 async fn an_upload_goes_on_while_the_client_does_not_read() {
-    let (gateway, mut stream_rx) = staged().await;
+    let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     let mut client = connect(gateway.address).await;
     let body = vec![b'x'; 64 << 20];
     let length = format!("Content-Length: {}\r\n\r\n", body.len());
-    send(&mut client, &format!("PUT / HTTP/1.1\r\nHost: a\r\n{length}")).await;
-    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    write_text(&mut client, &format!("PUT / HTTP/1.1\r\nHost: a\r\n{length}")).await;
+    let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
     read_until(&mut backend, "\r\n\r\n").await;
-    send(&mut backend, &format!("HTTP/1.1 200 OK\r\n{length}")).await;
+    write_text(&mut backend, &format!("HTTP/1.1 200 OK\r\n{length}")).await;
     // Fills all buffers on the way to the client.
     assert!(tokio::time::timeout(scaled(5 * BRIEF), backend.write_all(&body)).await.is_err());
     let mut received = vec![0; body.len()];
     let upload =
         async { tokio::try_join!(client.write_all(&body), backend.read_exact(&mut received)) };
-    soon(upload).await.unwrap();
+    with_test_timeout(upload).await.unwrap();
     assert!(received == body);
 }
 
 #[tokio::test]
 async fn a_backend_may_refuse_an_upload_and_close() {
     let refusal = "HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n";
-    let gateway = gateway(scripted(refusal, false).await);
+    let gateway = single_worker_gateway(scripted_backend(refusal, false).await);
     let mut client = connect(gateway.address).await;
     let body = "x".repeat(16 << 20);
     let head = format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
-    send(&mut client, &(head + &body)).await;
+    write_text(&mut client, &(head + &body)).await;
     assert_eq!(read_until(&mut client, "\r\n").await, "HTTP/1.1 413 Too Large\r\n");
 }
 
 #[tokio::test]
 async fn a_client_that_leaves_ends_the_backends_connection() {
-    let (gateway, mut stream_rx) = staged().await;
+    let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     let partial = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nsome";
     for (rest, reply) in
         [("\r\n", ""), ("\r\n", partial), ("Transfer-Encoding: chunked\r\n\r\n", "")]
     {
         let mut client = connect(gateway.address).await;
-        send(&mut client, &format!("POST / HTTP/1.1\r\nHost: a\r\n{rest}")).await;
-        let mut backend = soon(stream_rx.recv()).await.unwrap();
+        write_text(&mut client, &format!("POST / HTTP/1.1\r\nHost: a\r\n{rest}")).await;
+        let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
         read_until(&mut backend, "\r\n\r\n").await;
         if !reply.is_empty() {
-            send(&mut backend, reply).await;
+            write_text(&mut backend, reply).await;
             read_until(&mut client, "some").await;
         }
         drop(client);
@@ -180,22 +191,22 @@ async fn a_client_that_leaves_ends_the_backends_connection() {
 
 #[tokio::test]
 async fn bodies_of_all_sizes_arrive_unchanged() {
-    let gateway = gateway(echo().await);
+    let gateway = single_worker_gateway(echo_backend().await);
     let text: String = (0..500_000).map(|number| format!("{number} ")).collect();
     for size in [0, 1, 7900, 8192, 8193, 131_072, text.len(), 1] {
         for head in ["POST /", "POST /\ntransfer-encoding: chunked", "POST http://a/"] {
-            let answer = gateway.ask(&format!("{head}\n\n{}", &text[..size])).await;
+            let answer = gateway.send_request(&format!("{head}\n\n{}", &text[..size])).await;
             assert!(answer.status == 200 && answer.body == text[..size], "{head} {size}");
         }
     }
-    let head = gateway.ask("HEAD /\nreply-content-length: 5").await;
+    let head = gateway.send_request("HEAD /\nreply-content-length: 5").await;
     assert_eq!((head.header("content-length"), &*head.body), ("5", ""));
-    assert_eq!(gateway.ask("GET /").await.header("peer"), head.header("peer"));
+    assert_eq!(gateway.send_request("GET /").await.header("peer"), head.header("peer"));
 }
 
 #[tokio::test]
 async fn http2_streams_are_answered_and_cancelled_one_by_one() {
-    let (gateway, mut stream_rx) = staged().await;
+    let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     let io = hyper_util::rt::TokioIo::new(connect(gateway.address).await);
     let executor = hyper_util::rt::TokioExecutor::new();
     let (mut sender, connection) =
@@ -204,15 +215,15 @@ async fn http2_streams_are_answered_and_cancelled_one_by_one() {
     let mut open = async || {
         let response =
             sender.send_request(http::Request::get("http://a/").body(String::new()).unwrap());
-        let mut backend = soon(stream_rx.recv()).await.unwrap();
+        let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
         read_until(&mut backend, "\r\n\r\n").await;
         (response, backend)
     };
     let first = open().await;
     let second = open().await;
     let (answered, mut backend) = open().await;
-    send(&mut backend, OK).await;
-    assert_eq!(soon(answered).await.unwrap().status(), 200);
+    write_text(&mut backend, OK).await;
+    assert_eq!(with_test_timeout(answered).await.unwrap().status(), 200);
     for (response, mut backend) in [first, second] {
         drop(response);
         assert!(is_closed(&mut backend).await);
@@ -221,20 +232,20 @@ async fn http2_streams_are_answered_and_cancelled_one_by_one() {
 
 #[tokio::test]
 async fn the_deadline_ends_a_download_that_never_pauses() {
-    let endless = server(async |mut stream: TcpStream| {
+    let endless = spawn_server(async |mut stream: TcpStream| {
         read_until(&mut stream, "\r\n\r\n").await;
-        send(&mut stream, "HTTP/1.1 200 OK\r\n\r\n").await;
+        write_text(&mut stream, "HTTP/1.1 200 OK\r\n\r\n").await;
         tokio::io::copy(&mut tokio::io::repeat(b'x'), &mut stream).await
     });
     let mut route = route("/", &[endless.await]);
     route.timeouts.request = Some(5 * BRIEF);
     let gateway = Gateway::new([route]);
     let mut client = connect(gateway.address).await;
-    send(&mut client, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    write_text(&mut client, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     assert_eq!(read_until(&mut client, "\r\n").await, "HTTP/1.1 200 OK\r\n");
     // A slow reader keeps the backend's socket full.
     let mut buffer = vec![0; 256 << 10];
-    soon(async {
+    with_test_timeout(async {
         while client.read(&mut buffer).await.is_ok_and(|length| length > 0) {
             tokio::time::sleep(BRIEF / 20).await;
         }
@@ -244,13 +255,14 @@ async fn the_deadline_ends_a_download_that_never_pauses() {
 
 #[tokio::test]
 async fn a_reset_during_the_upload_does_not_complete_the_response() {
-    let (gateway, mut stream_rx) = staged().await;
+    let (gateway, mut stream_rx) = gateway_with_manual_backend().await;
     let mut client = connect(gateway.address).await;
-    send(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999999\r\n\r\n").await;
-    let mut backend = soon(stream_rx.recv()).await.unwrap();
+    write_text(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999999\r\n\r\n")
+        .await;
+    let mut backend = with_test_timeout(stream_rx.recv()).await.unwrap();
     read_until(&mut backend, "\r\n\r\n").await;
     // Only an orderly close ends this body.
-    send(&mut backend, "HTTP/1.1 200 OK\r\n\r\n").await;
+    write_text(&mut backend, "HTTP/1.1 200 OK\r\n\r\n").await;
     read_until(&mut client, "\r\n\r\n").await;
     // With all buffers full in both directions, only the upload notices the reset.
     let mut endless = tokio::io::repeat(b'x');
@@ -262,24 +274,24 @@ async fn a_reset_during_the_upload_does_not_complete_the_response() {
     drop(backend);
     tokio::time::sleep(BRIEF).await;
     let mut rest = Vec::new();
-    let _ = soon(client.read_to_end(&mut rest)).await;
+    let _ = with_test_timeout(client.read_to_end(&mut rest)).await;
     assert!(!rest.is_empty() && !rest.ends_with(b"\r\n0\r\n\r\n"));
 }
 
 #[tokio::test]
 async fn a_backend_is_idle_only_after_it_stops_taking_the_upload() {
     let (stream_tx, _open_rx) = mpsc::unbounded_channel();
-    let silent = server(move |stream| std::future::ready(stream_tx.send(stream))).await;
+    let silent = spawn_server(move |stream| std::future::ready(stream_tx.send(stream))).await;
     let mut route = route("/", &[silent]);
     route.timeouts.idle = Some(10 * BRIEF);
     let gateway = Gateway::new([route]);
     let mut client = connect(gateway.address).await;
-    send(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 99\r\n\r\n").await;
+    write_text(&mut client, "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 99\r\n\r\n").await;
     let mut last_sent = std::time::Instant::now();
     for _ in 0..15 {
         tokio::time::sleep(BRIEF).await;
         last_sent = std::time::Instant::now();
-        send(&mut client, "x").await;
+        write_text(&mut client, "x").await;
     }
     assert!(read_until(&mut client, "\r\n").await.starts_with("HTTP/1.1 504"));
     assert!(last_sent.elapsed() >= 10 * BRIEF);

@@ -11,24 +11,24 @@ use tokio::sync::mpsc;
 use crate::harness::*;
 
 /// A request at the backend.
-struct Arrived {
+struct BackendRequest {
     peer: SocketAddr,
     body: RecvStream,
     respond: SendResponse<Bytes>,
 }
 
 /// A gateway with one pool, before a backend whose requests the test answers.
-struct Stage {
+struct Http2Fixture {
     gateway: Gateway,
-    arrived_rx: mpsc::UnboundedReceiver<Arrived>,
+    arrived_rx: mpsc::UnboundedReceiver<BackendRequest>,
 }
 
-impl Stage {
+impl Http2Fixture {
     /// The first `goaways` connections wait for the text `order`, and disown its stream.
     async fn new(max_streams: u32, goaways: usize) -> Self {
         let (arrived_tx, arrived_rx) = mpsc::unbounded_channel();
         let count = AtomicUsize::new(0);
-        let backend = server(move |mut stream| {
+        let backend = spawn_server(move |mut stream| {
             let arrived_tx = arrived_tx.clone();
             let number = count.fetch_add(1, Ordering::Relaxed);
             async move {
@@ -44,40 +44,48 @@ impl Stage {
                     builder.max_concurrent_streams(max_streams).handshake::<_, Bytes>(stream);
                 let mut connection = handshake.await.unwrap();
                 while let Some(Ok((request, respond))) = connection.accept().await {
-                    let _ = arrived_tx.send(Arrived { peer, body: request.into_body(), respond });
+                    let _ = arrived_tx.send(BackendRequest {
+                        peer,
+                        body: request.into_body(),
+                        respond,
+                    });
                 }
             }
         });
         // The policy must not affect native calls.
-        let routes = http([with_policy(route("/", &[backend.await]), "grpcWeb: true", &[])]);
-        Self { gateway: Gateway::with(Options { workers: 1, ..options() }, routes), arrived_rx }
+        let routes =
+            http_protocol([with_policy(route("/", &[backend.await]), "grpcWeb: true", &[])]);
+        Self {
+            gateway: Gateway::with_options(Options { workers: 1, ..test_options() }, routes),
+            arrived_rx,
+        }
     }
 
     /// Begins a gRPC call with the text `order`.
-    async fn call(&mut self) -> (ResponseFuture, SendStream<Bytes>, Arrived) {
+    async fn start_grpc_call(&mut self) -> (ResponseFuture, SendStream<Bytes>, BackendRequest) {
         let io = connect(self.gateway.address).await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
         tokio::spawn(connection);
         let request = http::Request::post("http://a/").header("content-type", "application/grpc");
         let (response, mut upload) = sender.send_request(request.body(()).unwrap(), false).unwrap();
         upload.send_data("order".into(), false).unwrap();
-        (response, upload, self.next().await)
+        (response, upload, self.next_backend_request().await)
     }
 
-    async fn next(&mut self) -> Arrived {
-        soon(self.arrived_rx.recv()).await.unwrap()
+    async fn next_backend_request(&mut self) -> BackendRequest {
+        with_test_timeout(self.arrived_rx.recv()).await.unwrap()
     }
 }
 
-impl Arrived {
-    fn answer(&mut self) -> SendStream<Bytes> {
+impl BackendRequest {
+    fn start_response(&mut self) -> SendStream<Bytes> {
         self.respond.send_response(http::Response::new(()), false).unwrap()
     }
 }
 
-async fn read(body: &mut RecvStream) -> Result<Vec<u8>, Option<Reason>> {
+async fn read_body(body: &mut RecvStream) -> Result<Vec<u8>, Option<Reason>> {
     let mut all = Vec::new();
-    while let Some(data) = soon(body.data()).await {
+    while let Some(data) = with_test_timeout(body.data()).await {
         let data = data.map_err(|err| err.reason())?;
         let _ = body.flow_control().release_capacity(data.len());
         all.extend_from_slice(&data);
@@ -87,38 +95,45 @@ async fn read(body: &mut RecvStream) -> Result<Vec<u8>, Option<Reason>> {
 
 #[tokio::test]
 async fn a_request_over_the_stream_limit_gets_another_connection() {
-    let mut stage = Stage::new(2, 0).await;
-    let calls = [stage.call().await, stage.call().await, stage.call().await];
+    let mut stage = Http2Fixture::new(2, 0).await;
+    let calls = [
+        stage.start_grpc_call().await,
+        stage.start_grpc_call().await,
+        stage.start_grpc_call().await,
+    ];
     assert_eq!(calls[0].2.peer, calls[1].2.peer);
     assert_ne!(calls[0].2.peer, calls[2].2.peer);
 }
 
 #[tokio::test]
 async fn an_unprocessed_request_is_sent_again_with_its_body() {
-    let mut stage = Stage::new(100, 2).await;
-    let (response, mut upload, mut refused) = stage.call().await;
+    let mut stage = Http2Fixture::new(100, 2).await;
+    let (response, mut upload, mut refused) = stage.start_grpc_call().await;
     upload.send_data(vec![b's'; 100_000].into(), true).unwrap();
-    let whole = read(&mut refused.body).await.unwrap();
+    let whole = read_body(&mut refused.body).await.unwrap();
     assert!(whole.starts_with(b"orders") && whole.len() == 100_005);
     refused.respond.send_reset(Reason::REFUSED_STREAM);
-    stage.next().await.respond.send_reset(Reason::REFUSED_STREAM);
-    let mut accepted = stage.next().await;
-    assert!(read(&mut accepted.body).await == Ok(whole));
-    accepted.answer().send_data("done".into(), true).unwrap();
-    assert_eq!(read(soon(response).await.unwrap().body_mut()).await.unwrap(), b"done");
+    stage.next_backend_request().await.respond.send_reset(Reason::REFUSED_STREAM);
+    let mut accepted = stage.next_backend_request().await;
+    assert!(read_body(&mut accepted.body).await == Ok(whole));
+    accepted.start_response().send_data("done".into(), true).unwrap();
+    assert_eq!(
+        read_body(with_test_timeout(response).await.unwrap().body_mut()).await.unwrap(),
+        b"done"
+    );
 }
 
 #[tokio::test]
 async fn reset_codes_pass_before_and_after_the_response_begins() {
-    let mut stage = Stage::new(100, 0).await;
+    let mut stage = Http2Fixture::new(100, 0).await;
     let code = Reason::ENHANCE_YOUR_CALM;
-    let (response, _upload, mut arrived) = stage.call().await;
+    let (response, _upload, mut arrived) = stage.start_grpc_call().await;
     arrived.respond.send_reset(code);
-    assert_eq!(soon(response).await.unwrap_err().reason(), Some(code));
+    assert_eq!(with_test_timeout(response).await.unwrap_err().reason(), Some(code));
 
-    let (_response, mut upload, mut arrived) = stage.call().await;
+    let (_response, mut upload, mut arrived) = stage.start_grpc_call().await;
     upload.send_reset(code);
-    assert_eq!(read(&mut arrived.body).await, Err(Some(code)));
+    assert_eq!(read_body(&mut arrived.body).await, Err(Some(code)));
 
     for (by_client, sent, received) in [
         (true, code, code),
@@ -127,34 +142,36 @@ async fn reset_codes_pass_before_and_after_the_response_begins() {
         (true, Reason::NO_ERROR, Reason::CANCEL),
         (false, Reason::NO_ERROR, Reason::INTERNAL_ERROR),
     ] {
-        let (response, mut upload, mut arrived) = stage.call().await;
-        let mut download = arrived.answer();
-        let mut response = soon(response).await.unwrap();
+        let (response, mut upload, mut arrived) = stage.start_grpc_call().await;
+        let mut download = arrived.start_response();
+        let mut response = with_test_timeout(response).await.unwrap();
         let (sender, receiver) = match by_client {
             true => (&mut upload, &mut arrived.body),
             false => (&mut download, response.body_mut()),
         };
         sender.send_reset(sent);
-        assert_eq!(read(receiver).await, Err(Some(received)), "by the client: {by_client}");
+        assert_eq!(read_body(receiver).await, Err(Some(received)), "by the client: {by_client}");
     }
 }
 
 #[tokio::test]
 async fn a_stalled_stream_holds_up_no_other() {
-    let mut stage = Stage::new(100, 0).await;
+    let mut stage = Http2Fixture::new(100, 0).await;
     let large = Bytes::from(vec![0; 4 << 20]);
-    let mut stalled = stage.call().await;
-    let mut other = stage.call().await;
-    let mut unread = stalled.2.answer();
-    let mut download = other.2.answer();
+    let mut stalled = stage.start_grpc_call().await;
+    let mut other = stage.start_grpc_call().await;
+    let mut unread = stalled.2.start_response();
+    let mut download = other.2.start_response();
     unread.send_data(large.clone(), false).unwrap();
     download.send_data(large.clone(), true).unwrap();
-    assert!(read(soon(other.0).await.unwrap().body_mut()).await.unwrap() == large);
+    assert!(
+        read_body(with_test_timeout(other.0).await.unwrap().body_mut()).await.unwrap() == large
+    );
 
     // The backend's window for the connection is no larger than that for one stream.
     stalled.1.send_data(large, true).unwrap();
-    soon(async {
-        while stage.call().await.2.peer == stalled.2.peer {
+    with_test_timeout(async {
+        while stage.start_grpc_call().await.2.peer == stalled.2.peer {
             tokio::time::sleep(BRIEF / 4).await;
         }
     })

@@ -12,16 +12,16 @@ type Authority = CertifiedIssuer<'static, KeyPair>;
 
 #[tokio::test]
 async fn the_route_judges_a_client_certificate() {
-    let root = authority("root", None);
-    let foreign = authority("foreign", None);
-    let first = authority("first", Some(&root));
-    let second = authority("second", Some(&first));
-    let [ann, eve] = [&root, &foreign].map(|issuer| Some(issue("ann, é", &[issuer])));
-    let deep = Some(issue("bob", &[&first]));
-    let deeper = Some(issue("bob", &[&second, &first]));
+    let root = new_authority("root", None);
+    let foreign = new_authority("foreign", None);
+    let first = new_authority("first", Some(&root));
+    let second = new_authority("second", Some(&first));
+    let [ann, eve] = [&root, &foreign].map(|issuer| Some(issue_certificate("ann, é", &[issuer])));
+    let deep = Some(issue_certificate("bob", &[&first]));
+    let deeper = Some(issue_certificate("bob", &[&second, &first]));
     let front = Gateway::new([]);
     let inner = Gateway::new([]);
-    let echo = echo().await;
+    let echo = echo_backend().await;
     for (setting, sni, client, expected) in [
         ("", "shop.test", &ann, r"200 SUCCESS CN=ann\, \C3\A9,O=Shop"),
         ("", "other.test", &ann, "421"),
@@ -29,7 +29,7 @@ async fn the_route_judges_a_client_certificate() {
         ("", "shop.test", &None, "400"),
         ("", "shop.test", &deep, "200 SUCCESS CN=bob,O=Shop"),
         ("", "shop.test", &deeper, "400"),
-        ("", "shop.test", &Some(issue("bob", &[&first, &root, &foreign])), "200"),
+        ("", "shop.test", &Some(issue_certificate("bob", &[&first, &root, &foreign])), "200"),
         ("bundle", "shop.test", &deep, "200"),
         ("bundle", "shop.test", &deeper, "400"),
         ("return 201;", "shop.test", &None, "400"),
@@ -43,13 +43,13 @@ async fn the_route_judges_a_client_certificate() {
         ("subject", "shop.test", &deep, "200"),
         ("page", "shop.test", &eve, "302"),
         ("list", "shop.test", &ann, "200"),
-        ("list", "shop.test", &Some(issue("lost", &[&root])), "400"),
+        ("list", "shop.test", &Some(issue_certificate("lost", &[&root])), "400"),
         ("list", "shop.test", &deep, "400"),
         ("old list", "shop.test", &ann, "400"),
     ] {
         let list = match setting {
-            "list" => revoke("lost", &root, 3000),
-            "old list" => revoke("lost", &root, 2001),
+            "list" => revocation_list_pem("lost", &root, 3000),
+            "old list" => revocation_list_pem("lost", &root, 2001),
             _ => String::new(),
         };
         let bundle =
@@ -57,33 +57,49 @@ async fn the_route_judges_a_client_certificate() {
         let mut check = ClientCertificate::new(
             Authorities::new(bundle.as_bytes(), list.as_bytes(), 1).unwrap(),
         );
-        (check.is_optional, check.admits_unknown_issuers) =
-            (setting == "optional", setting == "any issuer");
+        check.is_optional = setting == "optional";
+        check.admits_unknown_issuers = setting == "any issuer";
         check.subject =
             (setting == "subject").then(|| Box::new(Pattern::anywhere("^CN=bob,").unwrap()));
         check.error_page =
             (setting == "page").then(|| Template::parse("https://help.test").unwrap());
-        let mut route = guarded(check, echo);
+        let mut route = route_with_certificate_check(check, echo);
         if setting.contains("return") {
             let snippet = Compiler::default().compile_text(setting, Context::Location);
             Arc::make_mut(&mut route.policies[0]).traffic_mut().edits.snippets.push(snippet.into());
         }
-        let address = inner.swap(https(Identity::new(issue("shop", &[&root])), route));
-        let answer =
-            through(&front, address, ClientTls::new(sni, Trust::Any, vec![], client.clone())).await;
+        let address = inner.replace_table(https_protocol(
+            Identity::new(issue_certificate("shop", &[&root])),
+            route,
+        ));
+        let answer = request_through_tls_client(
+            &front,
+            address,
+            ClientTls::new(sni, Trust::Any, vec![], client.clone()),
+        )
+        .await;
         assert!(answer.starts_with(expected), "{setting} {sni}: {answer}, not {expected}");
     }
-    inner.swap(http([guarded(signed_by(&root), echo)]));
-    assert_eq!(inner.ask("GET /\nssl-client-verify: SUCCESS").await.status, 400);
+    inner.replace_table(http_protocol([route_with_certificate_check(
+        check_for_issuer(&root),
+        echo,
+    )]));
+    assert_eq!(inner.send_request("GET /\nssl-client-verify: SUCCESS").await.status, 400);
 }
 
 #[tokio::test]
 async fn renewed_certificates_serve_the_next_handshake() {
-    let root = authority("root", None);
-    let foreign = authority("foreign", None);
-    let [client, server] = ["ann", "shop"].map(|name| Identity::new(issue(name, &[&foreign])));
-    let inner =
-        Gateway::with(options(), https(server.clone(), guarded(signed_by(&root), echo().await)));
+    let root = new_authority("root", None);
+    let foreign = new_authority("foreign", None);
+    let [client, server] =
+        ["ann", "shop"].map(|name| Identity::new(issue_certificate(name, &[&foreign])));
+    let inner = Gateway::with_options(
+        test_options(),
+        https_protocol(
+            server.clone(),
+            route_with_certificate_check(check_for_issuer(&root), echo_backend().await),
+        ),
+    );
     let tls = ClientTls::with_identity(
         "shop.test",
         Trust::Pem(root.pem().into()),
@@ -91,11 +107,14 @@ async fn renewed_certificates_serve_the_next_handshake() {
         client.clone(),
     );
     let front = Gateway::new([]);
-    assert_eq!(through(&front, inner.address, tls.clone()).await, "502");
-    server.renew(issue("shop", &[&root]));
-    assert_eq!(through(&front, inner.address, tls.clone()).await, "400");
-    client.renew(issue("ann", &[&root]));
-    assert_eq!(through(&front, inner.address, tls).await, "200 SUCCESS CN=ann,O=Shop");
+    assert_eq!(request_through_tls_client(&front, inner.address, tls.clone()).await, "502");
+    server.renew(issue_certificate("shop", &[&root]));
+    assert_eq!(request_through_tls_client(&front, inner.address, tls.clone()).await, "400");
+    client.renew(issue_certificate("ann", &[&root]));
+    assert_eq!(
+        request_through_tls_client(&front, inner.address, tls).await,
+        "200 SUCCESS CN=ann,O=Shop"
+    );
 }
 
 /// Python's `cryptography` made the key and its certificate.
@@ -104,22 +123,32 @@ async fn both_sides_may_have_a_p521_key() {
     let pem = include_bytes!("data/p521.pem");
     let certificate = Certificate::from_pem(pem, pem).unwrap();
     let check = ClientCertificate::new(Authorities::new(pem, b"", 1).unwrap());
-    let inner = Gateway::with(
-        options(),
-        https(Identity::new(certificate.clone()), guarded(check, echo().await)),
+    let inner = Gateway::with_options(
+        test_options(),
+        https_protocol(
+            Identity::new(certificate.clone()),
+            route_with_certificate_check(check, echo_backend().await),
+        ),
     );
     let tls = ClientTls::new("shop.test", Trust::Any, vec![], Some(certificate));
-    assert_eq!(through(&Gateway::new([]), inner.address, tls).await, "200 SUCCESS CN=shop.test");
+    assert_eq!(
+        request_through_tls_client(&Gateway::new([]), inner.address, tls).await,
+        "200 SUCCESS CN=shop.test"
+    );
 }
 
 #[tokio::test]
 async fn key_sets_and_services_may_have_a_private_authority() {
-    let root = authority("root", None);
-    let foreign = authority("foreign", None);
-    let keys = route("/", &[scripted("HTTP/1.0 200 OK\r\n\r\n{\"keys\": []}", false).await]);
-    let service = Gateway::with(options(), https(Identity::new(issue("login", &[&root])), keys));
+    let root = new_authority("root", None);
+    let foreign = new_authority("foreign", None);
+    let keys =
+        route("/", &[scripted_backend("HTTP/1.0 200 OK\r\n\r\n{\"keys\": []}", false).await]);
+    let service = Gateway::with_options(
+        test_options(),
+        https_protocol(Identity::new(issue_certificate("login", &[&root])), keys),
+    );
     let gateway = Gateway::new([]);
-    let echo = echo().await;
+    let echo = echo_backend().await;
     let url = format!("https://{}", service.address);
     for (method, trusted, status) in [
         ("externalAuth", &root, 200),
@@ -129,40 +158,48 @@ async fn key_sets_and_services_may_have_a_private_authority() {
     ] {
         let spec =
             json!({method: {"url": url, "jwksURL": url, "caCertificateRefs": [{"name": "data"}]}});
-        gateway.swap(http([with_policy(
+        gateway.replace_table(http_protocol([with_policy(
             route("/", &[echo]),
             &spec.to_string(),
             &[("ca.crt", trusted.pem().as_bytes())],
         )]));
-        assert_eq!(gateway.ask("GET /\nauthorization: Bearer x").await.status, status, "{method}");
+        assert_eq!(
+            gateway.send_request("GET /\nauthorization: Bearer x").await.status,
+            status,
+            "{method}"
+        );
     }
 }
 
 /// Returns the status, and what the backend was told about the client.
-async fn through(front: &Gateway, to: SocketAddr, tls: Result<Arc<ClientTls>, String>) -> String {
+async fn request_through_tls_client(
+    front: &Gateway,
+    to: SocketAddr,
+    tls: Result<Arc<ClientTls>, String>,
+) -> String {
     let backends = vec![backend(Upstream { tls: Some(tls.unwrap()), ..upstream(&[to]) })];
-    front.swap(http([Route { backends, ..route("/", &[]) }]));
-    let answer = front.ask("GET /").await;
-    let told =
+    front.replace_table(http_protocol([Route { backends, ..route("/", &[]) }]));
+    let answer = front.send_request("GET /").await;
+    let certificate_headers =
         ["got-ssl-client-verify", "got-ssl-client-subject-dn"].map(|name| answer.header(name));
-    format!("{} {}", answer.status, told.join(" ")).trim().to_owned()
+    format!("{} {}", answer.status, certificate_headers.join(" ")).trim().to_owned()
 }
 
-fn https(identity: Arc<Identity>, route: Route) -> Protocol {
+fn https_protocol(identity: Arc<Identity>, route: Route) -> Protocol {
     let tls = Some(ServerTls::with_identity(identity, None).unwrap());
     Protocol::Tls(vec![Listener { tls, ..listener("", vec![route]) }])
 }
 
-fn guarded(check: ClientCertificate, backend: SocketAddr) -> Route {
+fn route_with_certificate_check(check: ClientCertificate, backend: SocketAddr) -> Route {
     with_traffic(route("/", &[backend]), |traffic| traffic.access.client_certificate = Some(check))
 }
 
-fn signed_by(issuer: &Authority) -> ClientCertificate {
+fn check_for_issuer(issuer: &Authority) -> ClientCertificate {
     ClientCertificate::new(Authorities::new(issuer.pem().as_bytes(), b"", 1).unwrap())
 }
 
 /// The name is also the serial number.
-fn params(name: &str) -> CertificateParams {
+fn certificate_params(name: &str) -> CertificateParams {
     let mut params =
         CertificateParams::new(["shop.test".to_owned(), "127.0.0.1".to_owned()]).unwrap();
     params.distinguished_name = DistinguishedName::new();
@@ -172,8 +209,8 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-fn authority(name: &str, issuer: Option<&Authority>) -> Authority {
-    let mut params = params(name);
+fn new_authority(name: &str, issuer: Option<&Authority>) -> Authority {
+    let mut params = certificate_params(name);
     let key = KeyPair::generate().unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     match issuer {
@@ -182,14 +219,14 @@ fn authority(name: &str, issuer: Option<&Authority>) -> Authority {
     }
 }
 
-fn issue(name: &str, issuers: &[&Authority]) -> Certificate {
+fn issue_certificate(name: &str, issuers: &[&Authority]) -> Certificate {
     let key = KeyPair::generate().unwrap();
-    let mut chain = params(name).signed_by(&key, issuers[0]).unwrap().pem();
+    let mut chain = certificate_params(name).signed_by(&key, issuers[0]).unwrap().pem();
     chain.extend(issuers.iter().rev().map(|issuer| issuer.pem()));
     Certificate::from_pem(chain.as_bytes(), key.serialize_pem().as_bytes()).unwrap()
 }
 
-fn revoke(name: &str, issuer: &Authority, until_year: i32) -> String {
+fn revocation_list_pem(name: &str, issuer: &Authority, until_year: i32) -> String {
     let [start, end] = [2000, until_year].map(|year| rcgen::date_time_ymd(year, 1, 1));
     let revoked = rcgen::RevokedCertParams {
         serial_number: name.as_bytes().to_vec().into(),

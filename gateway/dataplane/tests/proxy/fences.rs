@@ -6,14 +6,18 @@ use skiff_gateway::table::*;
 use crate::harness::*;
 
 #[tokio::test]
-async fn a_fence_holds_beside_a_pooled_connection() {
-    let url = format!("http://{}", echo().await);
-    let gateway = Gateway::with(Options { workers: 1, ..options() }, http([]));
+async fn a_pooled_connection_does_not_bypass_the_backend_address_check() {
+    let url = format!("http://{}", echo_backend().await);
+    let gateway =
+        Gateway::with_options(Options { workers: 1, ..test_options() }, http_protocol([]));
     for (rights, status) in [("granted", 200), ("none", 502), ("granted", 200)] {
         let (named, _) = Upstream::from_url(&url).unwrap();
         let check = move |_| if rights == "granted" { Ok(()) } else { Err("no grant".to_owned()) };
         named.endpoints.restrict(Fence::new(rights, check));
-        gateway.swap(http([Route { backends: vec![backend(named)], ..route("/", &[]) }]));
-        assert_eq!(gateway.ask("GET /").await.status, status, "{rights}");
+        gateway.replace_table(http_protocol([Route {
+            backends: vec![backend(named)],
+            ..route("/", &[])
+        }]));
+        assert_eq!(gateway.send_request("GET /").await.status, status, "{rights}");
     }
 }

@@ -32,16 +32,16 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     pub(crate) fn new(routes: impl Into<Vec<Route>>) -> Self {
-        Self::with(options(), http(routes))
+        Self::with_options(test_options(), http_protocol(routes))
     }
 
-    pub(crate) fn with(options: Options, protocol: Protocol) -> Self {
+    pub(crate) fn with_options(options: Options, protocol: Protocol) -> Self {
         let mut gateway = Self { proxy: Proxy::start(options).unwrap(), address: ANY_PORT };
-        gateway.address = gateway.swap(protocol);
+        gateway.address = gateway.replace_table(protocol);
         gateway
     }
 
-    pub(crate) fn swap(&self, protocol: Protocol) -> SocketAddr {
+    pub(crate) fn replace_table(&self, protocol: Protocol) -> SocketAddr {
         let socket = Socket {
             name: String::new(),
             bind: ANY_PORT,
@@ -50,26 +50,26 @@ impl Gateway {
         self.proxy.apply(&Table { sockets: vec![socket] }).remove(0).unwrap()
     }
 
-    pub(crate) async fn ask(&self, request: &str) -> Answer {
-        ask(self.address, request).await
+    pub(crate) async fn send_request(&self, request: &str) -> ReceivedResponse {
+        send_request_to(self.address, request).await
     }
 
     /// Sends bytes, and reads until the gateway closes the connection.
-    pub(crate) async fn raw(&self, bytes: &str) -> String {
+    pub(crate) async fn send_raw(&self, bytes: &str) -> String {
         let mut stream = connect(self.address).await;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // An early refusal may reset the connection.
         let _ = stream.write_all(bytes.as_bytes()).await;
-        let _ = soon(stream.read_to_end(&mut answer)).await;
-        String::from_utf8_lossy(&answer).into()
+        let _ = with_test_timeout(stream.read_to_end(&mut response)).await;
+        String::from_utf8_lossy(&response).into()
     }
 }
 
-pub(crate) fn options() -> Options {
+pub(crate) fn test_options() -> Options {
     Options { workers: 2, allow_loopback_names: true, ..Options::default() }
 }
 
-pub(crate) fn http(routes: impl Into<Vec<Route>>) -> Protocol {
+pub(crate) fn http_protocol(routes: impl Into<Vec<Route>>) -> Protocol {
     Protocol::Http(vec![listener("", routes.into())])
 }
 
@@ -134,14 +134,14 @@ pub(crate) fn with_traffic(route: Route, edit: impl FnOnce(&mut traffic::Traffic
     Route { policies: vec![Arc::new(policy)], ..route }
 }
 
-pub(crate) struct Answer {
+pub(crate) struct ReceivedResponse {
     pub(crate) status: u16,
     /// With the trailers.
     headers: HeaderMap,
     pub(crate) body: String,
 }
 
-impl Answer {
+impl ReceivedResponse {
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
@@ -155,12 +155,15 @@ pub(crate) async fn connect(address: SocketAddr) -> Box<dyn Io> {
     Box::new(TcpStream::connect(address).await.unwrap())
 }
 
-pub(crate) async fn ask(address: SocketAddr, request: &str) -> Answer {
-    ask_over(connect(address).await, request).await.unwrap()
+pub(crate) async fn send_request_to(address: SocketAddr, request: &str) -> ReceivedResponse {
+    send_request_over(connect(address).await, request).await.unwrap()
 }
 
 /// Sends `METHOD TARGET`, header lines, and a body after an empty line. A whole URL selects HTTP/2.
-pub(crate) async fn ask_over(io: Box<dyn Io>, text: &str) -> hyper::Result<Answer> {
+pub(crate) async fn send_request_over(
+    io: Box<dyn Io>,
+    text: &str,
+) -> hyper::Result<ReceivedResponse> {
     let (head, body) = text.split_once("\n\n").unwrap_or((text, ""));
     let (method, target) = head.lines().next().unwrap().split_once(' ').unwrap();
     let headers = head.lines().skip(1).map(|line| line.split_once(": ").unwrap());
@@ -174,27 +177,30 @@ pub(crate) async fn ask_over(io: Box<dyn Io>, text: &str) -> hyper::Result<Answe
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await?;
         tokio::spawn(connection);
-        soon(sender.send_request(request.body(body).unwrap())).await?
+        with_test_timeout(sender.send_request(request.body(body).unwrap())).await?
     } else {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
         tokio::spawn(connection);
-        soon(sender.send_request(request.header("host", "shop.test").body(body).unwrap())).await?
+        with_test_timeout(
+            sender.send_request(request.header("host", "shop.test").body(body).unwrap()),
+        )
+        .await?
     };
     let (mut head, body) = response.into_parts();
-    let body = soon(body.collect()).await?;
+    let body = with_test_timeout(body.collect()).await?;
     head.headers.extend(body.trailers().cloned().unwrap_or_default());
-    Ok(Answer {
+    Ok(ReceivedResponse {
         status: head.status.as_u16(),
         headers: head.headers,
         body: String::from_utf8_lossy(&body.to_bytes()).into(),
     })
 }
 
-pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
+pub(crate) async fn with_test_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(scaled(Duration::from_secs(60)), future).await.unwrap()
 }
 
-pub(crate) async fn server<F: Future<Output: Send> + Send + 'static>(
+pub(crate) async fn spawn_server<F: Future<Output: Send> + Send + 'static>(
     serve: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.unwrap();
@@ -208,21 +214,21 @@ pub(crate) async fn server<F: Future<Output: Send> + Send + 'static>(
 }
 
 /// A backend that sends fixed bytes after a request's head, and then closes or echoes.
-pub(crate) async fn scripted(reply: &str, stays: bool) -> SocketAddr {
+pub(crate) async fn scripted_backend(reply: &str, stays_open: bool) -> SocketAddr {
     let reply = reply.to_owned();
     let serve = move |mut stream: TcpStream, reply: String| async move {
         read_until(&mut stream, "\r\n\r\n").await;
         stream.write_all(reply.as_bytes()).await?;
-        let (mut from, mut to) = stream.split();
-        if stays { tokio::io::copy(&mut from, &mut to).await } else { Ok(0) }
+        let (mut reader, mut writer) = stream.split();
+        if stays_open { tokio::io::copy(&mut reader, &mut writer).await } else { Ok(0) }
     };
-    server(move |stream| serve(stream, reply.clone())).await
+    spawn_server(move |stream| serve(stream, reply.clone())).await
 }
 
 pub(crate) async fn read_until(stream: &mut dyn Io, end: &str) -> String {
     let mut text = String::new();
     while !text.ends_with(end) {
-        text.push(soon(stream.read_u8()).await.expect(&text).into());
+        text.push(with_test_timeout(stream.read_u8()).await.expect(&text).into());
     }
     text
 }
@@ -231,13 +237,13 @@ pub(crate) async fn read_until(stream: &mut dyn Io, end: &str) -> String {
 ///
 /// `reply-*` headers come back without the prefix. `statuses` lists the status for the
 /// backend's first request, its second, and so on; the last one repeats.
-pub(crate) async fn echo() -> SocketAddr {
+pub(crate) async fn echo_backend() -> SocketAddr {
     let count = Arc::new(AtomicUsize::new(0));
-    server(move |stream| {
+    spawn_server(move |stream| {
         let count = count.clone();
         let ends = [stream.local_addr().unwrap(), stream.peer_addr().unwrap()];
         let service = hyper::service::service_fn(move |request| {
-            describe(request, count.fetch_add(1, Ordering::Relaxed) + 1, ends)
+            echo_response(request, count.fetch_add(1, Ordering::Relaxed) + 1, ends)
         });
         async move {
             hyper_util::server::conn::auto::Builder::new(TokioExecutor::new())
@@ -250,7 +256,7 @@ pub(crate) async fn echo() -> SocketAddr {
 
 type EchoBody = http_body_util::combinators::BoxBody<Bytes, std::convert::Infallible>;
 
-async fn describe(
+async fn echo_response(
     request: Request<Incoming>,
     count: usize,
     ends: [SocketAddr; 2],

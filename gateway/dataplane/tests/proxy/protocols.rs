@@ -7,14 +7,18 @@ use crate::harness::*;
 
 #[tokio::test]
 async fn http2_works_on_either_side() {
-    let gateway = Gateway::new([with_policy(route("/a", &[echo().await]), "grpcWeb: true", &[])]);
-    let plain = gateway.ask("GET http://shop.test/a\nhost: other\ncookie: a=1\ncookie: b=2").await;
+    let gateway =
+        Gateway::new([with_policy(route("/a", &[echo_backend().await]), "grpcWeb: true", &[])]);
+    let plain =
+        gateway.send_request("GET http://shop.test/a\nhost: other\ncookie: a=1\ncookie: b=2").await;
     assert_eq!(
         ["got", "got-host", "got-cookie"].map(|name| plain.header(name)),
         ["GET /a", "shop.test", "a=1; b=2"]
     );
     let grpc = gateway
-        .ask("POST http://shop.test/a\ncontent-type: application/grpc\nte: trailers\n\n\0\0\0\0\0")
+        .send_request(
+            "POST http://shop.test/a\ncontent-type: application/grpc\nte: trailers\n\n\0\0\0\0\0",
+        )
         .await;
     assert_eq!(
         ["got", "got-te", "grpc-status"].map(|name| grpc.header(name)),
@@ -22,12 +26,13 @@ async fn http2_works_on_either_side() {
     );
     assert_eq!(
         gateway
-            .ask("POST http://shop.test/b\ncontent-type: application/grpc")
+            .send_request("POST http://shop.test/b\ncontent-type: application/grpc")
             .await
             .header("grpc-status"),
         "12"
     );
-    let web = gateway.ask("POST /a\ncontent-type: application/grpc-web-text\n\nAAAAAAA=").await;
+    let web =
+        gateway.send_request("POST /a\ncontent-type: application/grpc-web-text\n\nAAAAAAA=").await;
     assert_eq!(
         web.body,
         format!("AAAAAAA={}", BASE64_STANDARD.encode(b"\x80\0\0\0\x0fgrpc-status:0\r\n"))
@@ -38,7 +43,7 @@ async fn http2_works_on_either_side() {
 async fn rest_becomes_grpc() {
     let spec = "grpcTranscoding: {configMapRef: {name: data, key: books}}";
     let gateway = Gateway::new([with_policy(
-        route("/", &[echo().await]),
+        route("/", &[echo_backend().await]),
         spec,
         &[("books", include_bytes!("data/books.pb"))],
     )]);
@@ -54,7 +59,7 @@ async fn rest_becomes_grpc() {
         ),
         ("POST /shop.Books/List\n\n{\"used\": true}", json!([{"used": true}])),
     ] {
-        assert_eq!(gateway.ask(request).await.json(), expected, "{request}");
+        assert_eq!(gateway.send_request(request).await.json(), expected, "{request}");
     }
     for (request, status) in [
         ("GET /v1/books/x", 400),
@@ -62,7 +67,7 @@ async fn rest_becomes_grpc() {
         ("GET /v2", 404),
         ("GET /v1/books/7\ncode: 6", 409),
     ] {
-        assert_eq!(gateway.ask(request).await.status, status, "{request}");
+        assert_eq!(gateway.send_request(request).await.status, status, "{request}");
     }
 }
 
@@ -71,7 +76,7 @@ async fn websockets_are_tunnelled() {
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     let gateway = Gateway::new([route(
         "/",
-        &[scripted(&format!("HTTP/1.1 101 OK\r\n{upgrade}hello"), true).await],
+        &[scripted_backend(&format!("HTTP/1.1 101 OK\r\n{upgrade}hello"), true).await],
     )]);
     let mut client = connect(gateway.address).await;
     client.write_all(format!("GET / HTTP/1.1\r\nHost: a\r\n{upgrade}").as_bytes()).await.unwrap();
@@ -82,27 +87,29 @@ async fn websockets_are_tunnelled() {
 
 #[tokio::test]
 async fn sni_selects_certificate_validation_and_passthrough() {
-    let (open, open_pem) = certificate("open.test");
-    let (strict, strict_pem) = certificate("strict.test");
-    let (client, ca_pem) = certificate("client");
-    let echo = echo().await;
+    let (open, open_pem) = self_signed_certificate("open.test");
+    let (strict, strict_pem) = self_signed_certificate("strict.test");
+    let (client, ca_pem) = self_signed_certificate("client");
+    let echo = echo_backend().await;
     let https = |host, certificate, validation| Listener {
         tls: Some(ServerTls::new(vec![(String::new(), certificate)], validation).unwrap()),
         ..listener(host, vec![route("/", &[echo])])
     };
     let validation = ClientValidation { ca_pem, optional: false };
-    let inner = Gateway::with(
-        options(),
+    let inner = Gateway::with_options(
+        test_options(),
         Protocol::Tls(vec![
             https("open.test", open.clone(), None),
             https("strict.test", strict, Some(validation)),
         ]),
     );
     let serves = Serves::Streams(vec![("*.test".into(), stream_route(inner.address))]);
-    let passthrough =
-        Gateway::with(options(), Protocol::Tls(vec![Listener { serves, ..listener("", vec![]) }]));
+    let passthrough = Gateway::with_options(
+        test_options(),
+        Protocol::Tls(vec![Listener { serves, ..listener("", vec![]) }]),
+    );
     // The outer gateway is the TLS client. It keeps its pool, which must not mix these settings.
-    let outer = Gateway::with(Options { workers: 1, ..options() }, http([]));
+    let outer = Gateway::with_options(Options { workers: 1, ..test_options() }, http_protocol([]));
     for (sni, host, trusted, names, client, status) in [
         ("open.test", "open.test", &open_pem, vec![], None, 200),
         ("open.test", "open.test", &strict_pem, vec![], None, 502),
@@ -119,9 +126,9 @@ async fn sni_selects_certificate_validation_and_passthrough() {
                 http2,
                 ..upstream(&[passthrough.address])
             })];
-            outer.swap(http([Route { backends, ..route("/", &[]) }]));
+            outer.replace_table(http_protocol([Route { backends, ..route("/", &[]) }]));
             assert_eq!(
-                outer.ask(&format!("GET http://{host}/")).await.status,
+                outer.send_request(&format!("GET http://{host}/")).await.status,
                 status,
                 "{sni} {host} {http2}"
             );
@@ -131,30 +138,31 @@ async fn sni_selects_certificate_validation_and_passthrough() {
 
 #[tokio::test]
 async fn tcp_and_udp_are_forwarded() {
-    let tcp = Gateway::with(options(), Protocol::Tcp(stream_route(echo().await)));
-    assert_eq!(tcp.ask("GET //untouched").await.header("got"), "GET //untouched");
+    let tcp =
+        Gateway::with_options(test_options(), Protocol::Tcp(stream_route(echo_backend().await)));
+    assert_eq!(tcp.send_request("GET //untouched").await.header("got"), "GET //untouched");
 
-    let udp = Gateway::with(options(), Protocol::Udp(Arc::default()));
+    let udp = Gateway::with_options(test_options(), Protocol::Udp(Arc::default()));
     let client = UdpSocket::bind(ANY_PORT).await.unwrap();
     // A flow follows its route to a new endpoint.
     for server in
         [UdpSocket::bind(ANY_PORT).await.unwrap(), UdpSocket::bind(ANY_PORT).await.unwrap()]
     {
-        udp.swap(Protocol::Udp(stream_route(server.local_addr().unwrap())));
+        udp.replace_table(Protocol::Udp(stream_route(server.local_addr().unwrap())));
         let mut question = [0; 4];
         let mut answer = [0; 4];
         client.send_to(b"ping", udp.address).await.unwrap();
         server
-            .send_to(b"pong", soon(server.recv_from(&mut question)).await.unwrap().1)
+            .send_to(b"pong", with_test_timeout(server.recv_from(&mut question)).await.unwrap().1)
             .await
             .unwrap();
-        assert_eq!(soon(client.recv_from(&mut answer)).await.unwrap().1, udp.address);
+        assert_eq!(with_test_timeout(client.recv_from(&mut answer)).await.unwrap().1, udp.address);
         assert_eq!((&question, &answer), (b"ping", b"pong"));
     }
 }
 
-fn certificate(host: &str) -> (Certificate, Vec<u8>) {
-    let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
-    let pem = made.cert.pem().into_bytes();
-    (Certificate::from_pem(&pem, made.signing_key.serialize_pem().as_bytes()).unwrap(), pem)
+fn self_signed_certificate(host: &str) -> (Certificate, Vec<u8>) {
+    let generated = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
+    let pem = generated.cert.pem().into_bytes();
+    (Certificate::from_pem(&pem, generated.signing_key.serialize_pem().as_bytes()).unwrap(), pem)
 }

@@ -4,10 +4,12 @@ use crate::harness::*;
 
 #[tokio::test]
 async fn backends_learn_the_real_client_over_a_pooled_connection() {
-    let gateway =
-        Gateway::with(Options { workers: 1, ..options() }, http([route("/cart", &[echo().await])]));
+    let gateway = Gateway::with_options(
+        Options { workers: 1, ..test_options() },
+        http_protocol([route("/cart", &[echo_backend().await])]),
+    );
     let forged = "x-forwarded-for: a\nx_forwarded_for: b\nconnection: x-real-ip, hop, host\nhop: 1";
-    let first = gateway.ask(&format!("GET /cart//a/../b?q=%2e\n{forged}")).await;
+    let first = gateway.send_request(&format!("GET /cart//a/../b?q=%2e\n{forged}")).await;
     let got = [
         "got",
         "got-host",
@@ -23,22 +25,22 @@ async fn backends_learn_the_real_client_over_a_pooled_connection() {
     assert_eq!(first.header("x-request-id").len(), 32);
     assert_eq!(first.header("x-request-id"), first.header("got-x-request-id"));
     let large = "x".repeat(5 << 20);
-    let second = gateway.ask(&format!("POST /cart\n\n{large}")).await;
+    let second = gateway.send_request(&format!("POST /cart\n\n{large}")).await;
     assert!(second.body == large);
     assert_eq!(second.header("peer"), first.header("peer"));
     for target in ["/cart", "http://shop.test/cart"] {
         assert_eq!(
-            gateway.ask(&format!("HEAD {target}\n\nfour")).await.header("content-length"),
+            gateway.send_request(&format!("HEAD {target}\n\nfour")).await.header("content-length"),
             "4"
         );
     }
-    assert_eq!(gateway.ask("GET /carts").await.status, 404);
+    assert_eq!(gateway.send_request("GET /carts").await.status, 404);
 }
 
 #[tokio::test]
 async fn filters_edit_requests_and_responses() {
     let gateway = Gateway::new([]);
-    let echo = echo().await;
+    let echo = echo_backend().await;
     let edits =
         HeaderEdits { set: vec![("a".parse().unwrap(), 1.into())], ..HeaderEdits::default() };
     let path = Some(PathRewrite::Prefix("/new".into()));
@@ -67,9 +69,15 @@ async fn filters_edit_requests_and_responses() {
         (cors("https://*.test"), "access-control-allow-origin", "https://app.test"),
         (cors("https://*.app.test"), "access-control-allow-origin", ""),
     ] {
-        gateway.swap(http([Route { filters: vec![filter], ..route("/old", &[echo]) }]));
+        gateway.replace_table(http_protocol([Route {
+            filters: vec![filter],
+            ..route("/old", &[echo])
+        }]));
         assert_eq!(
-            gateway.ask("GET /old/x?q\na: &b\norigin: https://app.test").await.header(header),
+            gateway
+                .send_request("GET /old/x?q\na: &b\norigin: https://app.test")
+                .await
+                .header(header),
             expected
         );
     }
@@ -79,11 +87,11 @@ async fn filters_edit_requests_and_responses() {
 async fn a_silent_mirror_gets_the_body_and_delays_nothing() {
     let shadow = TcpListener::bind(ANY_PORT).await.unwrap();
     let filters = vec![Filter::Mirror(upstream(&[shadow.local_addr().unwrap()]), 1.0)];
-    let gateway = Gateway::new([Route { filters, ..route("/", &[echo().await]) }]);
+    let gateway = Gateway::new([Route { filters, ..route("/", &[echo_backend().await]) }]);
     for target in ["/buy", "http://shop.test/buy"] {
-        assert_eq!(gateway.ask(&format!("POST {target}\n\norder")).await.body, "order");
+        assert_eq!(gateway.send_request(&format!("POST {target}\n\norder")).await.body, "order");
         assert!(
-            read_until(&mut soon(shadow.accept()).await.unwrap().0, "order")
+            read_until(&mut with_test_timeout(shadow.accept()).await.unwrap().0, "order")
                 .await
                 .starts_with("POST /buy ")
         );
@@ -92,8 +100,8 @@ async fn a_silent_mirror_gets_the_body_and_delays_nothing() {
 
 #[tokio::test]
 async fn sessions_and_canary_rules_select_the_endpoint() {
-    let mut route = route("/", &[echo().await, echo().await]);
-    let canary = echo().await;
+    let mut route = route("/", &[echo_backend().await, echo_backend().await]);
+    let canary = echo_backend().await;
     route.backends.push(Backend { weight: 0, ..backend(upstream(&[canary])) });
     route
         .overrides
@@ -101,17 +109,18 @@ async fn sessions_and_canary_rules_select_the_endpoint() {
     route.affinity =
         Some(Box::new(Affinity::Cookie { name: "route".into(), attributes: "Path=/".into() }));
     let gateway = Gateway::new([route]);
-    let first = gateway.ask("GET /").await;
-    assert_ne!(gateway.ask("GET /").await.header("backend"), first.header("backend"));
+    let first = gateway.send_request("GET /").await;
+    assert_ne!(gateway.send_request("GET /").await.header("backend"), first.header("backend"));
     for _ in 0..4 {
-        let next = gateway.ask(&format!("GET /\ncookie: {}", first.header("set-cookie"))).await;
+        let next =
+            gateway.send_request(&format!("GET /\ncookie: {}", first.header("set-cookie"))).await;
         assert_eq!(
             (next.header("backend"), next.header("set-cookie")),
             (first.header("backend"), "")
         );
     }
     assert_eq!(
-        gateway.ask("GET /\ncookie: a=b; canary=always").await.header("backend"),
+        gateway.send_request("GET /\ncookie: a=b; canary=always").await.header("backend"),
         canary.to_string()
     );
 }
@@ -120,15 +129,15 @@ async fn sessions_and_canary_rules_select_the_endpoint() {
 async fn only_harmless_requests_are_repeated() {
     let refusing = tokio::net::TcpSocket::new_v4().unwrap();
     refusing.bind(ANY_PORT).unwrap();
-    let closing = scripted("", false).await;
-    let echo = echo().await;
+    let closing = scripted_backend("", false).await;
+    let echo = echo_backend().await;
     for (first, request, status) in [
         (refusing.local_addr().unwrap(), "POST /\n\norder", 200),
         (closing, "GET /", 200),
         (closing, "POST /", 502),
     ] {
         assert_eq!(
-            Gateway::new([route("/", &[first, echo])]).ask(request).await.status,
+            Gateway::new([route("/", &[first, echo])]).send_request(request).await.status,
             status,
             "{request}"
         );
@@ -137,7 +146,7 @@ async fn only_harmless_requests_are_repeated() {
 
 #[tokio::test]
 async fn an_open_request_survives_a_swap_and_a_drain() {
-    let gateway = Gateway::new([route("/", &[echo().await])]);
+    let gateway = Gateway::new([route("/", &[echo_backend().await])]);
     let mut client = connect(gateway.address).await;
     client
         .write_all(
@@ -146,54 +155,61 @@ async fn an_open_request_survives_a_swap_and_a_drain() {
         .await
         .unwrap();
     read_until(&mut client, "100 Continue").await;
-    assert_eq!(gateway.swap(http([])), gateway.address);
-    assert_eq!(gateway.ask("GET /").await.status, 404);
+    assert_eq!(gateway.replace_table(http_protocol([])), gateway.address);
+    assert_eq!(gateway.send_request("GET /").await.status, 404);
     let finish = async {
         client.write_all(b"late").await.unwrap();
         read_until(&mut client, "late").await
     };
-    let ((), response) =
-        soon(futures::future::join(gateway.proxy.drain(Duration::from_secs(600)), finish)).await;
+    let ((), response) = with_test_timeout(futures::future::join(
+        gateway.proxy.drain(Duration::from_secs(600)),
+        finish,
+    ))
+    .await;
     assert!(response.contains("200 OK") && response.contains("Connection: close"), "{response}");
 }
 
 #[tokio::test]
 async fn the_admin_port_counts_and_explains() {
-    let echo = echo().await;
+    let echo = echo_backend().await;
     let gateway = Gateway::new([route("/cart", &[echo])]);
     let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
-    gateway.raw("GET /cart HTTP/1.0\r\nstatuses: 500\r\n\r\n").await;
+    gateway.send_raw("GET /cart HTTP/1.0\r\nstatuses: 500\r\n\r\n").await;
     let series =
         r#"requests_total{kind="HTTPRoute",namespace="default",route="shop",code="5xx"} 1"#;
-    assert!(ask(admin, "GET /metrics").await.body.contains(series));
+    assert!(send_request_to(admin, "GET /metrics").await.body.contains(series));
 
     let question = json!({"method": "GET", "url": "http://shop.test/cart", "headers": []});
     let explain = async |token| {
-        ask(admin, &format!("POST /explain\nx-skiff-gateway-token: {token}\n\n{question}")).await
+        send_request_to(
+            admin,
+            &format!("POST /explain\nx-skiff-gateway-token: {token}\n\n{question}"),
+        )
+        .await
     };
     assert_eq!(explain("wrong").await.status, 403);
     assert_eq!(
         explain("token").await.json()[0]["steps"][4],
         json!(["Endpoint", format!("{echo}, pod shop-0")])
     );
-    gateway.swap(http([]));
+    gateway.replace_table(http_protocol([]));
     assert_eq!(explain("token").await.json()[0]["outcome"], "404 Not Found: no route matches");
-    assert_eq!(ask(admin, "GET /routes").await.body, "[]");
+    assert_eq!(send_request_to(admin, "GET /routes").await.body, "[]");
 }
 
 #[tokio::test]
 async fn a_canary_without_endpoints_gets_no_requests() {
-    let main = echo().await;
+    let main = echo_backend().await;
     let mut route = Route { falls_back: true, ..route("/", &[main]) };
     route.backends[0].weight = 0;
     route.backends.push(backend(upstream(&[])));
     let gateway = Gateway::new([route]);
-    assert_eq!(gateway.ask("GET /").await.header("backend"), main.to_string());
+    assert_eq!(gateway.send_request("GET /").await.header("backend"), main.to_string());
 
     let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
     let question = json!({"method": "GET", "url": "http://shop.test/", "headers": []});
     let request = format!("POST /explain\nx-skiff-gateway-token: token\n\n{question}");
-    let steps = ask(admin, &request).await.json()[0]["steps"].clone();
+    let steps = send_request_to(admin, &request).await.json()[0]["steps"].clone();
     assert!(steps[3][1].as_str().unwrap().contains("in place of"), "{steps}");
     assert_eq!(steps[4][1], format!("{main}, pod shop-0"));
 }

@@ -5,13 +5,13 @@ use skiff_gateway::table::traffic::{Edits, Mirror};
 
 use crate::harness::*;
 
-fn edited(route: Route, edit: impl FnOnce(&mut Edits)) -> Route {
+fn route_with_edits(route: Route, edit: impl FnOnce(&mut Edits)) -> Route {
     with_traffic(route, |traffic| edit(&mut traffic.edits))
 }
 
 /// `expected` is the status, and then `|NAME=VALUE` for headers and the body.
-async fn check(gateway: &Gateway, request: &str, expected: &str) -> String {
-    let answer = gateway.ask(request).await;
+async fn summarize_response(gateway: &Gateway, request: &str, expected: &str) -> String {
+    let answer = gateway.send_request(request).await;
     let parts = expected.split('|').map(|part| match part.split_once('=') {
         Some(("body", _)) => format!("body={}", answer.body),
         Some((name, _)) => format!("{name}={}", answer.header(name)),
@@ -94,9 +94,9 @@ const CASES: &[(&str, &str, &str, &str)] = &[
 ];
 
 #[tokio::test]
-async fn snippets_are_obeyed_or_close() {
+async fn snippets_are_applied_or_reject_requests() {
     let gateway = Gateway::new([]);
-    let echo = echo().await;
+    let echo = echo_backend().await;
     let filters = vec![Filter::Refuse(http::StatusCode::UNAUTHORIZED, String::new())];
     let closed = Route { filters, ..route("/closed", &[echo]) };
     let foreign = Route { source: Source::default(), ..route("/foreign", &[echo]) };
@@ -109,13 +109,23 @@ async fn snippets_are_obeyed_or_close() {
             ("more_set_headers Z:1;", Context::Location),
         ]
         .map(|(text, context)| Arc::new(compiler.compile_text(text, context)));
-        let own = edited(route("/", &[echo]), |edits| edits.snippets.extend(snippets));
-        let mut sibling = edited(route("/", &[echo]), |edits| {
+        let main_route =
+            route_with_edits(route("/", &[echo]), |edits| edits.snippets.extend(snippets));
+        let mut sibling = route_with_edits(route("/", &[echo]), |edits| {
             edits.snippets.push(compiler.compile_text(server, Context::Server).into())
         });
         sibling.matches[0].path = PathMatch::Regex(Pattern::start("/sibling/(.*)").unwrap());
-        gateway.swap(http([own, sibling, closed.clone(), foreign.clone()]));
-        assert_eq!(check(&gateway, request, expected).await, expected, "{server} {location}");
+        gateway.replace_table(http_protocol([
+            main_route,
+            sibling,
+            closed.clone(),
+            foreign.clone(),
+        ]));
+        assert_eq!(
+            summarize_response(&gateway, request, expected).await,
+            expected,
+            "{server} {location}"
+        );
     }
 }
 
@@ -123,7 +133,7 @@ async fn snippets_are_obeyed_or_close() {
 async fn only_a_solvers_address_list_replaces_that_of_the_server() {
     const TOKEN: &str = "/.well-known/acme-challenge/a";
     let gateway = Gateway::new([]);
-    let echo = echo().await;
+    let echo = echo_backend().await;
     for (rule, has_list, path, expected) in [
         (TOKEN, true, TOKEN, "200"),
         (TOKEN, false, TOKEN, "403"),
@@ -131,12 +141,13 @@ async fn only_a_solvers_address_list_replaces_that_of_the_server() {
         (TOKEN, true, "/.well-known/acme-challenge/a/..%2F..%2F..%2Fadmin", "400"),
     ] {
         let server = Compiler::default().compile_text("deny all;", Context::Server);
-        let mut own = edited(route(rule, &[echo]), |edits| edits.snippets.push(server.into()));
+        let mut tested_route =
+            route_with_edits(route(rule, &[echo]), |edits| edits.snippets.push(server.into()));
         let allow = Vec::from_iter(has_list.then(|| "0.0.0.0/0".parse().unwrap()));
-        own.policies.push(Arc::new(Policy { allow, ..Policy::default() }));
-        gateway.swap(http([own]));
+        tested_route.policies.push(Arc::new(Policy { allow, ..Policy::default() }));
+        gateway.replace_table(http_protocol([tested_route]));
         assert_eq!(
-            check(&gateway, &format!("GET {path}"), expected).await,
+            summarize_response(&gateway, &format!("GET {path}"), expected).await,
             expected,
             "{rule} {path}"
         );
@@ -146,19 +157,22 @@ async fn only_a_solvers_address_list_replaces_that_of_the_server() {
 #[tokio::test]
 async fn the_default_backend_serves_errors_and_empty_backends() {
     let gateway = Gateway::new([]);
-    let up = &[echo().await][..];
+    let up = &[echo_backend().await][..];
     let missing = "GET /a?b\nstatuses: 404\ncookie: c";
-    for (own, default, request, expected) in [
+    for (route_endpoints, default, request, expected) in [
         (up, up, missing, "200|got=GET /|got-x-code=404|got-x-original-uri=/a?b|got-cookie="),
         (up, up, "GET /a\nstatuses: 500", "500|got=GET /a"),
         (up, &[][..], missing, "404|got="),
         (&[][..], up, "PUT /a\n\nb", "200|got=PUT /a|got-x-code=503|body=b"),
     ] {
-        gateway.swap(http([edited(route("/", own), |edits| {
-            edits.default_backend = Some(upstream(default));
-            edits.error_statuses = vec![http::StatusCode::NOT_FOUND];
-        })]));
-        assert_eq!(check(&gateway, request, expected).await, expected);
+        gateway.replace_table(http_protocol([route_with_edits(
+            route("/", route_endpoints),
+            |edits| {
+                edits.default_backend = Some(upstream(default));
+                edits.error_statuses = vec![http::StatusCode::NOT_FOUND];
+            },
+        )]));
+        assert_eq!(summarize_response(&gateway, request, expected).await, expected);
     }
 }
 
@@ -169,28 +183,33 @@ async fn a_mirror_has_its_own_url() {
     mirror.upstream = upstream(&[listener.local_addr().unwrap()]);
     mirror.target = Text::parse("/copy$request_uri").unwrap();
     mirror.host = Text::parse("mirror.test").unwrap();
-    let own = edited(route("/", &[echo().await]), |edits| edits.mirror = Some(mirror.into()));
-    let gateway = Gateway::new([own]);
-    assert_eq!(gateway.ask("PUT /a?b\n\nbody").await.body, "body");
-    let copy = read_until(&mut soon(listener.accept()).await.unwrap().0, "\r\n\r\nbody").await;
+    let mirrored_route = route_with_edits(route("/", &[echo_backend().await]), |edits| {
+        edits.mirror = Some(mirror.into())
+    });
+    let gateway = Gateway::new([mirrored_route]);
+    assert_eq!(gateway.send_request("PUT /a?b\n\nbody").await.body, "body");
+    let copy =
+        read_until(&mut with_test_timeout(listener.accept()).await.unwrap().0, "\r\n\r\nbody")
+            .await;
     assert!(copy.starts_with("PUT /copy/a?b ") && copy.contains(": mirror.test\r\n"), "{copy}");
 }
 
 #[tokio::test]
 async fn an_error_page_needs_the_client_certificate() {
-    let up = [echo().await];
+    let up = [echo_backend().await];
     let mut policy = Policy::default();
-    let own = policy.traffic_mut();
-    own.access.client_certificate = Some(traffic::ClientCertificate::new(Authorities::default()));
-    own.edits.default_backend = Some(upstream(&up));
-    own.edits.error_statuses = vec![http::StatusCode::BAD_REQUEST];
+    let settings = policy.traffic_mut();
+    settings.access.client_certificate =
+        Some(traffic::ClientCertificate::new(Authorities::default()));
+    settings.edits.default_backend = Some(upstream(&up));
+    settings.edits.error_statuses = vec![http::StatusCode::BAD_REQUEST];
     let gateway = Gateway::new([Route { policies: vec![Arc::new(policy)], ..route("/", &up) }]);
-    assert_eq!(gateway.ask("GET /").await.status, 400);
+    assert_eq!(gateway.send_request("GET /").await.status, 400);
 }
 
 #[tokio::test]
-async fn templates_and_snippets_keep_their_own_readings() {
-    let backend = echo().await;
+async fn templates_and_snippets_interpret_variables_in_their_own_ways() {
+    let backend = echo_backend().await;
     for (variable, request, in_template, in_snippet) in [
         ("$uri", "GET /a%20b", "/a%20b", "/a b"),
         ("$request_uri", "GET /a/../b?c", "/b?c", "/a/../b?c"),
@@ -205,10 +224,12 @@ async fn templates_and_snippets_keep_their_own_readings() {
         let spec = format!("request: {{headers: {{t: '<{variable}>'}}}}");
         let line = format!("proxy_set_header s '<{variable}>';");
         let snippet = Compiler::default().compile_text(&line, Context::Location);
-        let route = edited(route("/", &[backend]), |edits| edits.snippets.push(Arc::new(snippet)));
+        let route = route_with_edits(route("/", &[backend]), |edits| {
+            edits.snippets.push(Arc::new(snippet))
+        });
         let Route { policies: templates, .. } = with_policy(Route::default(), &spec, &[]);
         let policies = [route.policies.clone(), templates].concat();
-        let answer = Gateway::new([Route { policies, ..route }]).ask(request).await;
+        let answer = Gateway::new([Route { policies, ..route }]).send_request(request).await;
         assert_eq!(answer.header("got-t"), format!("<{in_template}>"), "{variable}");
         assert_eq!(answer.header("got-s"), format!("<{in_snippet}>"), "{variable}");
     }

@@ -2,13 +2,13 @@
 
 use crate::harness::*;
 
-fn mock(spec: &str) -> Gateway {
+fn gateway_without_backends(spec: &str) -> Gateway {
     let route = Route { backends: Vec::new(), ..route("/", &[]) };
     Gateway::new([with_policy(route, spec, &[("auth", b"ann:{PLAIN}x"), ("app", b"key")])])
 }
 
 #[tokio::test]
-async fn fixed_responses_need_no_backend_and_obey_guards() {
+async fn fixed_responses_need_no_backend_and_obey_access_rules() {
     for (fields, status, body) in [
         ("{status: 201, body: {id: '${body.id}'}}", 201, r#"{"id":7}"#),
         ("{status: 503, text: '<p>$arg_a', headers: {Content-Type: text/html}}", 503, "<p>&lt;"),
@@ -20,8 +20,8 @@ async fn fixed_responses_need_no_backend_and_obey_guards() {
         ("{text: a, body: b}", 500, "500 Internal Server Error\n"),
         ("{text: a}, apiKey: {secretRef: {name: data}}", 401, "401 Unauthorized\n"),
     ] {
-        let gateway = mock(&format!("{{fixedResponse: {fields}}}"));
-        let answer = gateway.ask("POST /?a=%3C\n\n{\"id\": 7}").await;
+        let gateway = gateway_without_backends(&format!("{{fixedResponse: {fields}}}"));
+        let answer = gateway.send_request("POST /?a=%3C\n\n{\"id\": 7}").await;
         assert_eq!((answer.status, &*answer.body), (status, body), "{fields}");
     }
 }
@@ -31,43 +31,46 @@ async fn a_get_becomes_a_soap_call_and_its_answer_json() {
     let example = include_str!("../../../../examples/gateway-api/soap.yaml");
     let spec = example.rsplit("\nspec:\n").next().unwrap();
     let request = "GET /price?item=%3C/Item%3E%26";
-    assert_eq!(mock(spec).ask(request).await.json(), json!({"item": "</Item>&", "price": 4.5}));
+    assert_eq!(
+        gateway_without_backends(spec).send_request(request).await.json(),
+        json!({"item": "</Item>&", "price": 4.5})
+    );
 
     let spec = spec.split("  fixedResponse:").next().unwrap();
-    let gateway = Gateway::new([with_policy(route("/", &[echo().await]), spec, &[])]);
-    let answer = gateway.ask("GET /").await;
+    let gateway = Gateway::new([with_policy(route("/", &[echo_backend().await]), spec, &[])]);
+    let answer = gateway.send_request("GET /").await;
     assert_eq!(
         ["got", "got-content-type", "content-type"].map(|name| answer.header(name)),
         ["POST /", "text/xml; charset=utf-8", "application/json"]
     );
-    assert_eq!(gateway.ask("GET /?item=%00").await.status, 400);
-    let page = mock(&format!("{spec}  fixedResponse: {{xml: <html/>}}"));
-    assert_eq!(page.ask("GET /").await.status, 502);
+    assert_eq!(gateway.send_request("GET /?item=%00").await.status, 400);
+    let page = gateway_without_backends(&format!("{spec}  fixedResponse: {{xml: <html/>}}"));
+    assert_eq!(page.send_request("GET /").await.status, 502);
 }
 
 #[tokio::test]
 async fn policies_see_the_normalized_target() {
-    let server = echo().await;
+    let server = echo_backend().await;
     let spec = format!(
         "externalAuth: {{url: 'http://{server}/check$request_uri', responseHeaders: [got]}}\n\
          rateLimits: [{{requests: 1, per: 1h, key: $request_uri}}]\n\
          fixedResponse: {{text: $http_got $request_uri}}"
     );
-    let gateway = mock(&spec);
-    assert_eq!(gateway.ask("GET //%61dmin?a").await.body, "GET /check/admin?a /admin?a");
-    assert_eq!(gateway.ask("GET /public/../admin?a").await.status, 429);
+    let gateway = gateway_without_backends(&spec);
+    assert_eq!(gateway.send_request("GET //%61dmin?a").await.body, "GET /check/admin?a /admin?a");
+    assert_eq!(gateway.send_request("GET /public/../admin?a").await.status, 429);
 }
 
 #[tokio::test]
 async fn a_body_that_no_variable_reads_may_have_any_encoding() {
-    let gateway = mock("{request: {body: 7}, fixedResponse: {body: $body}}");
-    assert_eq!(gateway.ask("POST /\ncontent-encoding: br\n\nx").await.body, "7");
+    let gateway = gateway_without_backends("{request: {body: 7}, fixedResponse: {body: $body}}");
+    assert_eq!(gateway.send_request("POST /\ncontent-encoding: br\n\nx").await.body, "7");
 }
 
 #[tokio::test]
 async fn soap_faults_become_json_errors() {
     let spec = "response: {fault: '${body.code}: ${body.message}'}";
-    let gateway = Gateway::new([with_policy(route("/", &[echo().await]), spec, &[])]);
+    let gateway = Gateway::new([with_policy(route("/", &[echo_backend().await]), spec, &[])]);
     let fault = |inner| format!("<Envelope><Body><Fault>{inner}</Fault></Body></Envelope>");
     let old = fault("<faultcode>s:Client.Id</faultcode><faultstring>no</faultstring>");
     let new = fault(
@@ -82,14 +85,15 @@ async fn soap_faults_become_json_errors() {
         (200, "<a>", 502, "502 Bad Gateway\n"),
     ] {
         let request = format!("POST /\nstatuses: {sent}\nreply-content-type: text/xml\n\n{xml}");
-        let answer = gateway.ask(&request).await;
+        let answer = gateway.send_request(&request).await;
         assert_eq!((answer.status, &*answer.body), (status, body), "{xml}");
     }
 }
 
 #[tokio::test]
 async fn only_suitable_responses_are_compressed() {
-    let gateway = Gateway::new([with_policy(route("/", &[echo().await]), "compression: {}", &[])]);
+    let gateway =
+        Gateway::new([with_policy(route("/", &[echo_backend().await]), "compression: {}", &[])]);
     for (accepted, content_type, length, encoding, varies) in [
         ("br, GZIP;q=0.5", "text/html; charset=utf-8", 999, "gzip", true),
         ("*", "application/problem+json", 256, "gzip", true),
@@ -102,7 +106,7 @@ async fn only_suitable_responses_are_compressed() {
     ] {
         let head = format!("accept-encoding: {accepted}\nreply-content-type: {content_type}");
         let request = format!("POST /\n{head}\nreply-etag: \"1\"\n\n{}", "a".repeat(length));
-        let answer = gateway.ask(&request).await;
+        let answer = gateway.send_request(&request).await;
         assert_eq!(answer.header("content-encoding"), encoding, "{head}");
         assert_eq!(answer.header("vary") == "Accept-Encoding", varies, "{head}");
         let changes = [answer.body.len() < length, answer.header("etag") == "W/\"1\""];
@@ -117,15 +121,15 @@ async fn names_of_users_need_the_token_unless_a_policy_publishes_them() {
         ("basicAuth: {secretRef: {name: data}}", "<private>", "ann"),
         ("basicAuth: {secretRef: {name: data}}, consumer: u-$remote_user", "u-ann", "u-ann"),
     ] {
-        let gateway = mock(&format!("{{fixedResponse: {{}}, {fields}}}"));
+        let gateway = gateway_without_backends(&format!("{{fixedResponse: {{}}, {fields}}}"));
         let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
         for credentials in ["", "X-API-Key: key\r\nAuthorization: Basic YW5uOng=\r\n"] {
-            gateway.raw(&format!("GET / HTTP/1.0\r\n{credentials}\r\n")).await;
+            gateway.send_raw(&format!("GET / HTTP/1.0\r\n{credentials}\r\n")).await;
         }
-        let metrics = ask(admin, "GET /metrics").await.body;
+        let metrics = send_request_to(admin, "GET /metrics").await.body;
         assert!(metrics.contains(&format!("consumer=\"{open}\",code=\"2xx\"}} 1")), "{metrics}");
         assert_eq!(metrics.matches("consumer=").count(), 1);
-        let report = ask(admin, "GET /consumers\nx-skiff-gateway-token: token").await;
+        let report = send_request_to(admin, "GET /consumers\nx-skiff-gateway-token: token").await;
         assert_eq!(report.json()[0]["consumer"], with_token);
     }
 }

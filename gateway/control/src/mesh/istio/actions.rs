@@ -8,8 +8,10 @@ use skiff_gateway::table::{
     ConfigResult, Cors, Filter, HeaderEdits, PathRewrite, Policy, Retry, Template, invalid,
 };
 
-use super::fields::{Report, duration, millis, native, positive};
-use super::matches::header_name;
+use super::fields::{
+    WarningCollector, compile_policy_spec, duration_as_millis_text, parse_duration, positive_number,
+};
+use super::matches::parse_header_name;
 use crate::json::Json as _;
 
 /// The names of gRPC's status codes, from 0.
@@ -18,73 +20,84 @@ const GRPC_STATUSES: &str = "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCE
     UNIMPLEMENTED INTERNAL UNAVAILABLE DATA_LOSS UNAUTHENTICATED";
 
 /// The filters for the requests that `matched` takes, without mirrors.
-pub(super) fn filters(rule: &Value, matched: &Value) -> ConfigResult<Vec<Filter>> {
-    let mut filters = header_edits(&rule["headers"])?;
-    filters.extend(rule.get("corsPolicy").map(cors));
-    filters.extend(rule.get("redirect").map(redirect).transpose()?);
+pub(super) fn plan_rule_filters(rule: &Value, matched: &Value) -> ConfigResult<Vec<Filter>> {
+    let mut filters = plan_header_filters(&rule["headers"])?;
+    filters.extend(rule.get("corsPolicy").map(cors_filter));
+    filters.extend(rule.get("redirect").map(redirect_filter).transpose()?);
     if let Some(host) = rule["rewrite"].get("authority") {
-        filters.push(Filter::RewriteHost(header_value(host)?));
+        filters.push(Filter::RewriteHost(parse_header_value(host)?));
     }
     if let Some(path) = rule["rewrite"]["uri"].as_str() {
         let template = match matched.get("uri") {
-            Some(uri) if uri["prefix"].is_null() => literal(path),
-            _ => format!("{}$1", literal(path)),
+            Some(uri) if uri["prefix"].is_null() => escape_for_template(path),
+            _ => format!("{}$1", escape_for_template(path)),
         };
         filters.push(Filter::RewritePath(PathRewrite::Template(Template::parse(&template)?)));
     }
     Ok(filters)
 }
 
-pub(super) fn header_edits(spec: &Value) -> ConfigResult<Vec<Filter>> {
+pub(super) fn plan_header_filters(spec: &Value) -> ConfigResult<Vec<Filter>> {
     let edits = |spec: &Value| -> ConfigResult<HeaderEdits> {
         let [set, add] = ["set", "add"].map(|field| -> ConfigResult<_> {
             let pairs = spec[field].entries();
-            pairs.map(|(name, value)| Ok((header_name(name)?, header_value(value)?))).collect()
+            pairs
+                .map(|(name, value)| Ok((parse_header_name(name)?, parse_header_value(value)?)))
+                .collect()
         });
-        let remove = spec["remove"].list().iter().map(|name| header_name(name.text()));
+        let remove = spec["remove"].list().iter().map(|name| parse_header_name(name.text()));
         Ok(HeaderEdits { set: set?, add: add?, remove: remove.collect::<Result<_, _>>()? })
     };
-    let request = spec.get("request").map(|it| edits(it).map(Filter::RequestHeaders));
-    let response = spec.get("response").map(|it| edits(it).map(Filter::ResponseHeaders));
+    let request = spec.get("request").map(|side| edits(side).map(Filter::RequestHeaders));
+    let response = spec.get("response").map(|side| edits(side).map(Filter::ResponseHeaders));
     request.into_iter().chain(response).collect()
 }
 
 /// Reports the headers in which Envoy would replace a variable such as `%REQ(x)%`.
-pub(super) fn report_variables(rule: &Value, path: &str, report: &mut Report) {
-    let sides = rule["route"].list().iter().chain([rule]).flat_map(|it| it["headers"].entries());
+pub(super) fn report_envoy_variables(rule: &Value, path: &str, report: &mut WarningCollector) {
+    let sides =
+        rule["route"].list().iter().chain([rule]).flat_map(|part| part["headers"].entries());
     let edits = sides.flat_map(|(_, side)| side.entries()).flat_map(|(_, edit)| edit.entries());
     for (name, _) in edits.filter(|(_, value)| value.text().matches('%').count() > 1) {
         let field = format!("{path}: a variable in the header {name}");
-        report.unsupported(&field, "the value is sent as it is written");
+        report.add_unsupported_field(&field, "the value is sent as it is written");
     }
 }
 
 /// The destinations that get copies, each with its percentage.
-pub(super) fn mirrors(rule: &Value) -> impl Iterator<Item = (&Value, f64)> {
+pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value, f64)> {
     let shares =
         [&rule["mirrorPercentage"]["value"], &rule["mirrorPercent"], &rule["mirror_percent"]];
     let single = rule.get("mirror").map(|to| (to, shares.into_iter().find_map(Value::as_f64)));
     let listed = rule["mirrors"].list().iter();
-    let listed = listed.map(|it| (&it["destination"], it["percentage"]["value"].as_f64()));
+    let listed =
+        listed.map(|mirror| (&mirror["destination"], mirror["percentage"]["value"].as_f64()));
     single.into_iter().chain(listed).map(|(to, percent)| (to, percent.unwrap_or(100.)))
 }
 
 /// The policy for the actions that have no filter.
-pub(super) fn policy(name: String, rule: &Value) -> ConfigResult<Option<Policy>> {
-    if ["fault", "directResponse", "mirror", "mirrors"].iter().all(|it| rule[it].is_null()) {
+pub(super) fn plan_rule_policy(name: String, rule: &Value) -> ConfigResult<Option<Policy>> {
+    if ["fault", "directResponse", "mirror", "mirrors"].iter().all(|field| rule[field].is_null()) {
         return Ok(None);
     }
     let response = rule.get("directResponse").map(|spec| {
-        json!({"status": spec["status"], "text": spec["body"]["string"].as_str().map(literal)})
+        json!({"status": spec["status"], "text": spec["body"]["string"].as_str().map(escape_for_template)})
     });
-    let fault = rule.get("fault").map(fault).transpose()?;
-    let mut policy = native(name, json!({"fault": fault, "fixedResponse": response}));
+    let fault = rule.get("fault").map(convert_fault).transpose()?;
+    let mut policy = compile_policy_spec(name, json!({"fault": fault, "fixedResponse": response}));
     policy.traffic_mut().delivery.shadows_host = true;
-    policy.invalid.take().map_or(Ok(Some(policy)), |error| Err(error.into()))
+    match policy.invalid.take() {
+        Some(error) => Err(error.into()),
+        None => Ok(Some(policy)),
+    }
 }
 
 /// Without a result, only the requests that no endpoint has processed are sent again.
-pub(super) fn retry(spec: &Value, path: &str, report: &mut Report) -> Option<Retry> {
+pub(super) fn plan_retries(
+    spec: &Value,
+    path: &str,
+    report: &mut WarningCollector,
+) -> Option<Retry> {
     let attempts = spec["attempts"].number().unwrap_or(0);
     let mut codes = Vec::new();
     let mut on_errors = spec["retryOn"].is_null() && !spec["perTryTimeout"].is_null();
@@ -99,17 +112,20 @@ pub(super) fn retry(spec: &Value, path: &str, report: &mut Report) -> Option<Ret
             other => match other.parse() {
                 Ok(code) => codes.push(code),
                 Err(_) => {
-                    report.unsupported(&format!("{path}.retries.retryOn {other}"), "it is ignored");
+                    report.add_unsupported_field(
+                        &format!("{path}.retries.retryOn {other}"),
+                        "it is ignored",
+                    );
                 }
             },
         }
     }
-    let backoff = duration(&spec["backoff"]).unwrap_or(Duration::from_millis(25));
+    let backoff = parse_duration(&spec["backoff"]).unwrap_or(Duration::from_millis(25));
     (attempts == 0 || on_errors || !codes.is_empty()).then_some(Retry { attempts, codes, backoff })
 }
 
 /// A fault without a share hits no request.
-fn fault(spec: &Value) -> ConfigResult<Value> {
+fn convert_fault(spec: &Value) -> ConfigResult<Value> {
     let percent = |spec: &Value| {
         spec["percentage"]["value"].as_f64().or(spec["percent"].as_f64()).unwrap_or(0.)
     };
@@ -119,20 +135,22 @@ fn fault(spec: &Value) -> ConfigResult<Value> {
         let code = GRPC_STATUSES.split(' ').position(|known| known == name);
         code.ok_or_else(|| invalid!("fault.abort.grpcStatus {name:?} is no name like UNAVAILABLE"))
     });
-    let status = positive(&abort["httpStatus"]);
+    let status = positive_number(&abort["httpStatus"]);
     let grpc_status = grpc_status.transpose()?;
     let abort = (status.is_some() || grpc_status.is_some())
         .then(|| json!({"status": status, "grpcStatus": grpc_status, "percent": percent(abort)}));
-    let delay = millis(&delay["fixedDelay"])
+    let delay = duration_as_millis_text(&delay["fixedDelay"])
         .map(|time| json!({"duration": time, "percent": percent(delay)}));
     Ok(json!({"delay": delay, "abort": abort}))
 }
 
-fn redirect(spec: &Value) -> ConfigResult<Filter> {
+fn redirect_filter(spec: &Value) -> ConfigResult<Filter> {
     let status = StatusCode::from_u16(spec["redirectCode"].number().unwrap_or(301)).ok();
     let status = status.filter(StatusCode::is_redirection).ok_or("redirectCode must be 3xx")?;
-    let part = |field: &str, own: &str| spec[field].as_str().map_or(own.to_owned(), literal);
-    let authority = match positive(&spec["port"]) {
+    let part = |field: &str, default: &str| {
+        spec[field].as_str().map_or(default.to_owned(), escape_for_template)
+    };
+    let authority = match positive_number(&spec["port"]) {
         Some(port) => format!("{}:{port}", part("authority", "${host}")),
         None => part("authority", "${http_host}"),
     };
@@ -144,11 +162,11 @@ fn redirect(spec: &Value) -> ConfigResult<Filter> {
     Ok(Filter::RedirectTo(status, Template::parse(&url)?))
 }
 
-fn cors(spec: &Value) -> Filter {
-    let exact = spec["allowOrigins"].list().iter().filter_map(|it| it["exact"].as_str());
+fn cors_filter(spec: &Value) -> Filter {
+    let exact = spec["allowOrigins"].list().iter().filter_map(|origin| origin["exact"].as_str());
     Filter::Cors(Box::new(Cors {
         origins: exact.map(str::to_owned).chain(spec["allowOrigin"].texts()).collect(),
-        max_age_seconds: duration(&spec["maxAge"]).map_or(5, |age| age.as_secs() as u32),
+        max_age_seconds: parse_duration(&spec["maxAge"]).map_or(5, |age| age.as_secs() as u32),
         credentials: spec["allowCredentials"] == true,
         methods: spec["allowMethods"].texts(),
         headers: spec["allowHeaders"].texts(),
@@ -156,11 +174,11 @@ fn cors(spec: &Value) -> Filter {
     }))
 }
 
-fn header_value(value: &Value) -> ConfigResult<HeaderValue> {
+fn parse_header_value(value: &Value) -> ConfigResult<HeaderValue> {
     value.text().parse().map_err(|_| invalid!("{value} is not the value of a header"))
 }
 
 /// A template without variables.
-fn literal(text: &str) -> String {
+fn escape_for_template(text: &str) -> String {
     text.replace('$', "$$")
 }

@@ -7,74 +7,85 @@ use serde_json::Value;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
 
-use super::fields::Report;
-use super::targets::Guard;
+use super::fields::WarningCollector;
+use super::targets::ScopedPolicy;
 use crate::json::Json as _;
 use crate::memo::Reader;
 
 /// A field, its negation, and the key of the same condition in `when`.
-type Field = (&'static str, &'static str, &'static str);
+type ConditionNames = (&'static str, &'static str, &'static str);
 
-const SOURCE: &[Field] = &[
+const SOURCE_CONDITIONS: &[ConditionNames] = &[
     ("principals", "notPrincipals", "source.principal"),
     ("serviceAccounts", "notServiceAccounts", "source.serviceAccount"),
     ("namespaces", "notNamespaces", "source.namespace"),
     ("ipBlocks", "notIpBlocks", "source.ip"),
     ("requestPrincipals", "notRequestPrincipals", "request.auth.principal"),
 ];
-const OPERATION: &[Field] = &[
+const OPERATION_CONDITIONS: &[ConditionNames] = &[
     ("hosts", "notHosts", "request.headers[:authority]"),
     ("ports", "notPorts", "destination.port"),
     ("methods", "notMethods", "request.headers[:method]"),
     ("paths", "notPaths", "request.url_path"),
 ];
 
-pub(super) fn plan(reader: &Reader<'_>, object: &Value, report: &mut Report) -> Option<Guard> {
+pub(super) fn plan_authorization_policy(
+    reader: &Reader<'_>,
+    object: &Value,
+    report: &mut WarningCollector,
+) -> Option<ScopedPolicy> {
     let key = reader.subject;
     let spec = &object["spec"];
     let dry_run = object["metadata"]["annotations"]["istio.io/dry-run"].text();
     if dry_run.eq_ignore_ascii_case("true") || spec["action"] == "AUDIT" {
         let field =
             if spec["action"] == "AUDIT" { "spec.action AUDIT" } else { "istio.io/dry-run" };
-        report.unsupported(field, "the policy is neither enforced nor logged");
+        report.add_unsupported_field(field, "the policy is neither enforced nor logged");
         return None;
     }
     if spec["action"] == "CUSTOM" || !spec["provider"].is_null() {
-        report.unsupported(
+        report.add_unsupported_field(
             "spec.action CUSTOM with spec.provider",
             "the requests that its rules match are denied; use externalAuth in a TrafficPolicy",
         );
     }
     let allows = matches!(spec["action"].text(), "" | "ALLOW") && spec["provider"].is_null();
-    let mut rules = Rules { namespace: &key.namespace, allows, report };
-    let all = spec["rules"].list().iter().enumerate();
-    let rules =
-        all.map(|(index, rule)| rules.rule(rule, &format!("spec.rules[{index}]"))).collect();
+    let mut translator = RuleTranslator { namespace: &key.namespace, allows, report };
+    let specs = spec["rules"].list().iter().enumerate();
+    let rules = specs
+        .map(|(index, rule)| translator.translate_rule(rule, &format!("spec.rules[{index}]")))
+        .collect();
 
     let mut policy = Policy::default();
     policy.traffic_mut().access.authorization = Some(match allows {
         true => Authorization { deny: Vec::new(), allow: Some(rules) },
         false => Authorization { deny: rules, allow: None },
     });
-    Some(Guard::new(reader, spec, Some(policy), report))
+    Some(ScopedPolicy::new(reader, spec, Some(policy), report))
 }
 
-struct Rules<'a> {
+struct RuleTranslator<'a> {
     namespace: &'a str,
     allows: bool,
-    report: &'a mut Report,
+    report: &'a mut WarningCollector,
 }
 
-impl Rules<'_> {
-    fn rule(&mut self, spec: &Value, path: &str) -> Rule {
+impl RuleTranslator<'_> {
+    fn translate_rule(&mut self, spec: &Value, path: &str) -> Rule {
         let mut parts = Vec::new();
-        for (list, item, fields) in [("from", "source", SOURCE), ("to", "operation", OPERATION)] {
+        for (list, item, fields) in
+            [("from", "source", SOURCE_CONDITIONS), ("to", "operation", OPERATION_CONDITIONS)]
+        {
             let Some(items) = spec.get(list) else { continue };
             let any = Vec::from_iter(items.list().iter().enumerate().map(|(index, entry)| {
-                self.group(&entry[item], fields, &format!("{path}.{list}[{index}]"))
+                self.translate_condition_group(
+                    &entry[item],
+                    fields,
+                    &format!("{path}.{list}[{index}]"),
+                )
             }));
             parts.push(if any.is_empty() {
-                self.invalid(&format!("{path}.{list}"), "it is empty")
+                self.rule_for_invalid_field(&format!("{path}.{list}"), "it is empty")
             } else {
                 Rule::Any(any)
             });
@@ -82,32 +93,45 @@ impl Rules<'_> {
         for (index, when) in spec["when"].list().iter().enumerate() {
             let path = format!("{path}.when[{index}]");
             let lists = [&when["values"], &when["notValues"]];
-            let condition = self.unknown(&path);
-            let condition = condition.or_else(|| self.condition(when["key"].text(), lists, &path));
-            parts.push(condition.unwrap_or_else(|| self.invalid(&path, "it has no values")));
+            let condition = self.rule_for_unknown_fields(&path);
+            let condition =
+                condition.or_else(|| self.translate_condition(when["key"].text(), lists, &path));
+            parts.push(
+                condition.unwrap_or_else(|| self.rule_for_invalid_field(&path, "it has no values")),
+            );
         }
-        parts.extend(self.unknown(path));
+        parts.extend(self.rule_for_unknown_fields(path));
         Rule::All(parts)
     }
 
     /// One `source` or `operation`.
-    fn group(&mut self, spec: &Value, fields: &[Field], path: &str) -> Rule {
-        let mut parts = Vec::from_iter(self.unknown(path));
+    fn translate_condition_group(
+        &mut self,
+        spec: &Value,
+        fields: &[ConditionNames],
+        path: &str,
+    ) -> Rule {
+        let mut parts = Vec::from_iter(self.rule_for_unknown_fields(path));
         for &(field, negation, key) in fields {
             let lists = [&spec[field], &spec[negation]];
-            parts.extend(self.condition(key, lists, &format!("{path}, {field}")));
+            parts.extend(self.translate_condition(key, lists, &format!("{path}, {field}")));
         }
-        if parts.is_empty() { self.invalid(path, "it is empty") } else { Rule::All(parts) }
+        if parts.is_empty() {
+            self.rule_for_invalid_field(path, "it is empty")
+        } else {
+            Rule::All(parts)
+        }
     }
 
-    fn condition(&mut self, key: &str, lists: [&Value; 2], path: &str) -> Option<Rule> {
+    fn translate_condition(&mut self, key: &str, lists: [&Value; 2], path: &str) -> Option<Rule> {
         let [mut values, mut not_values] = lists.map(Value::texts);
         if values.is_empty() && not_values.is_empty() {
             return None;
         }
-        let Some(attribute) = attribute(key) else {
-            self.report.unsupported(&format!("{path}.key {key}"), self.consequence());
-            return Some(self.undecidable());
+        let Some(attribute) = attribute_for_key(key) else {
+            self.report
+                .add_unsupported_field(&format!("{path}.key {key}"), self.fail_closed_message());
+            return Some(self.fail_closed_rule());
         };
         for value in values.iter_mut().chain(&mut not_values) {
             if matches!(attribute, Attribute::ServiceAccount) && !value.contains('/') {
@@ -115,28 +139,30 @@ impl Rules<'_> {
             }
         }
         let rule = Rule::field(attribute, &values, &not_values);
-        Some(rule.unwrap_or_else(|error| self.invalid(path, &error)))
+        Some(rule.unwrap_or_else(|error| self.rule_for_invalid_field(path, &error)))
     }
 
-    fn unknown(&mut self, path: &str) -> Option<Rule> {
-        self.report.has_unknown(path, self.consequence()).then(|| self.undecidable())
+    fn rule_for_unknown_fields(&mut self, path: &str) -> Option<Rule> {
+        self.report
+            .report_unknown_fields(path, self.fail_closed_message())
+            .then(|| self.fail_closed_rule())
     }
 
-    fn invalid(&mut self, path: &str, error: &str) -> Rule {
-        self.report.invalid(path, error, self.consequence());
-        self.undecidable()
+    fn rule_for_invalid_field(&mut self, path: &str, error: &str) -> Rule {
+        self.report.add_invalid_field(path, error, self.fail_closed_message());
+        self.fail_closed_rule()
     }
 
-    fn undecidable(&self) -> Rule {
+    fn fail_closed_rule(&self) -> Rule {
         if self.allows { Rule::Any(Vec::new()) } else { Rule::All(Vec::new()) }
     }
 
-    fn consequence(&self) -> &'static str {
+    fn fail_closed_message(&self) -> &'static str {
         if self.allows { "it allows nobody" } else { "the rule denies as if it held for everybody" }
     }
 }
 
-fn attribute(key: &str) -> Option<Attribute> {
+fn attribute_for_key(key: &str) -> Option<Attribute> {
     Some(match key {
         "source.principal" => Attribute::Principal,
         "source.serviceAccount" => Attribute::ServiceAccount,

@@ -16,7 +16,8 @@ use crate::kind::Kind;
 pub const LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
 
 /// Ends each kind's description. An Istio that replaces a definition keeps its labels, but not this.
-const SIGNATURE: &str = "Skiff obeys the fields listed here, and names others in an Event.";
+const DESCRIPTION_SUFFIX: &str =
+    "Skiff obeys the fields listed here, and names others in an Event.";
 
 static SHAPES: LazyLock<Value> = LazyLock::new(|| {
     serde_yaml::from_str(include_str!("../../../definitions/istio.yaml")).unwrap_or_default()
@@ -24,7 +25,7 @@ static SHAPES: LazyLock<Value> = LazyLock::new(|| {
 
 /// Returns the CustomResourceDefinitions.
 pub fn definitions() -> Vec<Value> {
-    Kind::ISTIO.iter().copied().map(definition).collect()
+    Kind::ISTIO.iter().copied().map(build_crd).collect()
 }
 
 /// Returns the objects that Istio's lessons take for granted. The root namespace must also exist
@@ -42,30 +43,30 @@ pub fn companions() -> [Value; 2] {
 /// Tests whether a definition comes from [`definitions`], of any version of Skiff.
 pub fn is_own(definition: &Value) -> bool {
     let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
-    schema["description"].text().ends_with(SIGNATURE)
+    schema["description"].text().ends_with(DESCRIPTION_SUFFIX)
 }
 
 /// Lists the paths of the fields that the mesh does not obey, such as `spec.http[0].delegate`.
 pub(super) fn unknown_fields(kind: Kind, object: &Value) -> Vec<String> {
     let mut found = Vec::new();
-    collect_unknown(&SHAPES[kind.name()]["spec"], &object["spec"], "spec", &mut found);
+    collect_unknown_fields(&SHAPES[kind.name()]["spec"], &object["spec"], "spec", &mut found);
     found
 }
 
-fn collect_unknown(shape: &Value, value: &Value, path: &str, found: &mut Vec<String>) {
+fn collect_unknown_fields(shape: &Value, value: &Value, path: &str, found: &mut Vec<String>) {
     for (index, item) in value.list().iter().enumerate() {
-        collect_unknown(&shape[0], item, &format!("{path}[{index}]"), found);
+        collect_unknown_fields(&shape[0], item, &format!("{path}[{index}]"), found);
     }
     for (name, field) in value.entries() {
         let path = format!("{path}.{name}");
         match shape.get(name).or(shape.get("*")) {
-            Some(shape) => collect_unknown(shape, field, &path, found),
+            Some(shape) => collect_unknown_fields(shape, field, &path, found),
             None => found.push(path),
         }
     }
 }
 
-fn definition(kind: Kind) -> Value {
+fn build_crd(kind: Kind) -> Value {
     let [name, group, stored, plural] = kind.names();
     let shape = &SHAPES[name];
     let age = json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"});
@@ -75,9 +76,9 @@ fn definition(kind: Kind) -> Value {
         .chain([age])
         .collect();
     let root = json!({
-        "description": format!("{} {SIGNATURE}", shape["summary"].text()),
+        "description": format!("{} {DESCRIPTION_SUFFIX}", shape["summary"].text()),
         "type": "object",
-        "properties": {"spec": schema(&shape["spec"]), "status": schema(&json!({}))},
+        "properties": {"spec": openapi_schema_from_shape(&shape["spec"]), "status": openapi_schema_from_shape(&json!({}))},
     });
     let versions = shape["versions"].list().iter().map(|version| {
         json!({
@@ -104,12 +105,12 @@ fn definition(kind: Kind) -> Value {
     })
 }
 
-fn schema(shape: &Value) -> Value {
+fn openapi_schema_from_shape(shape: &Value) -> Value {
     if let Some(item) = shape.get(0) {
-        return json!({"type": "array", "items": schema(item)});
+        return json!({"type": "array", "items": openapi_schema_from_shape(item)});
     }
     if let Some(entry) = shape.get("*") {
-        return json!({"type": "object", "additionalProperties": schema(entry)});
+        return json!({"type": "object", "additionalProperties": openapi_schema_from_shape(entry)});
     }
     let up_to = |kind: &str, maximum: i32| json!({"type": kind, "minimum": 0, "maximum": maximum});
     match shape.as_str() {
@@ -122,8 +123,10 @@ fn schema(shape: &Value) -> Value {
         }
         Some(values) => json!({"type": "string", "enum": Value::from_iter(values.split('|'))}),
         None => {
-            let fields: Map<_, _> =
-                shape.entries().map(|(name, it)| (name.clone(), schema(it))).collect();
+            let fields: Map<_, _> = shape
+                .entries()
+                .map(|(name, field_shape)| (name.clone(), openapi_schema_from_shape(field_shape)))
+                .collect();
             json!({"type": "object", "properties": fields, "x-kubernetes-preserve-unknown-fields": true})
         }
     }

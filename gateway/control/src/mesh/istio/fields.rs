@@ -18,13 +18,13 @@ pub(super) const ROOT_NAMESPACE: &str = "istio-system";
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The warnings of one object.
-pub(super) struct Report {
+pub(super) struct WarningCollector {
     /// Unknown fields, each with the path of the part that has stated its consequence.
     unknown: Vec<(String, Option<String>)>,
     problems: Vec<Problem>,
 }
 
-impl Report {
+impl WarningCollector {
     pub(super) fn new(key: &Key, object: &Value) -> Self {
         let unknown = unknown_fields(key.kind, object).into_iter().map(|field| (field, None));
         Self { unknown: unknown.collect(), problems: Vec::new() }
@@ -32,48 +32,49 @@ impl Report {
 
     /// Reports the unknown fields at and below `path`, less those of the parts that have asked
     /// before. Returns whether there are any.
-    pub(super) fn has_unknown(&mut self, path: &str, consequence: &str) -> bool {
+    pub(super) fn report_unknown_fields(&mut self, path: &str, consequence: &str) -> bool {
         let found = Vec::from_iter(self.unknown.iter_mut().filter_map(|(field, part)| {
-            let is_own = field.starts_with(path) && part.get_or_insert_with(|| path.into()) == path;
-            is_own.then(|| field.clone())
+            let belongs_to_path =
+                field.starts_with(path) && part.get_or_insert_with(|| path.into()) == path;
+            belongs_to_path.then(|| field.clone())
         }));
-        found.iter().for_each(|field| self.unsupported(field, consequence));
+        found.iter().for_each(|field| self.add_unsupported_field(field, consequence));
         !found.is_empty()
     }
 
-    pub(super) fn ignore(&mut self, path: &str) {
-        self.has_unknown(path, "it is ignored");
+    pub(super) fn report_as_ignored(&mut self, path: &str) {
+        self.report_unknown_fields(path, "it is ignored");
     }
 
-    pub(super) fn unsupported(&mut self, field: &str, consequence: &str) {
-        self.add("UnsupportedField", format!("{field} is not supported; {consequence}"));
+    pub(super) fn add_unsupported_field(&mut self, field: &str, consequence: &str) {
+        self.add_warning("UnsupportedField", format!("{field} is not supported; {consequence}"));
     }
 
-    pub(super) fn invalid(&mut self, field: &str, error: &str, consequence: &str) {
-        self.add("InvalidField", format!("{field}: {error}; {consequence}"));
+    pub(super) fn add_invalid_field(&mut self, field: &str, error: &str, consequence: &str) {
+        self.add_warning("InvalidField", format!("{field}: {error}; {consequence}"));
     }
 
-    pub(super) fn add(&mut self, reason: &'static str, message: String) {
+    pub(super) fn add_warning(&mut self, reason: &'static str, message: String) {
         let problem = Problem::new(reason, message);
         if !self.problems.contains(&problem) {
             self.problems.push(problem);
         }
     }
 
-    pub(super) fn finish(mut self) -> Vec<Problem> {
-        self.ignore("");
+    pub(super) fn into_warnings(mut self) -> Vec<Problem> {
+        self.report_as_ignored("");
         self.problems
     }
 }
 
 /// The Services that a host name stands for. An empty part stands for all.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Host {
+pub(super) struct HostPattern {
     pub(super) namespace: String,
     pub(super) name: String,
 }
 
-impl Host {
+impl HostPattern {
     /// Parses `reviews`, `reviews.shop`, `reviews.shop.svc.cluster.local` or a wildcard.
     pub(super) fn parse(host: &str, own_namespace: &str) -> Option<Self> {
         let (name, namespace) = match Vec::from_iter(host.trim_end_matches('.').split('.'))[..] {
@@ -87,36 +88,37 @@ impl Host {
     }
 
     /// Parses a host of the reader's object, and warns unless it has a cluster IP.
-    pub(super) fn existing(
+    pub(super) fn parse_and_warn_if_missing(
         reader: &Reader<'_>,
         field: &str,
         name: &str,
-        report: &mut Report,
+        report: &mut WarningCollector,
     ) -> Option<Self> {
         let host = Self::parse(name, &reader.subject.namespace);
         let has_address = |service: &Value| {
             service["spec"]["clusterIP"] != "None" && service["spec"]["type"] != "ExternalName"
         };
-        let is_served =
-            |host: &Self| host.width() > 0 || host.services(reader).iter().any(has_address);
+        let is_served = |host: &Self| {
+            host.wildcard_count() > 0 || host.matching_services(reader).iter().any(has_address)
+        };
         if !host.as_ref().is_some_and(is_served) {
             let message = format!("{field}: {name:?} is no Service with a cluster IP");
-            report.add("HostNotFound", message + "; calls to it pass unchanged");
+            report.add_warning("HostNotFound", message + "; calls to it pass unchanged");
         }
         host
     }
 
-    pub(super) fn covers(&self, service: &Key) -> bool {
-        service.is_in(Kind::Service, &self.namespace)
+    pub(super) fn matches_service(&self, service: &Key) -> bool {
+        service.has_kind_and_namespace(Kind::Service, &self.namespace)
             && (self.name.is_empty() || *self.name == *service.name)
     }
 
     /// The number of wildcards. The narrowest host wins.
-    pub(super) fn width(&self) -> usize {
+    pub(super) fn wildcard_count(&self) -> usize {
         [&self.namespace, &self.name].iter().filter(|part| part.is_empty()).count()
     }
 
-    pub(super) fn services(&self, reader: &Reader<'_>) -> Vec<Value> {
+    pub(super) fn matching_services(&self, reader: &Reader<'_>) -> Vec<Value> {
         if self.name.is_empty() {
             return reader.list(Kind::Service, &self.namespace);
         }
@@ -126,36 +128,41 @@ impl Host {
 
 /// The namespaces whose clients obey an object about the Services of `namespace`; `None` for all.
 /// No namespace decides over the calls between two others.
-pub(super) fn audience(key: &Key, spec: &Value, namespace: &str) -> Option<Vec<String>> {
-    let own = &*key.namespace;
-    let names = spec["exportTo"].list().iter().map(|it| if it == "." { own } else { it.text() });
+pub(super) fn client_namespaces(key: &Key, spec: &Value, namespace: &str) -> Option<Vec<String>> {
+    let own_namespace = &*key.namespace;
+    let names = spec["exportTo"]
+        .list()
+        .iter()
+        .map(|name| if name == "." { own_namespace } else { name.text() });
     let names = Vec::from_iter(names.map(str::to_owned));
     let is_public = names.is_empty() || names.iter().any(|name| name == "*");
-    if own == namespace || own == ROOT_NAMESPACE {
+    if own_namespace == namespace || own_namespace == ROOT_NAMESPACE {
         return (!is_public).then_some(names);
     }
-    Some(Vec::from_iter((is_public || names.iter().any(|name| name == own)).then(|| own.into())))
+    // The Services are in another namespace, so the object can affect only its own clients.
+    let is_exported_to_self = is_public || names.iter().any(|name| name == own_namespace);
+    Some(Vec::from_iter(is_exported_to_self.then(|| own_namespace.into())))
 }
 
 /// A number that is set. In Istio's API, zero stands for the default.
-pub(super) fn positive(value: &Value) -> Option<u32> {
+pub(super) fn positive_number(value: &Value) -> Option<u32> {
     value.number().filter(|number| *number > 0)
 }
 
 /// Parses a duration such as `0.5s` or `1m30s`. Zero means none.
-pub(super) fn duration(value: &Value) -> Option<Duration> {
+pub(super) fn parse_duration(value: &Value) -> Option<Duration> {
     let nanos = skiff_duration::go_nanos(value.as_str()?).filter(|nanos| *nanos > 0)?;
     let time = u64::try_from(nanos).map_or(MAX_DURATION, Duration::from_nanos);
     Some(time.clamp(Duration::from_millis(1), MAX_DURATION))
 }
 
 /// A duration as a TrafficPolicy writes it.
-pub(super) fn millis(value: &Value) -> Option<String> {
-    duration(value).map(|time| format!("{}ms", time.as_millis()))
+pub(super) fn duration_as_millis_text(value: &Value) -> Option<String> {
+    parse_duration(value).map(|time| format!("{}ms", time.as_millis()))
 }
 
 /// Compiles the spec of a TrafficPolicy, without its null fields.
-pub(super) fn native(name: String, mut spec: Value) -> Policy {
+pub(super) fn compile_policy_spec(name: String, mut spec: Value) -> Policy {
     drop_nulls(&mut spec);
     Policy { name, ..translate("", "", &spec, &|_, _| None) }
 }

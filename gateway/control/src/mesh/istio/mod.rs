@@ -27,74 +27,86 @@ use skiff_gateway::table::Policy;
 use skiff_mesh_identity::directory::Workload;
 
 pub use self::definitions::{LABEL, companions, definitions, is_own};
-use self::destination_rule::{DestinationRule, Rules};
-use self::fields::Report;
-use self::targets::Guard;
-use self::virtual_service::{Claim, Translator};
-use crate::isolation::Isolation;
+use self::destination_rule::{DestinationRule, ServiceDestinationRules};
+use self::fields::WarningCollector;
+use self::targets::ScopedPolicy;
+use self::virtual_service::{ServiceRoutes, VirtualServiceTranslator};
+use crate::isolation::NamespaceIsolation;
 use crate::kind::{Key, Kind};
 use crate::memo::{Memos, Pass, Reader};
-use crate::mesh::attachment::Attachment;
-use crate::mesh::endpoints::Lists;
+use crate::mesh::attachment::RouteAttachment;
+use crate::mesh::endpoints::EndpointLists;
 use crate::policies::Policies;
 use crate::problem::Problem;
 
 /// The translations of all objects.
 #[derive(Default)]
-pub(crate) struct Istio {
-    rules: Memos<Plan<DestinationRule>>,
-    routes: Memos<Plan<Vec<Claim>>>,
-    modes: Memos<Plan<authentication::Modes>>,
-    guards: Memos<Plan<Guard>>,
-    tokens: Memos<Plan<Guard>>,
+pub(crate) struct IstioTranslations {
+    rules: Memos<TranslatedObject<DestinationRule>>,
+    routes: Memos<TranslatedObject<Vec<ServiceRoutes>>>,
+    modes: Memos<TranslatedObject<authentication::MutualTlsModes>>,
+    guards: Memos<TranslatedObject<ScopedPolicy>>,
+    tokens: Memos<TranslatedObject<ScopedPolicy>>,
 }
 
 /// A snapshot of the servers' side, oldest first.
 #[derive(Clone, Default)]
-pub(crate) struct IstioGuards {
-    modes: Vec<Arc<authentication::Modes>>,
-    guards: Vec<Arc<Guard>>,
+pub(crate) struct IstioAccessRules {
+    modes: Vec<Arc<authentication::MutualTlsModes>>,
+    guards: Vec<Arc<ScopedPolicy>>,
 }
 
-struct Plan<T> {
+struct TranslatedObject<T> {
     /// `None` for an object without effect.
     result: Option<Arc<T>>,
     warnings: Vec<Problem>,
 }
 
-type Translate<'a, T> = &'a dyn Fn(&Reader<'_>, &Value, &mut Report) -> Option<T>;
+type TranslateFn<'a, T> = &'a dyn Fn(&Reader<'_>, &Value, &mut WarningCollector) -> Option<T>;
 
-impl Istio {
+impl IstioTranslations {
     pub(crate) fn update(
         &mut self,
         pass: &mut Pass<'_>,
-        lists: &Lists,
+        lists: &EndpointLists,
         policies: &Policies,
-        isolation: &Isolation,
+        isolation: &NamespaceIsolation,
     ) {
-        self.rules.translate(pass, Kind::DestinationRule, &|reader, object, report| {
-            destination_rule::plan(reader, &object["spec"], report)
+        self.rules.translate_kind(pass, Kind::DestinationRule, &|reader, object, report| {
+            destination_rule::plan_destination_rule(reader, &object["spec"], report)
         });
         let rules = &self.rules;
-        self.routes.translate(pass, Kind::VirtualService, &|reader, object, report| {
-            Translator { reader, lists, policies, rules, spec: &object["spec"], report }.plan()
+        self.routes.translate_kind(pass, Kind::VirtualService, &|reader, object, report| {
+            VirtualServiceTranslator {
+                reader,
+                lists,
+                policies,
+                rules,
+                spec: &object["spec"],
+                report,
+            }
+            .plan_routes()
         });
-        self.modes.translate(pass, Kind::PeerAuthentication, &|reader, object, report| {
-            Some(authentication::plan(reader.subject, &object["spec"], report))
+        self.modes.translate_kind(pass, Kind::PeerAuthentication, &|reader, object, report| {
+            Some(authentication::plan_peer_authentication(reader.subject, &object["spec"], report))
         });
-        self.guards.translate(pass, Kind::AuthorizationPolicy, &authorization::plan);
-        self.tokens.translate(pass, Kind::RequestAuthentication, &|reader, object, report| {
-            Some(tokens::plan(reader, isolation, &object["spec"], report))
+        self.guards.translate_kind(
+            pass,
+            Kind::AuthorizationPolicy,
+            &authorization::plan_authorization_policy,
+        );
+        self.tokens.translate_kind(pass, Kind::RequestAuthentication, &|reader, object, report| {
+            Some(tokens::plan_request_authentication(reader, isolation, &object["spec"], report))
         });
     }
 
     /// Of a namespace's VirtualServices for one Service, the narrowest and then the oldest counts.
-    pub(crate) fn attachments(&self) -> impl Iterator<Item = &Arc<Attachment>> {
+    pub(crate) fn attachments(&self) -> impl Iterator<Item = &Arc<RouteAttachment>> {
         let mut winners = BTreeMap::new();
-        for (key, claims) in self.routes.results() {
+        for (key, claims) in self.routes.results_oldest_first() {
             for claim in claims.iter() {
                 let winner = winners.entry((&key.namespace, &claim.service)).or_insert(claim);
-                if claim.width < winner.width {
+                if claim.wildcard_count < winner.wildcard_count {
                     *winner = claim;
                 }
             }
@@ -102,72 +114,83 @@ impl Istio {
         winners.into_values().flat_map(|claim| &claim.attachments)
     }
 
-    pub(crate) fn rules(&self, reader: &Reader<'_>, service: &Key) -> Rules<'_> {
-        Rules::of(&self.rules, reader, service)
+    pub(crate) fn destination_rules_for(
+        &self,
+        reader: &Reader<'_>,
+        service: &Key,
+    ) -> ServiceDestinationRules<'_> {
+        ServiceDestinationRules::find_for_service(&self.rules, reader, service)
     }
 
-    pub(crate) fn guards(&self) -> IstioGuards {
-        let guards = self.tokens.results().chain(self.guards.results());
-        IstioGuards {
-            modes: self.modes.results().map(|(_, it)| it.clone()).collect(),
-            guards: guards.map(|(_, it)| it.clone()).collect(),
+    pub(crate) fn access_rules(&self) -> IstioAccessRules {
+        let guards = self.tokens.results_oldest_first().chain(self.guards.results_oldest_first());
+        IstioAccessRules {
+            modes: self.modes.results_oldest_first().map(|(_, modes)| modes.clone()).collect(),
+            guards: guards.map(|(_, guard)| guard.clone()).collect(),
         }
     }
 
     pub(crate) fn warnings(&self, key: &Key) -> Vec<Problem> {
         match key.kind {
-            Kind::VirtualService => self.routes.warnings(key, |own, older| {
-                let same = |a: &Claim, b: &Claim| (&a.service, a.width) == (&b.service, b.width);
-                let lost = own.iter().find(|a| older.iter().any(|b| same(a, b)))?;
+            Kind::VirtualService => self.routes.warnings_with_conflict(key, |newer, older| {
+                let same = |a: &ServiceRoutes, b: &ServiceRoutes| {
+                    (&a.service, a.wildcard_count) == (&b.service, b.wildcard_count)
+                };
+                let lost = newer.iter().find(|a| older.iter().any(|b| same(a, b)))?;
                 Some(format!("spec.hosts {}", lost.service.name))
             }),
-            Kind::DestinationRule => self.rules.warnings(key, |own, older| {
-                let both = [own, older].iter().all(|it| it.spec["trafficPolicy"].is_object());
-                (both && own.host == older.host).then(|| "spec.trafficPolicy".into())
+            Kind::DestinationRule => self.rules.warnings_with_conflict(key, |newer, older| {
+                let both_have_policy =
+                    [newer, older].iter().all(|rule| rule.spec["trafficPolicy"].is_object());
+                (both_have_policy && newer.host == older.host).then(|| "spec.trafficPolicy".into())
             }),
-            Kind::PeerAuthentication => self.modes.warnings(key, |own, older| {
-                (own.selector == older.selector).then(|| "spec".into())
+            Kind::PeerAuthentication => self.modes.warnings_with_conflict(key, |newer, older| {
+                (newer.selector == older.selector).then(|| "spec".into())
             }),
-            Kind::RequestAuthentication => self.tokens.warnings(key, |_, _| None),
-            _ => self.guards.warnings(key, |_, _| None),
+            Kind::RequestAuthentication => self.tokens.warnings_with_conflict(key, |_, _| None),
+            _ => self.guards.warnings_with_conflict(key, |_, _| None),
         }
     }
 }
 
-impl IstioGuards {
+impl IstioAccessRules {
     /// The ports that have a mode of their own.
-    pub(crate) fn ports(&self) -> impl Iterator<Item = u16> {
+    pub(crate) fn ports_with_own_mode(&self) -> impl Iterator<Item = u16> {
         self.modes.iter().flat_map(|mode| mode.ports.keys().copied())
     }
 
     /// The guards of a pod's port. None of them makes it permissive.
-    pub(crate) fn of(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
-        let strict = authentication::guard(&self.modes, pod, port);
-        let covering = self.guards.iter().filter_map(|guard| guard.of(pod));
-        tokens::merge(strict.into_iter().chain(covering).collect())
+    pub(crate) fn policies_for_port(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
+        let strict = authentication::strict_policy_for_port(&self.modes, pod, port);
+        let covering = self.guards.iter().filter_map(|guard| guard.policy_for_pod(pod));
+        tokens::merge_token_issuers(strict.into_iter().chain(covering).collect())
     }
 }
 
-impl<T: Send + Sync + 'static> Memos<Plan<T>> {
-    fn translate(&mut self, pass: &mut Pass<'_>, kind: Kind, translate: Translate<'_, T>) {
+impl<T: Send + Sync + 'static> Memos<TranslatedObject<T>> {
+    fn translate_kind(&mut self, pass: &mut Pass<'_>, kind: Kind, translate: TranslateFn<'_, T>) {
         self.update(pass, &[kind], &|reader, key, object| {
-            let mut report = Report::new(key, object);
+            let mut report = WarningCollector::new(key, object);
             let result = translate(reader, object, &mut report).map(Arc::new);
-            Some(Plan { result, warnings: report.finish() })
+            Some(TranslatedObject { result, warnings: report.into_warnings() })
         });
     }
 
-    fn results(&self) -> impl Iterator<Item = (&Key, &Arc<T>)> {
+    fn results_oldest_first(&self) -> impl Iterator<Item = (&Key, &Arc<T>)> {
         self.oldest_first().into_iter().filter_map(|(key, plan)| Some((key, plan.result.as_ref()?)))
     }
 
-    /// `lost` names the field that an older object of the namespace overrides.
-    fn warnings(&self, key: &Key, lost: fn(&T, &T) -> Option<String>) -> Vec<Problem> {
+    /// `overridden_field` names the field that an older object of the namespace overrides.
+    fn warnings_with_conflict(
+        &self,
+        key: &Key,
+        overridden_field: fn(&T, &T) -> Option<String>,
+    ) -> Vec<Problem> {
         let Some(plan) = self.get(key) else { return Vec::new() };
-        let older = self.results().take_while(|(other, _)| *other != key);
+        let older = self.results_oldest_first().take_while(|(other, _)| *other != key);
         let mut rivals = older.filter(|(other, _)| other.namespace == key.namespace);
-        let conflict = rivals.find_map(|(other, theirs)| {
-            let field = lost(plan.result.as_ref()?, theirs)?;
+        let conflict = rivals.find_map(|(other, other_result)| {
+            let field = overridden_field(plan.result.as_ref()?, other_result)?;
             let message = format!("{field} is ignored: the older {other} has the same target");
             Some(Problem::new("Conflicted", message + "; merge the two"))
         });

@@ -11,67 +11,68 @@ use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
 use skiff_mesh_identity::directory::Workload;
 
-use super::fields::{ROOT_NAMESPACE, Report};
+use super::fields::{ROOT_NAMESPACE, WarningCollector};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::memo::Reader;
-use crate::mesh::attachment::{Selector, selector, selects};
+use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
 
-pub(super) const CLOSED: &str = "the selected pods refuse everything";
+pub(super) const PODS_REFUSE_EVERYTHING: &str = "the selected pods refuse everything";
 
 /// A policy with the pods that it guards.
-pub(super) struct Guard {
+pub(super) struct ScopedPolicy {
     /// `None` for the whole mesh.
     namespace: Option<Arc<str>>,
     selectors: Vec<Selector>,
     policy: Arc<Policy>,
     /// The guard of the other pods, if the policy is meant for a gateway in front of them.
-    behind: Option<Arc<Policy>>,
+    behind_gateway: Option<Arc<Policy>>,
 }
 
-impl Guard {
+impl ScopedPolicy {
     /// Closes the pods without a `policy`, or if a field that nobody has reported is unknown.
     pub(super) fn new(
         reader: &Reader<'_>,
         spec: &Value,
         policy: Option<Policy>,
-        report: &mut Report,
+        report: &mut WarningCollector,
     ) -> Self {
         let key = reader.subject;
         let named = |policy| Arc::new(Policy { name: key.to_string(), ..policy });
         let targets = Vec::from_iter(spec["targetRefs"].list().iter().chain(spec.get("targetRef")));
-        let selectors = selectors(reader, spec, &targets, report);
-        let is_sound = !report.has_unknown("spec", CLOSED) && selectors.is_some();
-        let behind = is_for_gateway(&spec["selector"]["matchLabels"]).then(|| {
-            report.unsupported(
+        let selectors = target_pod_selectors(reader, spec, &targets, report);
+        let is_enforceable =
+            !report.report_unknown_fields("spec", PODS_REFUSE_EVERYTHING) && selectors.is_some();
+        let behind_gateway = selects_istio_gateway(&spec["selector"]["matchLabels"]).then(|| {
+            report.add_unsupported_field(
                 "spec.selector for an ingress gateway",
                 "all members in the policy's reach refuse the gateway; replace it with a \
                  TrafficPolicy for the Gateway",
             );
             let account = format!("{}/{}", gateway::NAMESPACE, gateway::NAME);
-            named(denial(Rule::field(Attribute::ServiceAccount, &[account], &[]).ok()))
+            named(deny_policy(Rule::field(Attribute::ServiceAccount, &[account], &[]).ok()))
         });
         let is_global = &*key.namespace == ROOT_NAMESPACE
-            && targets.iter().all(|it| it["kind"] == "GatewayClass");
+            && targets.iter().all(|target| target["kind"] == "GatewayClass");
         Self {
             namespace: (!is_global).then(|| key.namespace.clone()),
             selectors: selectors.unwrap_or_else(|| vec![Selector::new()]),
-            policy: named(policy.filter(|_| is_sound).unwrap_or_else(|| denial(None))),
-            behind,
+            policy: named(policy.filter(|_| is_enforceable).unwrap_or_else(|| deny_policy(None))),
+            behind_gateway,
         }
     }
 
-    pub(super) fn of(&self, pod: &Workload) -> Option<Arc<Policy>> {
-        if self.namespace.as_deref().is_some_and(|own| own != pod.namespace) {
+    pub(super) fn policy_for_pod(&self, pod: &Workload) -> Option<Arc<Policy>> {
+        if self.namespace.as_deref().is_some_and(|namespace| namespace != pod.namespace) {
             return None;
         }
-        let is_selected = self.selectors.iter().any(|selector| selects(selector, pod));
-        if is_selected { Some(self.policy.clone()) } else { self.behind.clone() }
+        let is_selected = self.selectors.iter().any(|selector| selects_pod(selector, pod));
+        if is_selected { Some(self.policy.clone()) } else { self.behind_gateway.clone() }
     }
 }
 
 /// Refuses the clients of a rule, or all.
-fn denial(clients: Option<Rule>) -> Policy {
+fn deny_policy(clients: Option<Rule>) -> Policy {
     let mut policy = Policy::default();
     let deny = vec![Rule::All(Vec::from_iter(clients))];
     policy.traffic_mut().access.authorization = Some(Authorization { deny, allow: None });
@@ -79,7 +80,7 @@ fn denial(clients: Option<Rule>) -> Policy {
 }
 
 /// Recognises the labels that Istio gives to the pods of its gateways.
-fn is_for_gateway(labels: &Value) -> bool {
+fn selects_istio_gateway(labels: &Value) -> bool {
     let names = ["gateway.networking.k8s.io/gateway-name", "istio.io/gateway-name"];
     labels["istio"].text().starts_with("ingress")
         || labels["app"].text().starts_with("istio-ingress")
@@ -87,21 +88,22 @@ fn is_for_gateway(labels: &Value) -> bool {
 }
 
 /// The selectors of the guarded pods; `None` if a target does not tell them.
-fn selectors(
+fn target_pod_selectors(
     reader: &Reader<'_>,
     spec: &Value,
     targets: &[&Value],
-    report: &mut Report,
+    report: &mut WarningCollector,
 ) -> Option<Vec<Selector>> {
-    let own = selector(&spec["selector"]["matchLabels"]);
-    let mut all = Vec::from_iter((targets.is_empty() || !own.is_empty()).then_some(own));
+    let spec_selector = parse_selector(&spec["selector"]["matchLabels"]);
+    let mut selectors =
+        Vec::from_iter((targets.is_empty() || !spec_selector.is_empty()).then_some(spec_selector));
     let namespace = &*reader.subject.namespace;
     for target in targets {
         let key = Key::new(Kind::Service, namespace, target["name"].text());
-        let selector = reader.get(&key).map(|service| selector(&service["spec"]["selector"]));
+        let selector = reader.get(&key).map(|service| parse_selector(&service["spec"]["selector"]));
         let is_local = ["", namespace].contains(&target["namespace"].text());
         if target["kind"] != "Service" || !is_local || selector == Some(Selector::new()) {
-            report.unsupported(
+            report.add_unsupported_field(
                 &format!("spec.targetRefs to {} {}", target["kind"].text(), key.name),
                 "all pods in the policy's reach refuse everything; use spec.selector, or a \
                  Service with a selector in this namespace",
@@ -109,9 +111,10 @@ fn selectors(
             return None;
         }
         if selector.is_none() {
-            report.add("TargetNotFound", format!("spec.targetRefs: {key} {DOES_NOT_EXIST}"));
+            report
+                .add_warning("TargetNotFound", format!("spec.targetRefs: {key} {DOES_NOT_EXIST}"));
         }
-        all.extend(selector);
+        selectors.extend(selector);
     }
-    Some(all)
+    Some(selectors)
 }

@@ -13,7 +13,7 @@ use crate::kind::Kind::{
     self, AuthorizationPolicy, DestinationRule, PeerAuthentication, RequestAuthentication,
     VirtualService,
 };
-use crate::mesh::tests::Mesh;
+use crate::mesh::tests::TestMesh;
 
 /// Clients: members in the namespaces `a` and `b`, and a stranger.
 const A: &str = "10.0.1.1";
@@ -25,19 +25,23 @@ const V2: &str = "route: [{destination: {host: web.a.svc.cluster.local, subset: 
 const SUBSETS: &str = "subsets: [{name: v1, labels: {v: '1'}}, {name: v2, labels: {v: '2'}}]";
 
 /// The Service `a/web` with the pods 10.0.0.1 in `v1` and 10.0.0.2 in `v2`.
-struct Lesson(Mesh);
+struct IstioFixture(TestMesh);
 
-impl Lesson {
+impl IstioFixture {
     fn new() -> Self {
-        let mut mesh = Mesh::new();
-        mesh.pod("a/client", A, "app: front");
-        mesh.pod("b/client", B, "");
-        mesh.service("a/web", "clusterIPs: [10.96.0.1], selector: {app: web}");
+        let mut mesh = TestMesh::new();
+        mesh.put_member_pod("a/client", A, "app: front");
+        mesh.put_member_pod("b/client", B, "");
+        mesh.put_service("a/web", "clusterIPs: [10.96.0.1], selector: {app: web}");
         let endpoints = [1, 2].map(|n| {
-            mesh.pod(&format!("a/v{n}"), &format!("10.0.0.{n}"), &format!("app: web, v: '{n}'"));
+            mesh.put_member_pod(
+                &format!("a/v{n}"),
+                &format!("10.0.0.{n}"),
+                &format!("app: web, v: '{n}'"),
+            );
             format!("{{addresses: [10.0.0.{n}], targetRef: {{name: v{n}}}}}")
         });
-        mesh.endpoints("a/web", "IPv4", &endpoints.join(", "));
+        mesh.put_endpoints("a/web", "IPv4", &endpoints.join(", "));
         let mut lesson = Self(mesh);
         assert_eq!(lesson.put(DestinationRule, "a/web", &format!("host: web, {SUBSETS}")), "");
         lesson
@@ -47,32 +51,35 @@ impl Lesson {
     fn put(&mut self, kind: Kind, path: &str, spec: &str) -> String {
         self.0.put(kind, path, &format!("spec: {{{spec}}}"));
         self.0
-            .writes(kind, path)
+            .planned_writes(kind, path)
             .iter()
             .map(|write| format!("{write:?}"))
             .collect::<Vec<_>>()
             .concat()
     }
 
-    fn http(&mut self, rules: &str) -> String {
+    fn put_http_rules(&mut self, rules: &str) -> String {
         self.put(VirtualService, "a/web", &format!("hosts: [web], http: [{rules}]"))
     }
 
-    fn routed(&self, client: &str, port: u16, call: &str) -> String {
+    fn describe_routing(&self, client: &str, port: u16, call: &str) -> String {
         let to = ([10, 96, 0, 1], port).into();
-        let routing = self.0.explainer().route(client.parse().unwrap(), to, Some(&request(call)));
-        routing.map_or("unrouted".into(), |it| format!("{} {:?}", it.rules[0], it.endpoints))
+        let routing =
+            self.0.explainer().route(client.parse().unwrap(), to, Some(&parse_request(call)));
+        routing.map_or("unrouted".into(), |routing| {
+            format!("{} {:?}", routing.rules[0], routing.endpoints)
+        })
     }
 
     fn first_route(&mut self) -> Arc<Route> {
-        let client = self.0.pod("a/client", A, "");
+        let client = self.0.put_member_pod("a/client", A, "");
         let destination = self.0.table().outbound(&client, ([10, 96, 0, 1], 80).into()).unwrap();
         destination.routes.as_ref().unwrap().iter().next().unwrap().clone()
     }
 
     /// The verdicts of `v1` for [`A`], [`B`] and [`PLAIN`].
-    fn verdicts(&self, port: u16, call: &str) -> String {
-        let request = (!call.is_empty()).then(|| request(call));
+    fn access_decisions(&self, port: u16, call: &str) -> String {
+        let request = (!call.is_empty()).then(|| parse_request(call));
         String::from_iter([A, B, PLAIN].map(|client| {
             let from = client.parse().unwrap();
             let to = ([10, 0, 0, 1], port).into();
@@ -82,15 +89,20 @@ impl Lesson {
 }
 
 /// Parses `METHOD TARGET NAME=VALUE…`.
-fn request(call: &str) -> Parts {
+fn parse_request(call: &str) -> Parts {
     let mut words = call.split(' ');
     let start = http::Request::builder().method(words.next().unwrap()).uri(words.next().unwrap());
     let headers = words.filter_map(|word| word.split_once('='));
-    headers.fold(start, |it, (name, value)| it.header(name, value)).body(()).unwrap().into_parts().0
+    headers
+        .fold(start, |builder, (name, value)| builder.header(name, value))
+        .body(())
+        .unwrap()
+        .into_parts()
+        .0
 }
 
 #[track_caller]
-fn has(text: &str, part: &str) {
+fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
 }
 
@@ -107,7 +119,7 @@ fn the_api_server_takes_the_definitions() {
 
 #[test]
 fn the_first_matching_rule_takes_a_request() {
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     for (matched, taken, left) in [
         ("headers: {end-user: {exact: jason}}", "GET /long end-user=jason", "GET / end-user=jo"),
         ("headers: {x: {}}", "GET / x=1", "GET /"),
@@ -120,50 +132,59 @@ fn the_first_matching_rule_takes_a_request() {
         ("authority: {prefix: web}", "GET / host=web:80", "GET / host=x"),
     ] {
         let later = format!("{{match: [{{uri: {{exact: /long}}}}], {V1}}}, {{{V1}}}");
-        assert_eq!(lesson.http(&format!("{{match: [{{{matched}}}], {V2}}}, {later}")), "");
-        has(&lesson.routed(A, 80, taken), "rule 0: 100% to a/web:80/v2 {10.0.0.2:8080}");
-        has(&lesson.routed(A, 80, left), "v1 {10.0.0.1:8080}");
+        assert_eq!(
+            lesson.put_http_rules(&format!("{{match: [{{{matched}}}], {V2}}}, {later}")),
+            ""
+        );
+        assert_contains(
+            &lesson.describe_routing(A, 80, taken),
+            "rule 0: 100% to a/web:80/v2 {10.0.0.2:8080}",
+        );
+        assert_contains(&lesson.describe_routing(A, 80, left), "v1 {10.0.0.1:8080}");
     }
     for source in ["sourceLabels: {app: front}", "sourceNamespace: a"] {
-        lesson.http(&format!("{{match: [{{{source}, method: {{exact: GET}}}}], {V2}}}"));
-        has(&lesson.routed(A, 80, "GET /"), "v2");
-        has(&lesson.routed(A, 80, "PUT /"), "404");
-        assert_eq!(lesson.routed(B, 80, "GET /"), "unrouted");
+        lesson.put_http_rules(&format!("{{match: [{{{source}, method: {{exact: GET}}}}], {V2}}}"));
+        assert_contains(&lesson.describe_routing(A, 80, "GET /"), "v2");
+        assert_contains(&lesson.describe_routing(A, 80, "PUT /"), "404");
+        assert_eq!(lesson.describe_routing(B, 80, "GET /"), "unrouted");
     }
 }
 
 #[test]
 fn weights_shift_requests_and_connections() {
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     let to = |subset, weight| {
         format!("{{destination: {{host: web, subset: {subset}}}, weight: {weight}}}")
     };
     let route = format!("route: [{}, {}]", to("v1", 80), to("v3", 20));
     let spec =
         format!("hosts: [web], http: [{{{route}}}], tcp: [{{match: [{{port: 82}}], {route}}}]");
-    has(&lesson.put(VirtualService, "a/web", &spec), "a subset v3");
-    has(&lesson.routed(B, 80, "GET /"), "80% to a/web:80/v1, 20% refused with 503");
+    assert_contains(&lesson.put(VirtualService, "a/web", &spec), "a subset v3");
+    assert_contains(
+        &lesson.describe_routing(B, 80, "GET /"),
+        "80% to a/web:80/v1, 20% refused with 503",
+    );
     lesson.put(DestinationRule, "a/more", "host: web, subsets: [{name: v3, labels: {v: '3'}}]");
-    has(&lesson.routed(B, 82, "GET /"), "20% to a/web:82/v3 (no endpoints)");
-    lesson.0.pod("a/v2", "10.0.0.2", "v: '3'");
-    has(&lesson.routed(B, 82, "GET /"), "v3 {10.0.0.1:82, 10.0.0.2:82}");
+    assert_contains(&lesson.describe_routing(B, 82, "GET /"), "20% to a/web:82/v3 (no endpoints)");
+    lesson.0.put_member_pod("a/v2", "10.0.0.2", "v: '3'");
+    assert_contains(&lesson.describe_routing(B, 82, "GET /"), "v3 {10.0.0.1:82, 10.0.0.2:82}");
 }
 
 #[test]
 fn a_rule_has_faults_limits_and_mirrors() {
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     let rule = "timeout: 0.5s, retries: {attempts: 3, retryOn: 'gateway-error,429'}, \
         fault: {delay: {percent: 100, fixedDelay: 7s}, abort: {grpcStatus: UNAVAILABLE}}, \
         mirror: {host: web, subset: v2}, mirrorPercentage: {value: 25.0}";
-    assert_eq!(lesson.http(&format!("{{{rule}, {V1}}}")), "");
+    assert_eq!(lesson.put_http_rules(&format!("{{{rule}, {V1}}}")), "");
     let extras = "injects faults; times out after 500ms; retries: 3; 25% copied to a/web:80/v2";
-    has(&lesson.routed(A, 80, "GET /"), extras);
+    assert_contains(&lesson.describe_routing(A, 80, "GET /"), extras);
     let route = lesson.first_route();
     assert_eq!(route.timeouts.request, Some(Duration::from_millis(500)));
     assert_eq!(route.retry.as_ref().unwrap().codes, [502, 503, 504, 429]);
     assert!(matches!(&route.filters[..], [Filter::Mirror(to, 0.25)] if to.name == "a/web:80/v2"));
     for (text, millis) in [("1m30s", Some(90_000)), ("180.000s", Some(180_000)), ("0s", None)] {
-        assert_eq!(fields::duration(&json!(text)), millis.map(Duration::from_millis));
+        assert_eq!(fields::parse_duration(&json!(text)), millis.map(Duration::from_millis));
     }
 }
 
@@ -174,7 +195,7 @@ fn a_subset_and_a_port_override_the_general_policy() {
             portLevelSettings: [{port: {number: 81}, loadBalancer: {simple: LEAST_CONN}}]},
           subsets: [{name: v1, trafficPolicy: {loadBalancer: {simple: ROUND_ROBIN}}}]}",
     );
-    let host = fields::Host::parse("web", "a").unwrap();
+    let host = fields::HostPattern::parse("web", "a").unwrap();
     let rule = super::DestinationRule { host, spec: spec.unwrap() };
     let key = crate::tests::key(DestinationRule, "a/web");
     for (port, subset, balance, failures) in [
@@ -182,16 +203,21 @@ fn a_subset_and_a_port_override_the_general_policy() {
         (80, "v1", Balance::RoundRobin, Some(1)),
         (81, "", Balance::LeastRequest, None),
     ] {
-        let policy = super::Rules(vec![(&key, &rule)]).policy(port, subset).unwrap();
+        let policy = super::ServiceDestinationRules(vec![(&key, &rule)])
+            .policy_for_subset(port, subset)
+            .unwrap();
         let delivery = &policy.traffic.as_ref().unwrap().delivery;
         assert_eq!(delivery.balance, Some(balance));
-        assert_eq!(delivery.ejection.as_ref().map(|it| it.consecutive_failures), failures);
+        assert_eq!(
+            delivery.ejection.as_ref().map(|ejection| ejection.consecutive_failures),
+            failures
+        );
     }
 }
 
 #[test]
 fn a_part_that_is_not_obeyed_is_named() {
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     for (rule, event, result) in [
         (format!("match: [{{urn: {{}}}}], {V2}"), "spec.http[0].match[0].urn", "rule 1"),
         (format!("match: [{{statPrefix: x}}], {V2}"), "statPrefix", "rule 0"),
@@ -199,51 +225,67 @@ fn a_part_that_is_not_obeyed_is_named() {
         (format!("headers: {{request: {{set: {{x: '%HOSTNAME%'}}}}}}, {V2}"), "variable", "rule 0"),
         ("delegate: {name: x}".into(), "spec.http[0].delegate", "refused with 500"),
     ] {
-        has(&lesson.http(&format!("{{{rule}}}, {{{V1}}}")), event);
-        [80, 81].iter().for_each(|port| has(&lesson.routed(A, *port, "GET /"), result));
+        assert_contains(&lesson.put_http_rules(&format!("{{{rule}}}, {{{V1}}}")), event);
+        [80, 81]
+            .iter()
+            .for_each(|port| assert_contains(&lesson.describe_routing(A, *port, "GET /"), result));
     }
     let spec = format!("hosts: [web], gateways: [edge], http: [{{{V1}}}]");
-    has(&lesson.put(VirtualService, "a/web", &spec), "spec.gateways edge");
-    assert_eq!(lesson.routed(A, 80, "GET /"), "unrouted");
-    has(&lesson.put(DestinationRule, "a/x", "host: shop.test"), "is no Service");
-    lesson.http(&format!("{{{V1}}}"));
+    assert_contains(&lesson.put(VirtualService, "a/web", &spec), "spec.gateways edge");
+    assert_eq!(lesson.describe_routing(A, 80, "GET /"), "unrouted");
+    assert_contains(&lesson.put(DestinationRule, "a/x", "host: shop.test"), "is no Service");
+    lesson.put_http_rules(&format!("{{{V1}}}"));
     let spec = format!("host: web, {SUBSETS}, trafficPolicy: {{tls: {{mode: SIMPLE}}}}");
-    has(&lesson.put(DestinationRule, "a/web", &spec), "tls.mode SIMPLE");
-    has(&lesson.routed(A, 80, "GET /"), "refused");
+    assert_contains(&lesson.put(DestinationRule, "a/web", &spec), "tls.mode SIMPLE");
+    assert_contains(&lesson.describe_routing(A, 80, "GET /"), "refused");
     // The rule also holds under a route of the Gateway API.
     lesson.put(Kind::HttpRoute, "a/web", "parentRefs: [{kind: Service, name: web}], rules: [{}]");
-    has(&lesson.routed(A, 80, "GET /"), "HTTPRoute a/web, rule 0: 100% refused");
+    assert_contains(
+        &lesson.describe_routing(A, 80, "GET /"),
+        "HTTPRoute a/web, rule 0: 100% refused",
+    );
 }
 
 #[test]
 fn neither_a_newer_object_nor_another_namespace_takes_over_a_service() {
-    let mut lesson = Lesson::new();
-    lesson.http(&format!("{{{V1}}}"));
+    let mut lesson = IstioFixture::new();
+    lesson.put_http_rules(&format!("{{{V1}}}"));
     let spec = format!("hosts: [web.a.svc.cluster.local], http: [{{{V2}}}]");
-    has(&lesson.put(VirtualService, "a/younger", &spec), "the older VirtualService a/web");
-    has(&lesson.put(VirtualService, "b/web", &spec), "only clients in b");
-    has(&lesson.routed(A, 80, "GET /"), "v1");
-    has(&lesson.routed(B, 80, "GET /"), "v2");
+    assert_contains(
+        &lesson.put(VirtualService, "a/younger", &spec),
+        "the older VirtualService a/web",
+    );
+    assert_contains(&lesson.put(VirtualService, "b/web", &spec), "only clients in b");
+    assert_contains(&lesson.describe_routing(A, 80, "GET /"), "v1");
+    assert_contains(&lesson.describe_routing(B, 80, "GET /"), "v2");
 }
 
 #[test]
 fn rules_leave_the_ports_of_the_other_protocol_alone() {
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     let spec = format!("hosts: [web], tcp: [{{{V2}}}]");
     assert_eq!(lesson.put(VirtualService, "a/web", &spec), "");
-    assert_eq!(lesson.routed(A, 80, "GET /"), "unrouted");
-    [81, 82].iter().for_each(|port| has(&lesson.routed(A, *port, "GET /"), "v2"));
+    assert_eq!(lesson.describe_routing(A, 80, "GET /"), "unrouted");
+    [81, 82]
+        .iter()
+        .for_each(|port| assert_contains(&lesson.describe_routing(A, *port, "GET /"), "v2"));
     lesson.put(Kind::Service, "a/web", "clusterIPs: [10.96.0.1], ports: [{name: tcp, port: 80}]");
-    has(&lesson.http(&format!("{{{V1}}}")), "spec.http: no port of Service a/web");
+    assert_contains(
+        &lesson.put_http_rules(&format!("{{{V1}}}")),
+        "spec.http: no port of Service a/web",
+    );
 }
 
 #[test]
-fn a_policy_for_istios_gateway_shuts_out_ours() {
-    let mut lesson = Lesson::new();
+fn a_policy_for_istios_gateway_makes_members_refuse_skiffs_gateway() {
+    let mut lesson = IstioFixture::new();
     let spec = "selector: {matchLabels: {app: istio-ingressgateway}}, rules: [{}]";
-    has(&lesson.put(AuthorizationPolicy, "istio-system/edge", spec), "refuse the gateway");
-    assert_eq!(lesson.verdicts(8080, "GET /"), "+++");
-    let server = lesson.0.pod("a/v1", "10.0.0.1", "");
+    assert_contains(
+        &lesson.put(AuthorizationPolicy, "istio-system/edge", spec),
+        "refuse the gateway",
+    );
+    assert_eq!(lesson.access_decisions(8080, "GET /"), "+++");
+    let server = lesson.0.put_member_pod("a/v1", "10.0.0.1", "");
     let identity = Some("spiffe://cluster.local/ns/kube-system/sa/skiff-gateway");
     let gateway = Caller { identity, address: PLAIN.parse().unwrap(), destination: None };
     assert!(Guards(&lesson.0.table().guards(&server, 8080)).may_admit(&gateway).is_err());
@@ -251,17 +293,17 @@ fn a_policy_for_istios_gateway_shuts_out_ours() {
 
 #[test]
 fn a_dry_run_ends_with_its_annotation() {
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     for (is_dry, expected) in [(true, "+++"), (false, "---")] {
         let object = format!("metadata: {{annotations: {{istio.io/dry-run: '{is_dry}'}}}}");
         lesson.0.put(AuthorizationPolicy, "a/p", &object);
-        assert_eq!(lesson.verdicts(8080, ""), expected);
+        assert_eq!(lesson.access_decisions(8080, ""), expected);
     }
 }
 
 #[test]
 fn issuers_add_up_and_fail_closed() {
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     for (path, rule, event, expected) in [
         ("a/p", "issuer: x", "set one of", "---"),
         ("a/p", "jwks: x", "no key set", "---"),
@@ -270,27 +312,38 @@ fn issuers_add_up_and_fail_closed() {
         ("a/p", "jwksUri: 'http://x.test/', timeout: 1s", "timeout", "+++"),
         ("istio-system/p", "jwksUri: 'http://y.test/'", "", "+++"),
     ] {
-        has(&lesson.put(RequestAuthentication, path, &format!("jwtRules: [{{{rule}}}]")), event);
-        assert_eq!([8080, 82].map(|port| lesson.verdicts(port, "GET /")), [expected; 2], "{rule}");
+        assert_contains(
+            &lesson.put(RequestAuthentication, path, &format!("jwtRules: [{{{rule}}}]")),
+            event,
+        );
+        assert_eq!(
+            [8080, 82].map(|port| lesson.access_decisions(port, "GET /")),
+            [expected; 2],
+            "{rule}"
+        );
     }
-    let server = lesson.0.pod("a/v1", "10.0.0.1", "");
+    let server = lesson.0.put_member_pod("a/v1", "10.0.0.1", "");
     let [joined] = &lesson.0.table().guards(&server, 8080)[..] else { panic!("one guard") };
     assert_eq!(joined.traffic.as_ref().unwrap().access.issuers.len(), 2);
 }
 
 #[test]
 fn the_closest_mode_counts() {
-    let mut lesson = Lesson::new();
-    let own = "selector: {matchLabels: {app: web}}";
+    let mut lesson = IstioFixture::new();
+    let selector = "selector: {matchLabels: {app: web}}";
     for (path, spec, expected) in [
         ("b/default", "mtls: {mode: STRICT}", "+++ +++"),
         ("istio-system/default", "mtls: {mode: STRICT}", "++- ++-"),
-        ("a/web", &format!("{own}, portLevelMtls: {{'82': {{mode: DISABLE}}}}"), "++- +++"),
+        ("a/web", &format!("{selector}, portLevelMtls: {{'82': {{mode: DISABLE}}}}"), "++- +++"),
         ("a/default", "mtls: {mode: PERMISSIVE}", "+++ +++"),
-        ("a/web", &format!("{own}, mTLS: {{mode: STRICT}}"), "++- ++-"),
+        ("a/web", &format!("{selector}, mTLS: {{mode: STRICT}}"), "++- ++-"),
     ] {
         lesson.put(PeerAuthentication, path, spec);
-        assert_eq!([8080, 82].map(|port| lesson.verdicts(port, "")).join(" "), expected, "{spec}");
+        assert_eq!(
+            [8080, 82].map(|port| lesson.access_decisions(port, "")).join(" "),
+            expected,
+            "{spec}"
+        );
     }
 }
 
@@ -320,7 +373,7 @@ fn authorization_follows_the_tasks_and_fails_closed() {
 --- --- --- ---|Gateway edge|targetRefs: [{kind: Gateway, name: edge}], rules: [{}]
 +++ --- +++ ---|CUSTOM|action: CUSTOM, rules: [{to: [{operation: {paths: [/ip]}}]}]
 +++ +++ +++ +++|AUDIT|action: AUDIT";
-    let mut lesson = Lesson::new();
+    let mut lesson = IstioFixture::new();
     for case in cases.lines() {
         let [expected, event, spec] = Vec::from_iter(case.split('|'))[..] else { panic!("{case}") };
         let events = lesson.put(AuthorizationPolicy, "a/p", spec);
@@ -329,10 +382,14 @@ fn authorization_follows_the_tasks_and_fails_closed() {
             "{spec}: {events}"
         );
         let calls = [(8080, "GET /"), (8080, "POST /ip x-token=admin"), (8080, ""), (82, "")];
-        assert_eq!(calls.map(|(port, it)| lesson.verdicts(port, it)).join(" "), expected, "{spec}");
+        assert_eq!(
+            calls.map(|(port, call)| lesson.access_decisions(port, call)).join(" "),
+            expected,
+            "{spec}"
+        );
     }
     for (path, expected) in [("b/p", "+++"), ("istio-system/p", "---")] {
         lesson.put(AuthorizationPolicy, path, "");
-        assert_eq!(lesson.verdicts(8080, ""), expected);
+        assert_eq!(lesson.access_decisions(8080, ""), expected);
     }
 }

@@ -5,11 +5,12 @@
 use std::cmp::Reverse;
 use std::net::SocketAddr;
 
-use super::{Rule, Sites};
+use super::{HostsWithRules, IngressRule};
 use crate::json::Json as _;
 
-const MAIN: &str = "daemon off; master_process off; pid pid; error_log stderr emerg; events {}";
-const HTTP: &str = "access_log off; port_in_redirect off; default_type text/html;
+const MAIN_DIRECTIVES: &str =
+    "daemon off; master_process off; pid pid; error_log stderr emerg; events {}";
+const HTTP_DIRECTIVES: &str = "access_log off; port_in_redirect off; default_type text/html;
     client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
     proxy_http_version 1.1; proxy_buffering off;
     map $http_upgrade $connection_upgrade { default upgrade; '' ''; }
@@ -26,31 +27,36 @@ const AUTH_HEADERS: &str =
     X-Original-URL $scheme://$http_host$request_uri, X-Auth-Request-Redirect $request_uri,
     X-Sent-From nginx-ingress-controller";
 
-pub(super) fn render(address: SocketAddr, sites: &Sites<'_>) -> String {
+pub(super) fn render_config(address: SocketAddr, sites: &HostsWithRules<'_>) -> String {
     let servers = sites.iter().map(|(host, rules)| {
-        format!("server {{ listen {address}; server_name {host};\n{} }}\n", server(rules))
+        format!(
+            "server {{ listen {address}; server_name {host};\n{} }}\n",
+            render_server_block(rules)
+        )
     });
-    format!("{MAIN} http {{ {HTTP}\n{} }}", String::from_iter(servers))
+    format!("{MAIN_DIRECTIVES} http {{ {HTTP_DIRECTIVES}\n{} }}", String::from_iter(servers))
 }
 
-fn server(rules: &[Rule<'_>]) -> String {
-    let is_regex = |rule: &Rule<'_>| rule.get("use-regex").or(rule.get("rewrite-target")).is_some();
+fn render_server_block(rules: &[IngressRule<'_>]) -> String {
+    let is_regex = |rule: &IngressRule<'_>| {
+        rule.annotation_value("use-regex").or(rule.annotation_value("rewrite-target")).is_some()
+    };
     let mut text = String::new();
     let mut locations = Vec::new();
     for rule in rules {
-        text += &rule.server_lines();
+        text += &rule.server_directives();
         let is_split = rule.path_type == "Prefix" && rule.path != "/" && !is_regex(rule);
         if is_split {
             locations.push((
                 format!("{}/", rule.path.trim_end_matches('/')),
                 false,
-                rule.location(),
+                rule.location_directives(),
             ));
         }
         locations.push((
             rule.path.to_owned(),
             is_split || rule.path_type == "Exact",
-            rule.location(),
+            rule.location_directives(),
         ));
     }
     if rules.iter().all(|rule| rule.path != "/") {
@@ -68,28 +74,31 @@ fn server(rules: &[Rule<'_>]) -> String {
     text
 }
 
-fn headers(own: &str) -> String {
-    let all = own.split(',').chain(CLIENT_HEADERS.split(','));
-    Vec::from_iter(all.map(|pair| format!("proxy_set_header {pair};"))).concat()
+fn proxy_header_directives(extra_headers: &str) -> String {
+    let pairs = extra_headers.split(',').chain(CLIENT_HEADERS.split(','));
+    Vec::from_iter(pairs.map(|pair| format!("proxy_set_header {pair};"))).concat()
 }
 
-impl Rule<'_> {
-    fn get(&self, annotation: &str) -> Option<&str> {
+impl IngressRule<'_> {
+    fn annotation_value(&self, annotation: &str) -> Option<&str> {
         self.annotations[annotation].as_str()
     }
 
     /// The lines of the annotations that are set, with their value in place of `%`.
-    fn fill(&self, lines: &[(&str, &str)]) -> String {
-        lines.iter().filter_map(|(name, line)| Some(line.replace('%', self.get(name)?))).collect()
+    fn fill_templates(&self, lines: &[(&str, &str)]) -> String {
+        lines
+            .iter()
+            .filter_map(|(name, line)| Some(line.replace('%', self.annotation_value(name)?)))
+            .collect()
     }
 
-    fn server_lines(&self) -> String {
+    fn server_directives(&self) -> String {
         let id = self.backend.port();
-        let headers = headers(AUTH_HEADERS);
+        let headers = proxy_header_directives(AUTH_HEADERS);
         let auth = format!(
             "location = /_auth{id} {{ internal; proxy_pass_request_body off; {headers} set $target %; proxy_pass $target; }}"
         );
-        self.fill(&[
+        self.fill_templates(&[
             ("server-snippet", "%"),
             ("app-root", "if ($uri = /) { return 302 $scheme://$http_host%; }"),
             ("auth-url", &auth),
@@ -102,13 +111,13 @@ impl Rule<'_> {
         ])
     }
 
-    fn location(&self) -> String {
+    fn location_directives(&self) -> String {
         let id = self.backend.port();
         let variable = self.annotations["auth-response-headers"].text().replace('-', "_");
         let auth = format!(
             "auth_request /_auth{id}; auth_request_set $auth_cookie $upstream_http_set_cookie; add_header Set-Cookie $auth_cookie;"
         );
-        let lines = self.fill(&[
+        let lines = self.fill_templates(&[
             ("denylist-source-range", "deny %;"),
             ("allowlist-source-range", "allow %; deny all;"),
             ("auth-url", &auth),
@@ -133,11 +142,11 @@ impl Rule<'_> {
         ]);
         format!(
             "proxy_set_header Host {}; {} {lines} proxy_pass http://{}; proxy_redirect {} {};",
-            self.get("upstream-vhost").unwrap_or("$http_host"),
-            headers(BACKEND_HEADERS),
+            self.annotation_value("upstream-vhost").unwrap_or("$http_host"),
+            proxy_header_directives(BACKEND_HEADERS),
             self.backend,
-            self.get("proxy-redirect-from").unwrap_or("off"),
-            self.get("proxy-redirect-to").unwrap_or_default(),
+            self.annotation_value("proxy-redirect-from").unwrap_or("off"),
+            self.annotation_value("proxy-redirect-to").unwrap_or_default(),
         )
     }
 }

@@ -25,7 +25,7 @@ use crate::objects::SERVICE_LABEL;
 const USERS: &str = "ann:{PLAIN}secret\n";
 
 /// An Ingress with one path.
-struct Rule<'a> {
+struct IngressRule<'a> {
     path_type: &'a str,
     path: &'a str,
     annotations: &'a Value,
@@ -33,43 +33,46 @@ struct Rule<'a> {
 }
 
 /// Hosts with their Ingresses.
-type Sites<'a> = [(&'a str, Vec<Rule<'a>>)];
+type HostsWithRules<'a> = [(&'a str, Vec<IngressRule<'a>>)];
 
-struct Nginx(Child);
+struct NginxProcess(Child);
 
 #[tokio::test]
 async fn the_gateway_answers_as_nginx_does() {
     if skiff_test_needs::skipped(skiff_test_needs::NGINX) {
         return;
     }
-    let backends = Vec::from_iter((0..8).map(wire::backend));
+    let backends = Vec::from_iter((0..8).map(wire::start_echo_backend));
     let text = std::fs::read_to_string("src/tests/nginx/sites.yaml").unwrap();
     let cases: Value = skiff_yaml::read(&text.replace("AUTH", &backends[0].to_string())).unwrap();
     let sites = Vec::from_iter(cases.as_object().unwrap().iter().map(|(host, site)| {
         let paths = site["paths"].as_object().unwrap().iter().enumerate();
-        let rules = paths.map(|(at, (text, annotations))| {
+        let rules = paths.map(|(index, (text, annotations))| {
             let (path_type, path) =
                 text.split_once(' ').unwrap_or(("ImplementationSpecific", text));
-            Rule { path_type, path, annotations, backend: backends[at] }
+            IngressRule { path_type, path, annotations, backend: backends[index] }
         });
         (host.as_str(), Vec::from_iter(rules))
     }));
     let directory = tempfile::tempdir().unwrap();
     let port = skiff_test_needs::Port::reserve();
     let nginx = port.address();
-    let _nginx = Nginx::start(directory.path(), nginx, &sites);
+    let _nginx = NginxProcess::start(directory.path(), nginx, &sites);
     let (_proxy, gateway) = start_gateway(&sites);
 
     let mut wrong = Vec::new();
     for (host, _) in &sites {
-        let same = cases[host]["same"].as_array().unwrap().iter().map(|it| (it.text(), ""));
+        let same =
+            cases[host]["same"].as_array().unwrap().iter().map(|request| (request.text(), ""));
         let known = cases[host]["different"].entries();
-        for (request, expected) in same.chain(known.map(|(it, is)| (it.as_str(), is.text()))) {
-            let [theirs, ours] = [nginx, gateway].map(|to| wire::ask(to, host, request));
-            assert_ne!(theirs[0], "502", "nginx reaches the backend for {host} {request}");
-            let found = difference(&theirs, &ours);
-            if found != expected {
-                wrong.push(format!("{host} {request:?}: {found:?}"));
+        let known = known.map(|(request, difference)| (request.as_str(), difference.text()));
+        for (request, expected) in same.chain(known) {
+            let [from_nginx, from_gateway] =
+                [nginx, gateway].map(|server| wire::send_request(server, host, request));
+            assert_ne!(from_nginx[0], "502", "nginx reaches the backend for {host} {request}");
+            let actual = describe_difference(&from_nginx, &from_gateway);
+            if actual != expected {
+                wrong.push(format!("{host} {request:?}: {actual:?}"));
             }
         }
     }
@@ -77,28 +80,29 @@ async fn the_gateway_answers_as_nginx_does() {
 }
 
 /// The lines that only one side has; of different statuses only those.
-fn difference(theirs: &[String], ours: &[String]) -> String {
-    let limit = if theirs[0] == ours[0] { usize::MAX } else { 1 };
-    let only = |sign: char, one: &[String], other: &[String]| {
-        let own = one.iter().take(limit).filter(|line| !other.contains(line));
-        Vec::from_iter(own.map(|line| format!("{sign}{line}")))
+fn describe_difference(from_nginx: &[String], from_gateway: &[String]) -> String {
+    let limit = if from_nginx[0] == from_gateway[0] { usize::MAX } else { 1 };
+    let only = |sign: char, lines: &[String], other: &[String]| {
+        let unique = lines.iter().take(limit).filter(|line| !other.contains(line));
+        Vec::from_iter(unique.map(|line| format!("{sign}{line}")))
     };
-    [only('-', theirs, ours), only('+', ours, theirs)].concat().join(" ")
+    [only('-', from_nginx, from_gateway), only('+', from_gateway, from_nginx)].concat().join(" ")
 }
 
-fn start_gateway(sites: &Sites<'_>) -> (Proxy, SocketAddr) {
+fn start_gateway(sites: &HostsWithRules<'_>) -> (Proxy, SocketAddr) {
     let mut cluster = Cluster::default();
     cluster.put(
         Kind::ConfigMap,
         "kube-system/skiff-gateway",
         "data: {ingress-nginx-defaults: 'true'}",
     );
-    let mut put =
-        |kind, name: &str, it: Value| cluster.put(kind, &format!("a/{name}"), &it.to_string());
+    let mut put = |kind, name: &str, object: Value| {
+        cluster.put(kind, &format!("a/{name}"), &object.to_string())
+    };
     put(Kind::Secret, "users", json!({"data": {"auth": BASE64_STANDARD.encode(USERS)}}));
     for (host, rules) in sites {
-        for (at, rule) in rules.iter().enumerate() {
-            let name = format!("{host}-{at}");
+        for (index, rule) in rules.iter().enumerate() {
+            let name = format!("{host}-{index}");
             put(
                 Kind::Service,
                 &name,
@@ -113,15 +117,20 @@ fn start_gateway(sites: &Sites<'_>) -> (Proxy, SocketAddr) {
                 &name,
                 json!({"metadata": {"labels": labels}, "ports": ports, "endpoints": pods}),
             );
-            let all = rule.annotations.entries();
-            let all = Value::from_iter(
-                all.map(|(it, is)| (format!("nginx.ingress.kubernetes.io/{it}"), is.clone())),
-            );
+            let entries = rule.annotations.entries();
+            let annotations =
+                Value::from_iter(entries.map(|(key, value)| {
+                    (format!("nginx.ingress.kubernetes.io/{key}"), value.clone())
+                }));
             let backend = json!({"service": {"name": name, "port": {"number": 80}}});
             let paths =
                 json!([{"path": rule.path, "pathType": rule.path_type, "backend": backend}]);
             let spec = json!({"rules": [{"host": host, "http": {"paths": paths}}]});
-            put(Kind::Ingress, &name, json!({"metadata": {"annotations": all}, "spec": spec}));
+            put(
+                Kind::Ingress,
+                &name,
+                json!({"metadata": {"annotations": annotations}, "spec": spec}),
+            );
         }
     }
     let mut table = cluster.node_table();
@@ -130,15 +139,16 @@ fn start_gateway(sites: &Sites<'_>) -> (Proxy, SocketAddr) {
     let options =
         Options { workers: 1, access_log: false, allow_loopback_names: true, ..Options::default() };
     let proxy = Proxy::start(options).unwrap();
-    proxy.configure(cluster.objects.settings.edge().0);
+    proxy.configure(cluster.objects.settings.front_proxy_settings().0);
     let address = proxy.apply(&table).remove(0).unwrap();
     (proxy, address)
 }
 
-impl Nginx {
-    fn start(directory: &Path, address: SocketAddr, sites: &Sites<'_>) -> Self {
+impl NginxProcess {
+    fn start(directory: &Path, address: SocketAddr, sites: &HostsWithRules<'_>) -> Self {
         std::fs::write(directory.join("users"), USERS).unwrap();
-        std::fs::write(directory.join("nginx.conf"), config::render(address, sites)).unwrap();
+        std::fs::write(directory.join("nginx.conf"), config::render_config(address, sites))
+            .unwrap();
         let start = |program| {
             Command::new(program).arg("-p").arg(directory).args(["-c", "nginx.conf"]).spawn()
         };
@@ -147,7 +157,8 @@ impl Nginx {
         let since = Instant::now();
         while TcpStream::connect(address).is_err() {
             assert!(
-                nginx.0.try_wait().unwrap().is_none() && since.elapsed() < scaled(wire::PATIENCE),
+                nginx.0.try_wait().unwrap().is_none()
+                    && since.elapsed() < scaled(wire::TEST_TIMEOUT),
                 "nginx starts"
             );
             std::thread::sleep(Duration::from_millis(10));
@@ -156,7 +167,7 @@ impl Nginx {
     }
 }
 
-impl Drop for Nginx {
+impl Drop for NginxProcess {
     fn drop(&mut self) {
         let _ = (self.0.kill(), self.0.wait());
     }

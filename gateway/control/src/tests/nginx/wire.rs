@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use skiff_test_needs::scaled;
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Headers of responses that each server words in its own way.
-const OWN: [&str; 6] =
+const SERVER_SPECIFIC_HEADERS: [&str; 6] =
     ["date", "server", "connection", "content-length", "transfer-encoding", "x-request-id"];
 
-struct Peer(BufReader<TcpStream>);
+struct RawConnection(BufReader<TcpStream>);
 
 /// The first line, and the headers with names in lower case.
-struct Head(String, Vec<(String, String)>);
+struct MessageHead(String, Vec<(String, String)>);
 
 /// Sends `METHOD TARGET|HEADER|...||BODY`. Returns the status, the headers and the body's lines.
-pub(super) fn ask(address: SocketAddr, host: &str, request: &str) -> Vec<String> {
+pub(super) fn send_request(address: SocketAddr, host: &str, request: &str) -> Vec<String> {
     let (head, body) = request.split_once("||").unwrap_or((request, ""));
     let body =
         body.parse().map_or_else(|_| body.replace('|', "\r\n"), |bytes: usize| "x".repeat(bytes));
@@ -28,45 +28,51 @@ pub(super) fn ask(address: SocketAddr, host: &str, request: &str) -> Vec<String>
     lines.extend((!head.contains("|Host:")).then(|| format!("Host: {host}")));
     let has_length = !body.is_empty() && !head.contains("chunked");
     lines.extend(has_length.then(|| format!("Content-Length: {}", body.len())));
-    let mut peer = Peer::new(TcpStream::connect(address).unwrap());
+    let mut peer = RawConnection::new(TcpStream::connect(address).unwrap());
     peer.send(&format!("{}\r\nX-Request-ID: 1\r\n\r\n{body}", lines.join("\r\n")));
 
-    let answer =
-        std::iter::repeat_with(|| peer.head()).find(|it| it.second_word() != "100").unwrap();
-    let status = answer.second_word();
-    let is_error_page = answer.get("backend").is_none() && status != "200";
+    let response = std::iter::repeat_with(|| peer.read_head())
+        .find(|head| head.second_word() != "100")
+        .unwrap();
+    let status = response.second_word();
+    let is_error_page = response.header("backend").is_none() && status != "200";
     let body = if status == "101" {
         peer.send("ping\n");
-        peer.line()
+        peer.read_line()
     } else if is_error_page || request.starts_with("HEAD") {
         String::new()
     } else {
-        peer.body(&answer)
+        peer.read_body(&response)
     };
-    let is_own = |name: &str| OWN.contains(&name) || is_error_page && name.contains("content-type");
-    let headers = answer.1.iter().filter(|(name, _)| !is_own(name));
+    let is_server_specific = |name: &str| {
+        SERVER_SPECIFIC_HEADERS.contains(&name) || is_error_page && name.contains("content-type")
+    };
+    let headers = response.1.iter().filter(|(name, _)| !is_server_specific(name));
     let headers = headers.map(|(name, value)| format!("{name}: {value}"));
     [status.to_owned()].into_iter().chain(headers).chain(body.lines().map(str::to_owned)).collect()
 }
 
 /// Starts a backend that describes each request. A header `Reply-NAME` becomes `NAME` of the
 /// response, and `Reply-Status` its status. Under `/auth` the prefix is `Auth-`.
-pub(super) fn backend(number: usize) -> SocketAddr {
+pub(super) fn start_echo_backend(number: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            std::thread::spawn(move || answer(number, Peer::new(stream.unwrap())));
+            std::thread::spawn(move || {
+                respond_to_request(number, RawConnection::new(stream.unwrap()))
+            });
         }
     });
     address
 }
 
-fn answer(number: usize, mut peer: Peer) {
-    let head = peer.head();
-    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(peer.body(&head));
-    let got = Vec::from_iter(head.1.iter().map(|(name, value)| format!("got {name}: {value}\n")));
-    let body = format!("got {}\n{}got body {hash}", head.0, got.concat());
+fn respond_to_request(number: usize, mut peer: RawConnection) {
+    let head = peer.read_head();
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(peer.read_body(&head));
+    let header_lines =
+        Vec::from_iter(head.1.iter().map(|(name, value)| format!("got {name}: {value}\n")));
+    let body = format!("got {}\n{}got body {hash}", head.0, header_lines.concat());
     let prefix = if head.second_word().starts_with("/auth") { "auth-" } else { "reply-" };
     let mut headers = format!("Backend: {number}\r\n");
     for (name, value) in &head.1 {
@@ -74,28 +80,28 @@ fn answer(number: usize, mut peer: Peer) {
         // `=NAME` stands for that header of the request, and `=` for its first line.
         let value = match value.strip_prefix('=') {
             Some("") => head.0.as_str(),
-            Some(other) => head.get(other).unwrap_or("none"),
+            Some(other) => head.header(other).unwrap_or("none"),
             None => value.as_str(),
         };
         headers.extend(name.map(|name| format!("{name}: {value}\r\n")));
     }
-    if let Some(protocol) = head.get("upgrade") {
+    if let Some(protocol) = head.header("upgrade") {
         peer.send(&format!(
             "HTTP/1.1 101 OK\r\n{headers}Connection: upgrade\r\nUpgrade: {protocol}\r\n\r\n"
         ));
-        let line = peer.line();
+        let line = peer.read_line();
         return peer.send(&format!("got {} and {line}\n", head.0));
     }
-    let status = head.get(&format!("{prefix}status")).unwrap_or("200");
+    let status = head.header(&format!("{prefix}status")).unwrap_or("200");
     let body =
         if head.0.starts_with("HEAD") || ["204", "304"].contains(&status) { "" } else { &body };
     let length = body.len();
     peer.send(&format!("HTTP/1.1 {status} OK\r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"));
 }
 
-impl Peer {
+impl RawConnection {
     fn new(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
+        stream.set_read_timeout(Some(scaled(TEST_TIMEOUT))).unwrap();
         Self(BufReader::new(stream))
     }
 
@@ -104,44 +110,48 @@ impl Peer {
         let _ = self.0.get_mut().write_all(text.as_bytes());
     }
 
-    fn line(&mut self) -> String {
+    fn read_line(&mut self) -> String {
         let mut line = Vec::new();
         let _ = self.0.read_until(b'\n', &mut line);
         String::from_utf8_lossy(&line).trim_end().to_owned()
     }
 
-    fn bytes(&mut self, count: u64) -> String {
+    fn read_bytes(&mut self, count: u64) -> String {
         let mut text = String::new();
         let _ = self.0.by_ref().take(count).read_to_string(&mut text);
         text
     }
 
-    fn head(&mut self) -> Head {
-        let first = self.line();
+    fn read_head(&mut self) -> MessageHead {
+        let first = self.read_line();
         let header = || {
-            self.line()
+            self.read_line()
                 .split_once(':')
-                .map(|(name, is)| (name.to_lowercase(), is.trim().to_owned()))
+                .map(|(name, value)| (name.to_lowercase(), value.trim().to_owned()))
         };
-        Head(first, std::iter::from_fn(header).collect())
+        MessageHead(first, std::iter::from_fn(header).collect())
     }
 
-    fn body(&mut self, head: &Head) -> String {
-        if head.get("transfer-encoding").is_none() {
-            return self.bytes(head.get("content-length").map_or(0, |it| it.parse().unwrap()));
+    fn read_body(&mut self, head: &MessageHead) -> String {
+        if head.header("transfer-encoding").is_none() {
+            return self.read_bytes(
+                head.header("content-length").map_or(0, |length| length.parse().unwrap()),
+            );
         }
         let chunk = || {
-            let size = u64::from_str_radix(&self.line(), 16).ok()?;
-            let (data, _) = (self.bytes(size), self.line());
+            let size = u64::from_str_radix(&self.read_line(), 16).ok()?;
+            let data = self.read_bytes(size);
+            // Skip the line break after the chunk.
+            self.read_line();
             (size > 0).then_some(data)
         };
         std::iter::from_fn(chunk).collect()
     }
 }
 
-impl Head {
-    fn get(&self, name: &str) -> Option<&str> {
-        self.1.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+impl MessageHead {
+    fn header(&self, name: &str) -> Option<&str> {
+        self.1.iter().find(|(header_name, _)| header_name == name).map(|(_, value)| value.as_str())
     }
 
     /// The target of a request, or the status of a response.

@@ -16,94 +16,94 @@ use http_body::Body as _;
 use parking_lot::Mutex;
 
 use crate::message::body::Body;
-use crate::message::{self, digest};
+use crate::message::{self, truncated_sha256};
 use crate::request::Request;
-use crate::table::traffic::Caching;
+use crate::table::traffic::CacheSettings;
 
 const GENERATION_BYTES: usize = 32 << 20;
 const MAX_VARIANTS: usize = 16;
 
 #[derive(Clone, Default)]
-pub(crate) struct Cache(Arc<Mutex<Generations>>);
+pub(crate) struct Cache(Arc<Mutex<LruGenerations>>);
 
 /// Approximates LRU: a use moves a URL to `young`, and when that is full it replaces `old`.
 #[derive(Default)]
-struct Generations {
-    young: HashMap<u128, Vec<Arc<Entry>>>,
-    old: HashMap<u128, Vec<Arc<Entry>>>,
+struct LruGenerations {
+    young: HashMap<u128, Vec<Arc<CachedResponse>>>,
+    old: HashMap<u128, Vec<Arc<CachedResponse>>>,
     young_bytes: usize,
 }
 
-struct Entry {
+struct CachedResponse {
     /// A digest of route, backend, and the request headers that `Vary` names.
     variant: u128,
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
-    stored: Instant,
+    stored_at: Instant,
     lifetime: Duration,
 }
 
-pub(crate) enum Lookup {
+pub(crate) enum CacheLookup {
     Hit(Response<Body>),
-    Miss(Box<Miss>),
+    Miss(Box<CacheMiss>),
 }
 
 /// A request that goes to the backend.
-pub(crate) struct Miss {
+pub(crate) struct CacheMiss {
     cache: Cache,
     url: u128,
     scope: String,
     headers: HeaderMap,
     authenticated: bool,
     default_ttl: Option<Duration>,
-    stores: bool,
+    may_store: bool,
     invalidates: bool,
     /// The entry that the backend is asked to validate.
-    stale: Option<Arc<Entry>>,
+    stale: Option<Arc<CachedResponse>>,
 }
 
 impl Cache {
     pub(crate) fn look_up(
         &self,
-        settings: &Caching,
+        settings: &CacheSettings,
         scope: String,
         request: &mut Request,
         body: &Body,
-    ) -> Lookup {
+    ) -> CacheLookup {
         let authenticated = request.user.is_some()
             || !request.peer.certificates.is_empty()
             || request.head.headers.contains_key(AUTHORIZATION);
         // Backends build links from these, and a trusted proxy may pass on its client's.
         let forwarded = (&request.forwarded_host, request.port);
-        let url = digest(request.url().as_bytes());
+        let url = truncated_sha256(request.original_url().as_bytes());
         let scope = format!("{scope} {authenticated} {forwarded:?} {}", request.head.uri);
         let method = &request.head.method;
         let headers = &mut request.head.headers;
-        let eligible = matches!(*method, Method::GET | Method::HEAD)
+        let is_cacheable = matches!(*method, Method::GET | Method::HEAD)
             && body.is_end_stream()
             && ![RANGE, UPGRADE, IF_MATCH, IF_UNMODIFIED_SINCE]
                 .iter()
                 .any(|name| headers.contains_key(name))
-            && rules::directive(headers, "no-store").is_none();
-        let entries = if eligible { self.0.lock().get(url) } else { Vec::new() };
+            && rules::cache_control_directive(headers, "no-store").is_none();
+        let entries = if is_cacheable { self.0.lock().get_and_promote(url) } else { Vec::new() };
         let entry = entries
             .into_iter()
-            .find(|entry| entry.variant == variant(&scope, headers, &entry.headers))
-            .filter(|entry| rules::suits_cookies(headers, &entry.headers));
+            .find(|entry| entry.variant == variant_digest(&scope, headers, &entry.headers))
+            .filter(|entry| rules::cookies_allow_caching(headers, &entry.headers));
         if let Some(entry) =
             entry.as_ref().filter(|entry| rules::is_fresh(headers, entry.age(), entry.lifetime))
         {
-            return Lookup::Hit(entry.response(headers, "skiff; hit"));
+            return CacheLookup::Hit(entry.to_response(headers, "skiff; hit"));
         }
-        let miss = Miss {
+        let miss = CacheMiss {
             cache: self.clone(),
             url,
             scope,
             headers: headers.clone(),
             authenticated,
             default_ttl: settings.default_ttl,
-            stores: eligible && method == Method::GET,
+            may_store: is_cacheable && method == Method::GET,
             invalidates: !method.is_safe(),
             stale: entry,
         };
@@ -116,37 +116,38 @@ impl Cache {
                     .extend(stale.headers.get(validator).map(|value| (condition, value.clone())));
             }
         }
-        Lookup::Miss(Box::new(miss))
+        CacheLookup::Miss(Box::new(miss))
     }
 }
 
-impl Miss {
+impl CacheMiss {
     /// Stores, refreshes or invalidates, and returns the response for the client.
-    pub(crate) fn complete(self, mut response: Response<Body>) -> Response<Body> {
+    pub(crate) fn update_cache(self, mut response: Response<Body>) -> Response<Body> {
         if let Some(stale) =
             self.stale.as_ref().filter(|_| response.status() == StatusCode::NOT_MODIFIED)
         {
             let mut headers = stale.headers.clone();
             headers.remove(AGE);
             headers.extend(response.into_parts().0.headers);
-            let (entry, storable) = self.entry(stale.status, &headers);
-            let entry = Entry { body: stale.body.clone(), ..entry };
-            let response = entry.response(&self.headers, "skiff; fwd=stale; fwd-status=304");
+            let (entry, storable) = self.entry_without_body(stale.status, &headers);
+            let entry = CachedResponse { body: stale.body.clone(), ..entry };
+            let response = entry.to_response(&self.headers, "skiff; fwd=stale; fwd-status=304");
             let mut generations = self.cache.0.lock();
             if storable {
                 generations.store(self.url, entry)
             } else {
-                drop(generations.take(self.url))
+                drop(generations.remove_entries(self.url))
             }
             return response;
         }
         if self.invalidates && response.status().as_u16() < 400 {
-            self.cache.0.lock().take(self.url);
+            self.cache.0.lock().remove_entries(self.url);
         }
-        if self.stores
-            && let (entry, true) = self.entry(response.status(), response.headers())
+        if self.may_store
+            && let (entry, true) = self.entry_without_body(response.status(), response.headers())
         {
-            let store = move |body| self.cache.0.lock().store(self.url, Entry { body, ..entry });
+            let store =
+                move |body| self.cache.0.lock().store(self.url, CachedResponse { body, ..entry });
             response = response.map(|body| body.tee(Box::new(store)));
         }
         response.headers_mut().append(CACHE_STATUS, HeaderValue::from_static("skiff; fwd=miss"));
@@ -154,27 +155,32 @@ impl Miss {
     }
 
     /// Returns an entry without a body, and whether it may be stored.
-    fn entry(&self, status: StatusCode, headers: &HeaderMap) -> (Entry, bool) {
-        let lifetime = rules::lifetime(status, headers, self.authenticated, self.default_ttl);
+    fn entry_without_body(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> (CachedResponse, bool) {
+        let lifetime =
+            rules::freshness_lifetime(status, headers, self.authenticated, self.default_ttl);
         // A cloned value would keep the connection's whole read buffer alive.
         let copies = headers
             .iter()
             .filter_map(|(name, value)| Some((name.clone(), value.as_bytes().try_into().ok()?)));
-        let entry = Entry {
-            variant: variant(&self.scope, &self.headers, headers),
+        let entry = CachedResponse {
+            variant: variant_digest(&self.scope, &self.headers, headers),
             status,
             headers: copies.collect(),
             body: Bytes::new(),
-            stored: Instant::now(),
+            stored_at: Instant::now(),
             lifetime: lifetime.unwrap_or_default(),
         };
-        (entry, lifetime.is_some() && rules::suits_cookies(&self.headers, headers))
+        (entry, lifetime.is_some() && rules::cookies_allow_caching(&self.headers, headers))
     }
 }
 
-fn variant(scope: &str, request: &HeaderMap, response: &HeaderMap) -> u128 {
+fn variant_digest(scope: &str, request: &HeaderMap, response: &HeaderMap) -> u128 {
     let mut names: std::collections::BTreeSet<_> =
-        message::items(response, VARY).map(str::to_ascii_lowercase).collect();
+        message::comma_separated_items(response, VARY).map(str::to_ascii_lowercase).collect();
     // Some backends compress without a `Vary` header.
     names.extend(response.contains_key(CONTENT_ENCODING).then(|| ACCEPT_ENCODING.to_string()));
     // Backends build links from these, and trusted proxies can set them.
@@ -189,16 +195,17 @@ fn variant(scope: &str, request: &HeaderMap, response: &HeaderMap) -> u128 {
                 .flatten(),
         );
     }
-    digest(&text)
+    truncated_sha256(&text)
 }
 
-impl Entry {
+impl CachedResponse {
     fn age(&self) -> Duration {
-        let received = message::text(&self.headers, AGE).map(rules::seconds).unwrap_or_default();
-        self.stored.elapsed().saturating_add(received)
+        let received =
+            message::header_text(&self.headers, AGE).map(rules::parse_seconds).unwrap_or_default();
+        self.stored_at.elapsed().saturating_add(received)
     }
 
-    fn response(&self, request: &HeaderMap, cache_status: &'static str) -> Response<Body> {
+    fn to_response(&self, request: &HeaderMap, cache_status: &'static str) -> Response<Body> {
         let unmodified = self.status.is_success() && rules::is_unmodified(request, &self.headers);
         let mut response =
             Response::new(if unmodified { Body::empty() } else { Body::Full(self.body.clone()) });
@@ -216,40 +223,42 @@ impl Entry {
     }
 }
 
-impl Generations {
-    fn get(&mut self, url: u128) -> Vec<Arc<Entry>> {
+impl LruGenerations {
+    fn get_and_promote(&mut self, url: u128) -> Vec<Arc<CachedResponse>> {
         if let Some(entries) = self.old.remove(&url) {
-            self.put(url, entries);
+            self.insert_into_young(url, entries);
         }
         self.young.get(&url).cloned().unwrap_or_default()
     }
 
-    fn store(&mut self, url: u128, entry: Entry) {
-        let mut entries = self.take(url);
+    fn store(&mut self, url: u128, entry: CachedResponse) {
+        let mut entries = self.remove_entries(url);
         entries.retain(|other| other.variant != entry.variant);
         entries.insert(0, Arc::new(entry));
-        while entries.len() > MAX_VARIANTS || size(&entries) > GENERATION_BYTES / 2 {
+        while entries.len() > MAX_VARIANTS || estimated_bytes(&entries) > GENERATION_BYTES / 2 {
             entries.pop();
         }
-        self.put(url, entries);
+        self.insert_into_young(url, entries);
     }
 
-    fn take(&mut self, url: u128) -> Vec<Arc<Entry>> {
-        let young = self.young.remove(&url).inspect(|entries| self.young_bytes -= size(entries));
+    fn remove_entries(&mut self, url: u128) -> Vec<Arc<CachedResponse>> {
+        let young =
+            self.young.remove(&url).inspect(|entries| self.young_bytes -= estimated_bytes(entries));
         young.or_else(|| self.old.remove(&url)).unwrap_or_default()
     }
 
-    fn put(&mut self, url: u128, entries: Vec<Arc<Entry>>) {
-        if self.young_bytes + size(&entries) > GENERATION_BYTES {
-            (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
+    fn insert_into_young(&mut self, url: u128, entries: Vec<Arc<CachedResponse>>) {
+        if self.young_bytes + estimated_bytes(&entries) > GENERATION_BYTES {
+            self.old = std::mem::take(&mut self.young);
+            self.young_bytes = 0;
         }
-        self.young_bytes += size(&entries);
+        self.young_bytes += estimated_bytes(&entries);
         self.young.insert(url, entries);
     }
 }
 
 /// Estimates memory, with the overhead of maps and allocations.
-fn size(entries: &[Arc<Entry>]) -> usize {
+fn estimated_bytes(entries: &[Arc<CachedResponse>]) -> usize {
     let headers = entries
         .iter()
         .flat_map(|entry| &entry.headers)

@@ -8,75 +8,84 @@ use http::header::*;
 use crate::message;
 
 /// Returns the time for which a response is fresh, or `None` if it must not be stored.
-pub(super) fn lifetime(
+pub(super) fn freshness_lifetime(
     status: StatusCode,
     headers: &HeaderMap,
     authenticated: bool,
     default: Option<Duration>,
 ) -> Option<Duration> {
-    let says = |name| directive(headers, name).is_some();
-    let private = says("no-store") || says("private") || headers.contains_key(SET_COOKIE);
-    if private
-        || (authenticated && !says("public") && !says("s-maxage"))
-        || message::items(headers, VARY).any(|name| name == "*")
+    let has_directive = |name| cache_control_directive(headers, name).is_some();
+    let is_private =
+        has_directive("no-store") || has_directive("private") || headers.contains_key(SET_COOKIE);
+    if is_private
+        || (authenticated && !has_directive("public") && !has_directive("s-maxage"))
+        || message::comma_separated_items(headers, VARY).any(|name| name == "*")
         || !matches!(status.as_u16(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 410)
     {
         return None;
     }
     let expires = headers.contains_key(EXPIRES).then(|| {
-        let sent = date(headers, DATE).unwrap_or_else(SystemTime::now);
-        date(headers, EXPIRES).and_then(|end| end.duration_since(sent).ok()).unwrap_or_default()
+        let sent = date_header(headers, DATE).unwrap_or_else(SystemTime::now);
+        date_header(headers, EXPIRES)
+            .and_then(|end| end.duration_since(sent).ok())
+            .unwrap_or_default()
     });
-    let lifetime =
-        directive(headers, "s-maxage").or(directive(headers, "max-age")).or(expires).or(default);
+    let lifetime = cache_control_directive(headers, "s-maxage")
+        .or(cache_control_directive(headers, "max-age"))
+        .or(expires)
+        .or(default);
     let can_validate = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
-    lifetime
-        .filter(|lifetime| !lifetime.is_zero() && !says("no-cache"))
-        .or(can_validate.then_some(Duration::ZERO))
+    match lifetime {
+        Some(lifetime) if !lifetime.is_zero() && !has_directive("no-cache") => Some(lifetime),
+        // A response that is never fresh is useful only if the backend can validate it later.
+        _ => can_validate.then_some(Duration::ZERO),
+    }
 }
 
 /// Tests whether a response may be stored for a request, or used for it. The answer to a cookie
 /// may be personal without saying so, and its validators the same for all users.
-pub(super) fn suits_cookies(request: &HeaderMap, response: &HeaderMap) -> bool {
+pub(super) fn cookies_allow_caching(request: &HeaderMap, response: &HeaderMap) -> bool {
     !request.contains_key(COOKIE)
-        || lifetime(StatusCode::OK, response, false, None).is_some_and(|stated| !stated.is_zero())
+        || freshness_lifetime(StatusCode::OK, response, false, None)
+            .is_some_and(|stated| !stated.is_zero())
 }
 
 /// Tests whether a stored response may answer a request without validation.
 pub(super) fn is_fresh(request: &HeaderMap, age: Duration, lifetime: Duration) -> bool {
-    directive(request, "no-cache").is_none()
-        && !message::items(request, PRAGMA).any(|item| item == "no-cache")
-        && directive(request, "max-age").is_none_or(|limit| age < limit)
-        && age.saturating_add(directive(request, "min-fresh").unwrap_or_default()) < lifetime
+    cache_control_directive(request, "no-cache").is_none()
+        && !message::comma_separated_items(request, PRAGMA).any(|item| item == "no-cache")
+        && cache_control_directive(request, "max-age").is_none_or(|limit| age < limit)
+        && age.saturating_add(cache_control_directive(request, "min-fresh").unwrap_or_default())
+            < lifetime
 }
 
 /// Tests whether the client already has the stored response.
 pub(super) fn is_unmodified(request: &HeaderMap, stored: &HeaderMap) -> bool {
     if request.contains_key(IF_NONE_MATCH) {
-        let own = message::text(stored, ETAG).map(|tag| tag.trim_start_matches("W/"));
-        return message::items(request, IF_NONE_MATCH)
-            .any(|tag| tag == "*" || Some(tag.trim_start_matches("W/")) == own);
+        let stored_tag = message::header_text(stored, ETAG).map(|tag| tag.trim_start_matches("W/"));
+        return message::comma_separated_items(request, IF_NONE_MATCH)
+            .any(|tag| tag == "*" || Some(tag.trim_start_matches("W/")) == stored_tag);
     }
-    date(stored, LAST_MODIFIED)
-        .zip(date(request, IF_MODIFIED_SINCE))
+    date_header(stored, LAST_MODIFIED)
+        .zip(date_header(request, IF_MODIFIED_SINCE))
         .is_some_and(|(modified, since)| modified <= since)
 }
 
 /// Finds a `Cache-Control` directive. A missing or invalid argument is zero.
-pub(super) fn directive(headers: &HeaderMap, name: &str) -> Option<Duration> {
-    let mut directives = message::items(headers, CACHE_CONTROL)
+pub(super) fn cache_control_directive(headers: &HeaderMap, name: &str) -> Option<Duration> {
+    let mut directives = message::comma_separated_items(headers, CACHE_CONTROL)
         .map(|item| item.split_once('=').unwrap_or((item, "")));
     directives
         .find(|(given, _)| given.eq_ignore_ascii_case(name))
-        .map(|(_, argument)| seconds(argument))
+        .map(|(_, argument)| parse_seconds(argument))
 }
 
-pub(super) fn seconds(text: &str) -> Duration {
+pub(super) fn parse_seconds(text: &str) -> Duration {
     Duration::from_secs(text.trim_matches('"').parse().unwrap_or(0).min(1 << 31))
 }
 
-fn date(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
-    httpdate::parse_http_date(message::text(headers, name)?).ok()
+fn date_header(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
+    httpdate::parse_http_date(message::header_text(headers, name)?).ok()
 }
 
 #[cfg(test)]
@@ -105,9 +114,13 @@ mod tests {
             let headers = pairs
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
                 .collect();
-            let found =
-                lifetime(StatusCode::OK, &headers, authenticated, Some(Duration::from_secs(7)));
-            assert_eq!(found, expected.map(Duration::from_secs), "{lines}");
+            let actual = freshness_lifetime(
+                StatusCode::OK,
+                &headers,
+                authenticated,
+                Some(Duration::from_secs(7)),
+            );
+            assert_eq!(actual, expected.map(Duration::from_secs), "{lines}");
         }
     }
 }

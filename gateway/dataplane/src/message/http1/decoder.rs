@@ -17,7 +17,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
 use httparse::Status;
 
-use super::{MAX_FIELDS, MAX_HEAD_BYTES, header_map};
+use super::{MAX_FIELDS, MAX_HEAD_BYTES, copy_to_header_map};
 use crate::message::body::BodyError;
 
 /// Limits the line with a chunk's size and extensions.
@@ -25,7 +25,7 @@ const MAX_LINE_BYTES: usize = 16 << 10;
 
 /// The position in a body. Numbers count the remaining bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Decoder {
+pub(crate) enum BodyDecoder {
     Length(u64),
     UntilClose,
     ChunkSize,
@@ -33,7 +33,7 @@ pub(crate) enum Decoder {
     Trailers,
 }
 
-impl Decoder {
+impl BodyDecoder {
     const DONE: Self = Self::Length(0);
 
     pub(crate) fn is_done(self) -> bool {
@@ -64,21 +64,21 @@ impl Decoder {
                     Some(_) => return Err(BodyError::Broken),
                 },
                 // Pass on the data that has arrived, without waiting for the rest.
-                Self::Length(left) | Self::ChunkData(left) => {
-                    let length = (*left).min(input.len() as u64);
-                    *left = left.saturating_sub(length);
+                Self::Length(remaining) | Self::ChunkData(remaining) => {
+                    let length = (*remaining).min(input.len() as u64);
+                    *remaining = remaining.saturating_sub(length);
                     return Ok(Some(Frame::data(input.split_to(length as usize).freeze())));
                 }
                 Self::UntilClose => return Ok(Some(Frame::data(input.split().freeze()))),
                 // Start the next chunk. The last one has the size zero.
-                Self::ChunkSize => match chunk_size(input)? {
+                Self::ChunkSize => match take_chunk_size(input)? {
                     None => break,
                     Some(0) => *self = Self::Trailers,
                     Some(size) => *self = Self::ChunkData(size),
                 },
                 // The trailers, if any, and an empty line end the body.
                 Self::Trailers => {
-                    let Some(trailers) = trailers(input)? else { break };
+                    let Some(trailers) = take_trailers(input)? else { break };
                     *self = Self::DONE;
                     return Ok((!trailers.is_empty()).then(|| Frame::trailers(trailers)));
                 }
@@ -88,7 +88,7 @@ impl Decoder {
     }
 
     /// Handles the end of the connection within the body. Fails if that truncates it.
-    pub(crate) fn close(&mut self) -> Result<(), BodyError> {
+    pub(crate) fn handle_connection_close(&mut self) -> Result<(), BodyError> {
         if *self != Self::UntilClose {
             return Err(BodyError::Broken);
         }
@@ -98,7 +98,7 @@ impl Decoder {
 }
 
 /// Takes a chunk's size line from `input`, if it is complete. Drops its extensions.
-fn chunk_size(input: &mut BytesMut) -> Result<Option<u64>, BodyError> {
+fn take_chunk_size(input: &mut BytesMut) -> Result<Option<u64>, BodyError> {
     let line = input.iter().take(MAX_LINE_BYTES).position(|&byte| byte == b'\n');
     let Some(line) = line.map(|end| &input[..=end]) else {
         return if input.len() < MAX_LINE_BYTES { Ok(None) } else { Err(BodyError::Broken) };
@@ -114,12 +114,12 @@ fn chunk_size(input: &mut BytesMut) -> Result<Option<u64>, BodyError> {
 }
 
 /// Takes the trailers and the empty line after them from `input`, if they are complete.
-fn trailers(input: &mut BytesMut) -> Result<Option<http::HeaderMap>, BodyError> {
+fn take_trailers(input: &mut BytesMut) -> Result<Option<http::HeaderMap>, BodyError> {
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
     let allowed = &input[..input.len().min(MAX_HEAD_BYTES)];
     match httparse::parse_headers(allowed, &mut fields) {
         Ok(Status::Complete((length, fields))) if !has_bare_line_feed(&allowed[..length]) => {
-            let trailers = header_map(fields).ok_or(BodyError::Broken)?;
+            let trailers = copy_to_header_map(fields).ok_or(BodyError::Broken)?;
             input.advance(length);
             Ok(Some(trailers))
         }
@@ -138,7 +138,11 @@ mod tests {
     use super::*;
 
     /// Decodes input that arrives in pieces and then ends. Returns `body|trailers|rest`.
-    fn decode(mut decoder: Decoder, text: &str, piece_bytes: usize) -> Option<String> {
+    fn decode_in_pieces(
+        mut decoder: BodyDecoder,
+        text: &str,
+        piece_bytes: usize,
+    ) -> Option<String> {
         let mut pieces = text.as_bytes().chunks(piece_bytes);
         let mut input = BytesMut::new();
         let mut body = Vec::new();
@@ -150,7 +154,7 @@ mod tests {
                 None if decoder.is_done() => {}
                 None => match pieces.next() {
                     Some(piece) => input.extend(piece),
-                    None => decoder.close().ok()?,
+                    None => decoder.handle_connection_close().ok()?,
                 },
             }
         }
@@ -160,7 +164,7 @@ mod tests {
 
     #[test]
     fn the_result_is_the_same_however_the_input_is_split() {
-        use Decoder::*;
+        use BodyDecoder::*;
         for (decoder, text, expected) in [
             (Length(3), "abcd", Some("abc||d")),
             (Length(3), "ab", None),
@@ -180,7 +184,7 @@ mod tests {
             (ChunkSize, "0\r\nno colon\r\n\r\n", None),
         ] {
             for piece_bytes in 1..=text.len() {
-                let decoded = decode(decoder, text, piece_bytes);
+                let decoded = decode_in_pieces(decoder, text, piece_bytes);
                 assert_eq!(decoded.as_deref(), expected, "{text:?} in pieces of {piece_bytes}");
             }
         }
@@ -190,7 +194,7 @@ mod tests {
     fn endless_lines_are_refused() {
         for start in ["1;", "0\r\nA: "] {
             let mut input = BytesMut::from(&*format!("{start}{}", "b".repeat(MAX_HEAD_BYTES)));
-            assert!(Decoder::ChunkSize.decode(&mut input).is_err(), "{start:?}");
+            assert!(BodyDecoder::ChunkSize.decode(&mut input).is_err(), "{start:?}");
         }
     }
 }

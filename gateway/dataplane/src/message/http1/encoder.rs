@@ -49,21 +49,21 @@ type Writer = dyn AsyncWrite + Unpin;
 
 /// The part of a message that is not sent yet.
 #[derive(Default)]
-pub(crate) struct Encoder {
-    output: Output,
+pub(crate) struct MessageEncoder {
+    output: PendingOutput,
     body: Option<(Body, Framing)>,
-    state: State,
+    state: EncoderState,
 }
 
 /// Encoded bytes that wait for the socket: all of `parts`, and then `tail`.
 #[derive(Default)]
-struct Output {
+struct PendingOutput {
     parts: VecDeque<Bytes>,
     tail: Vec<u8>,
 }
 
 #[derive(Default, PartialEq)]
-enum State {
+enum EncoderState {
     #[default]
     Complete,
     Sending,
@@ -81,7 +81,7 @@ pub(crate) enum Framing {
     Chunked(Option<Vec<HeaderName>>),
 }
 
-impl Encoder {
+impl MessageEncoder {
     /// Starts a message. `write_head` gets the body's length, if that is known, and returns the
     /// framing that it has declared.
     pub(crate) fn start(
@@ -91,35 +91,37 @@ impl Encoder {
     ) {
         let length = body.size_hint().exact();
         let framing = write_head(&mut self.output.tail, length);
-        (self.state, self.body) = (State::Sending, (length != Some(0)).then_some((body, framing)));
+        self.state = EncoderState::Sending;
+        self.body = (length != Some(0)).then_some((body, framing));
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        self.state == State::Complete
+        self.state == EncoderState::Complete
     }
 
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.state == State::Abandoned
+        self.state == EncoderState::Abandoned
     }
 
     /// Sends the message. A failed write is no error: a backend may have answered
     /// before it closed the connection.
-    pub(crate) fn poll(
+    pub(crate) fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
         io: &mut Writer,
     ) -> Poll<Result<(), BodyError>> {
-        while self.state == State::Sending {
+        while self.state == EncoderState::Sending {
             // Encode the frames that the body has ready.
-            let filled = self
-                .fill(cx)
-                .inspect_err(|_| (self.state, self.body) = (State::Abandoned, None))?;
+            let filled = self.encode_ready_frames(cx).inspect_err(|_| {
+                self.state = EncoderState::Abandoned;
+                self.body = None;
+            })?;
             // Write them. Then the message has failed, is complete, or needs more of its body.
             if ready!(self.output.poll_drain(cx, io)).is_err() {
-                *self = Self { state: State::Abandoned, ..Self::default() };
+                *self = Self { state: EncoderState::Abandoned, ..Self::default() };
             } else if self.body.is_none() {
                 self.output.tail.shrink_to(COPY_BYTES);
-                self.state = State::Complete;
+                self.state = EncoderState::Complete;
             } else {
                 ready!(filled);
             }
@@ -128,7 +130,7 @@ impl Encoder {
     }
 
     /// Sends the bytes that came before the body failed.
-    pub(crate) fn poll_rest(
+    pub(crate) fn poll_send_buffered(
         &mut self,
         cx: &mut Context<'_>,
         io: &mut Writer,
@@ -137,14 +139,14 @@ impl Encoder {
     }
 
     /// Encodes frames until the batch is full or the body ends.
-    fn fill(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, BodyError> {
+    fn encode_ready_frames(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, BodyError> {
         while let Some((body, framing)) = &mut self.body
             && self.output.has_room()
         {
             let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
                 return Ok(Poll::Pending);
             };
-            if framing.write(&mut self.output, frame.transpose()?)? {
+            if framing.encode_frame(&mut self.output, frame.transpose()?)? {
                 self.body = None;
             }
         }
@@ -152,7 +154,7 @@ impl Encoder {
     }
 }
 
-impl Output {
+impl PendingOutput {
     fn has_room(&self) -> bool {
         self.tail.len() < COPY_BYTES
             && self.parts.iter().map(Bytes::len).sum::<usize>() < BATCH_BYTES
@@ -198,7 +200,7 @@ impl Output {
 
 impl Framing {
     /// Returns the header that declares this framing.
-    pub(crate) fn header<'a>(
+    pub(crate) fn declaring_header<'a>(
         &self,
         digits: &'a mut itoa::Buffer,
     ) -> Option<(HeaderName, &'a [u8])> {
@@ -210,17 +212,21 @@ impl Framing {
     }
 
     /// Encodes a frame, or the body's end for `None`. Returns whether the message is complete.
-    fn write(
+    fn encode_frame(
         &mut self,
-        output: &mut Output,
+        output: &mut PendingOutput,
         frame: Option<Frame<Bytes>>,
     ) -> Result<bool, BodyError> {
         match (self, frame.as_ref().and_then(Frame::data_ref)) {
-            (Self::Undeclared, data) => Ok(data.map(|data| output.push(data)).is_none()),
-            (Self::Length(left), Some(data)) => {
-                *left = left.checked_sub(data.len() as u64).ok_or(BodyError::Broken)?;
+            (Self::Undeclared, Some(data)) => {
                 output.push(data);
-                Ok(*left == 0)
+                Ok(false)
+            }
+            (Self::Undeclared, None) => Ok(true),
+            (Self::Length(remaining), Some(data)) => {
+                *remaining = remaining.checked_sub(data.len() as u64).ok_or(BodyError::Broken)?;
+                output.push(data);
+                Ok(*remaining == 0)
             }
             (Self::Length(_), None) => Err(BodyError::Broken),
             // An empty chunk would end the body.
@@ -235,11 +241,11 @@ impl Framing {
                 let output = &mut output.tail;
                 output.extend_from_slice(b"0\r\n");
                 let trailers = frame.as_ref().and_then(Frame::trailers_ref).into_iter().flatten();
-                let passes = |name: &HeaderName| {
+                let is_allowed_trailer = |name: &HeaderName| {
                     !HEAD_ONLY.contains(name)
-                        && declared.as_ref().is_none_or(|all| all.contains(name))
+                        && declared.as_ref().is_none_or(|names| names.contains(name))
                 };
-                for (name, value) in trailers.filter(|(name, _)| passes(name)) {
+                for (name, value) in trailers.filter(|(name, _)| is_allowed_trailer(name)) {
                     write_field(output, name, value.as_bytes());
                 }
                 output.extend_from_slice(b"\r\n");

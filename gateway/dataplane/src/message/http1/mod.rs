@@ -26,10 +26,10 @@ mod verbatim;
 use http::header::{CONNECTION, CONTENT_LENGTH};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
 
-pub(crate) use self::decoder::Decoder;
-pub(crate) use self::encoder::{Encoder, Framing};
-pub(crate) use self::verbatim::Verbatim;
-use super::{Loss, Malformed};
+pub(crate) use self::decoder::BodyDecoder;
+pub(crate) use self::encoder::{Framing, MessageEncoder};
+pub(crate) use self::verbatim::VerbatimHead;
+use super::{MalformedMessage, ResponseLoss};
 
 /// Limits the fields of a response's head at the edge, and of trailers.
 pub(crate) const MAX_FIELDS: usize = 100;
@@ -40,17 +40,23 @@ pub(crate) const MAX_HOP_FIELDS: usize = 256;
 
 /// A response header on a trunk, which is a pooled connection between two hops. It tells the other
 /// hop whether to keep the connection, since `Connection` belongs to the applications.
-pub(crate) const TRUNK: HeaderName = HeaderName::from_static("skiff-trunk");
+pub(crate) const TRUNK_HEADER: HeaderName = HeaderName::from_static("skiff-trunk");
 /// The connection stays open, whatever the applications say.
 pub(crate) const TRUNK_STAYS: &str = "stays";
 /// The application has not answered, for one of these reasons.
-pub(crate) const TRUNK_LOSSES: [(Loss, &str); 3] =
-    [(Loss::Unsent, "unsent"), (Loss::Closed, "unanswered"), (Loss::Reset, "reset")];
+pub(crate) const TRUNK_LOSSES: [(ResponseLoss, &str); 3] = [
+    (ResponseLoss::Unsent, "unsent"),
+    (ResponseLoss::Closed, "unanswered"),
+    (ResponseLoss::Reset, "reset"),
+];
 
 /// Tests whether a message allows another one on its connection.
 pub(crate) fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {
-    let has = |option| super::items(headers, CONNECTION).any(|it| it.eq_ignore_ascii_case(option));
-    (version >= Version::HTTP_11 || has("keep-alive")) && !has("close")
+    let has_option = |option| {
+        super::comma_separated_items(headers, CONNECTION)
+            .any(|item| item.eq_ignore_ascii_case(option))
+    };
+    (version >= Version::HTTP_11 || has_option("keep-alive")) && !has_option("close")
 }
 
 /// Writes the name in title case, which some old servers require.
@@ -66,7 +72,7 @@ pub(crate) fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &[u8])
 }
 
 /// Copies fields, so that none keeps the connection's buffer alive.
-pub(crate) fn header_map(fields: &[httparse::Header<'_>]) -> Option<HeaderMap> {
+pub(crate) fn copy_to_header_map(fields: &[httparse::Header<'_>]) -> Option<HeaderMap> {
     // The gateway adds the request's id.
     let mut headers = HeaderMap::with_capacity(fields.len().saturating_add(1));
     for field in fields {
@@ -78,23 +84,28 @@ pub(crate) fn header_map(fields: &[httparse::Header<'_>]) -> Option<HeaderMap> {
 
 /// Parses `Content-Length`. Repetitions of one number become a single header, and different
 /// numbers are an error.
-pub(crate) fn content_length(headers: &mut HeaderMap) -> Result<Option<u64>, Malformed> {
+pub(crate) fn parse_content_length(
+    headers: &mut HeaderMap,
+) -> Result<Option<u64>, MalformedMessage> {
     // `str::parse` would accept a leading `+`.
-    let number = |text: &[u8]| {
+    let parse_number = |text: &[u8]| {
         let append = |number: u64, digit: &u8| {
             number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())
         };
         text.trim_ascii().iter().try_fold(0, append).filter(|_| !text.trim_ascii().is_empty())
     };
     let mut length = None;
-    let mut repeats = false;
+    let mut is_repeated = false;
     for value in headers.get_all(CONTENT_LENGTH) {
         for item in value.as_bytes().split(|&byte| byte == b',') {
-            let item = number(item).filter(|item| length.is_none_or(|first| first == *item));
-            repeats = length.replace(item.ok_or("invalid Content-Length")?).is_some();
+            let number = parse_number(item);
+            let number = number.filter(|number| length.is_none_or(|earlier| earlier == *number));
+            let number = number.ok_or("invalid Content-Length")?;
+            is_repeated = length.is_some();
+            length = Some(number);
         }
     }
-    if let Some(length) = length.filter(|_| repeats) {
+    if let Some(length) = length.filter(|_| is_repeated) {
         headers.insert(CONTENT_LENGTH, length.into());
     }
     Ok(length)

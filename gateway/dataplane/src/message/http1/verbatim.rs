@@ -11,69 +11,75 @@ use super::{Framing, write_field};
 
 /// The original spelling of a head. It travels in the message's extensions.
 #[derive(Clone)]
-pub(crate) struct Verbatim {
+pub(crate) struct VerbatimHead {
     pub(crate) version: Version,
-    fields: Vec<Field>,
+    fields: Vec<OriginalField>,
 }
 
 #[derive(Clone)]
-struct Field {
+struct OriginalField {
     name: HeaderName,
     spelling: Bytes,
     /// The number of earlier fields with this name.
     position: usize,
 }
 
-impl Verbatim {
+impl VerbatimHead {
     /// For a message that the proxy has made, which has no original.
-    pub(crate) fn of(version: Version) -> Self {
+    pub(crate) fn without_fields(version: Version) -> Self {
         Self { version, fields: Vec::new() }
     }
 
     /// Converts the fields that httparse has parsed from `head`. They must be slices of it.
-    pub(crate) fn read(
+    pub(crate) fn from_parsed_fields(
         head: &[u8],
         version: Version,
         parsed: &[httparse::Header<'_>],
     ) -> Option<(Self, HeaderMap)> {
         // Copy the head once, for all names and values. Line breaks become spaces, which unfolds
         // the values that span lines and leaves every byte at its offset.
-        let unfolded = head.iter().map(|&it| if matches!(it, b'\r' | b'\n') { b' ' } else { it });
+        let unfolded =
+            head.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte });
         let copy = Bytes::from_iter(unfolded);
         // httparse returns slices of `head`, but no offsets. The address of a slice minus that of
         // `head` is its offset, and the same range of `copy` holds its bytes. No pointer is
         // dereferenced, and `slice` checks the range. An empty value needs no range.
-        let share = |part: &[u8]| match part.as_ptr().addr().wrapping_sub(head.as_ptr().addr()) {
-            _ if part.is_empty() => Bytes::new(),
-            start => copy.slice(start..start.saturating_add(part.len())),
-        };
+        let slice_of_copy =
+            |part: &[u8]| match part.as_ptr().addr().wrapping_sub(head.as_ptr().addr()) {
+                _ if part.is_empty() => Bytes::new(),
+                start => copy.slice(start..start.saturating_add(part.len())),
+            };
         let mut headers = HeaderMap::with_capacity(parsed.len());
         let mut fields = Vec::with_capacity(parsed.len());
         for field in parsed {
             let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
-            let value = HeaderValue::from_maybe_shared(share(field.value)).ok()?;
+            let value = HeaderValue::from_maybe_shared(slice_of_copy(field.value)).ok()?;
             let repeats = headers.try_append(&name, value).ok()?;
-            let position = if repeats { count(&fields, &name) } else { 0 };
-            fields.push(Field { name, spelling: share(field.name.as_bytes()), position });
+            let position = if repeats { count_fields_named(&fields, &name) } else { 0 };
+            fields.push(OriginalField {
+                name,
+                spelling: slice_of_copy(field.name.as_bytes()),
+                position,
+            });
         }
         Some((Self { version, fields }, headers))
     }
 
     /// The version in a first line.
-    pub(crate) fn protocol(&self) -> &'static [u8] {
+    pub(crate) fn version_text(&self) -> &'static [u8] {
         if self.version == Version::HTTP_10 { b"HTTP/1.0" } else { b"HTTP/1.1" }
     }
 
     /// Writes the fields and the empty line after them. `framing`, if given, replaces whatever
     /// the headers declare.
-    pub(crate) fn write(
+    pub(crate) fn write_headers(
         &self,
         output: &mut Vec<u8>,
         headers: &HeaderMap,
         framing: Option<&Framing>,
     ) {
         let mut digits = itoa::Buffer::new();
-        let mut declared = framing.and_then(|framing| framing.header(&mut digits));
+        let mut declared = framing.and_then(|framing| framing.declaring_header(&mut digits));
         let is_replaced = |name: &HeaderName| {
             framing.is_some() && matches!(*name, CONTENT_LENGTH | TRANSFER_ENCODING)
         };
@@ -81,11 +87,13 @@ impl Verbatim {
         // Write the original fields in their order and spelling, with their current values.
         // Afterwards `added` is the number of values that have no original.
         let mut added = headers.len();
-        for Field { name, spelling, position } in &self.fields {
+        for OriginalField { name, spelling, position } in &self.fields {
             let mut value = headers.get_all(name).iter().nth(*position).map(HeaderValue::as_bytes);
             added = added.saturating_sub(value.is_some().into());
             if is_replaced(name) {
-                value = declared.take_if(|(own, _)| own == name).map(|(_, value)| value);
+                value = declared
+                    .take_if(|(declared_name, _)| declared_name == name)
+                    .map(|(_, value)| value);
             }
             if let Some(value) = value {
                 for part in [&spelling[..], b": ", value, b"\r\n"] {
@@ -96,7 +104,7 @@ impl Verbatim {
 
         // Write the values that the proxy has added.
         for name in headers.keys().filter(|name| added > 0 && !is_replaced(name)) {
-            for value in headers.get_all(name).iter().skip(count(&self.fields, name)) {
+            for value in headers.get_all(name).iter().skip(count_fields_named(&self.fields, name)) {
                 write_field(output, name, value.as_bytes());
             }
         }
@@ -109,6 +117,6 @@ impl Verbatim {
     }
 }
 
-fn count(fields: &[Field], name: &HeaderName) -> usize {
+fn count_fields_named(fields: &[OriginalField], name: &HeaderName) -> usize {
     fields.iter().filter(|field| field.name == name).count()
 }

@@ -11,26 +11,26 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub(crate) struct Admission {
+pub(crate) struct ConnectionLimiter {
     capacity: usize,
-    counts: Mutex<Counts>,
+    counts: Mutex<ConnectionCounts>,
 }
 
 #[derive(Default)]
-struct Counts {
+struct ConnectionCounts {
     by_client: HashMap<IpAddr, usize>,
     open: usize,
     refused: u64,
 }
 
 /// Counts as one connection until it is dropped.
-pub(super) struct Ticket {
-    admission: Arc<Admission>,
+pub(super) struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
     pub(super) client: IpAddr,
     is_proxy: bool,
 }
 
-impl Admission {
+impl ConnectionLimiter {
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -40,39 +40,44 @@ impl Admission {
         Arc::new(Self { capacity: capacity.min(affordable), counts: Mutex::default() })
     }
 
-    pub(super) fn admit(self: &Arc<Self>, client: IpAddr, is_proxy: bool) -> Option<Ticket> {
+    pub(super) fn try_admit(
+        self: &Arc<Self>,
+        client: IpAddr,
+        is_proxy: bool,
+    ) -> Option<ConnectionPermit> {
         let mut counts = self.counts.lock();
-        let own = counts.by_client.get(&client).copied().unwrap_or(0);
-        if counts.open >= self.capacity
-            || (counts.open >= self.capacity / 2 && own > self.capacity / 128 && !is_proxy)
-        {
+        let client_connections = counts.by_client.get(&client).copied().unwrap_or(0);
+        let is_full = counts.open >= self.capacity;
+        let is_half_full = counts.open >= self.capacity / 2;
+        let may_use_reserve = is_proxy || client_connections <= self.capacity / 128;
+        if is_full || (is_half_full && !may_use_reserve) {
             counts.refused += 1;
             return None;
         }
         counts.open += 1;
-        counts.by_client.insert(client, own + 1);
-        Some(Ticket { admission: self.clone(), client, is_proxy })
+        counts.by_client.insert(client, client_connections + 1);
+        Some(ConnectionPermit { limiter: self.clone(), client, is_proxy })
     }
 
-    pub(crate) fn open_and_refused(&self) -> (u64, u64) {
+    pub(crate) fn open_and_refused_counts(&self) -> (u64, u64) {
         let counts = self.counts.lock();
         (counts.open as u64, counts.refused)
     }
 }
 
-impl Ticket {
+impl ConnectionPermit {
     /// Admits the same client once more.
-    pub(super) fn another(&self) -> Option<Self> {
-        self.admission.admit(self.client, self.is_proxy)
+    pub(super) fn try_admit_again(&self) -> Option<Self> {
+        self.limiter.try_admit(self.client, self.is_proxy)
     }
 }
 
-impl Drop for Ticket {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut counts = self.admission.counts.lock();
+        let mut counts = self.limiter.counts.lock();
         counts.open -= 1;
-        if let Some(own @ 2..) = counts.by_client.remove(&self.client) {
-            counts.by_client.insert(self.client, own - 1);
+        if let Some(client_connections @ 2..) = counts.by_client.remove(&self.client) {
+            counts.by_client.insert(self.client, client_connections - 1);
         }
     }
 }

@@ -16,12 +16,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::admission::Ticket;
-use super::hop::Session;
-use super::linger::Lingering;
-use super::{Config, PortRx, Role, http1, http2};
+use super::admission::ConnectionPermit;
+use super::hop::HopSession;
+use super::linger::LingeringStream;
+use super::{ConnectionConfig, PortRx, SocketRole, http1, http2};
 use crate::message::Refusal;
-use crate::server::{Peer, Shared};
+use crate::server::{Peer, SharedState};
 use crate::socket::Io;
 use crate::table::{ClientValidation, Dialler, Port};
 use crate::telemetry::observer::Observer;
@@ -31,9 +31,9 @@ use crate::telemetry::observer::Observer;
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) peer: Arc<Peer>,
-    pub(crate) tls: Option<Handshake>,
+    pub(crate) tls: Option<TlsHandshakeSettings>,
     /// The client's address, formatted once.
     pub(crate) client_header: HeaderValue,
     /// The port that the client dialled, if a PROXY header names one.
@@ -45,45 +45,45 @@ pub(crate) struct Connection {
     is_closing: AtomicBool,
     /// Tells the server of either HTTP version to take no further request.
     shutdown: AtomicBool,
-    pub(super) role: Role,
+    pub(super) role: SocketRole,
     /// Set in a hop, once the destination is known.
-    pub(super) hop_session: Option<Arc<Session>>,
-    ticket: Ticket,
-    requests: AtomicU32,
-    busy: AtomicU32,
+    pub(super) hop_session: Option<Arc<HopSession>>,
+    permit: ConnectionPermit,
+    open_requests: AtomicU32,
+    waiting_requests: AtomicU32,
     /// The last time that a request began or its response advanced.
     last_progress: Mutex<Option<Instant>>,
 }
 
-pub(crate) struct Handshake {
+pub(crate) struct TlsHandshakeSettings {
     pub(crate) validation: Option<ClientValidation>,
     /// The client was asked for a certificate on behalf of a route.
-    pub(crate) has_asked: bool,
+    pub(crate) has_requested_certificate: bool,
 }
 
 /// Suspends the client's time-out while a request waits for a backend.
-pub(crate) struct Busy {
+pub(crate) struct ActiveRequest {
     pub(crate) connection: Arc<Connection>,
     /// False for a request over the connection limit.
-    admitted: bool,
-    active: bool,
+    is_within_limit: bool,
+    is_waiting: bool,
     /// Ends this HTTP/2 stream alone, in an inbound hop.
     pub(crate) abort: Option<AbortHandle>,
-    _ticket: Option<Ticket>,
+    _permit: Option<ConnectionPermit>,
 }
 
 impl Connection {
     pub(super) fn new(
-        shared: Arc<Shared>,
-        role: Role,
-        ticket: Ticket,
+        shared: Arc<SharedState>,
+        role: SocketRole,
+        permit: ConnectionPermit,
         stop: CancellationToken,
     ) -> Self {
-        let client_header = crate::message::value(ticket.client.to_string());
+        let client_header = crate::message::header_value_or_empty(permit.client.to_string());
         let is_closing = stop.is_cancelled().into();
         Self {
             shared,
-            peer: Arc::new(Peer::new(ticket.client)),
+            peer: Arc::new(Peer::new(permit.client)),
             tls: None,
             client_header,
             proxied_port: None,
@@ -92,30 +92,37 @@ impl Connection {
             is_closing,
             role,
             hop_session: None,
-            ticket,
+            permit,
             uploading: true.into(),
-            requests: 0.into(),
-            busy: 0.into(),
+            open_requests: 0.into(),
+            waiting_requests: 0.into(),
             last_progress: None.into(),
         }
     }
 
     pub(crate) fn client(&self) -> IpAddr {
-        self.ticket.client
+        self.permit.client
     }
 
     /// Treats the connection as that of the client in its PROXY header.
-    pub(super) fn proxy_for(&mut self, client: IpAddr, destination: SocketAddr) -> io::Result<()> {
-        let ticket = self.shared.admission.admit(client, self.shared.edge.read().trusts(client));
-        self.ticket = ticket.ok_or(io::ErrorKind::QuotaExceeded)?;
+    pub(super) fn set_proxied_client(
+        &mut self,
+        client: IpAddr,
+        destination: SocketAddr,
+    ) -> io::Result<()> {
+        let permit = self
+            .shared
+            .connection_limiter
+            .try_admit(client, self.shared.edge.read().is_trusted_proxy(client));
+        self.permit = permit.ok_or(io::ErrorKind::QuotaExceeded)?;
         self.peer = Arc::new(Peer { destination: Some(destination), ..Peer::new(client) });
-        self.client_header = crate::message::value(client.to_string());
+        self.client_header = crate::message::header_value_or_empty(client.to_string());
         self.proxied_port = Some(destination.port());
         Ok(())
     }
 
     /// Returns `None` at the edge.
-    pub(crate) fn hop_session(&self) -> Option<&Session> {
+    pub(crate) fn hop_session(&self) -> Option<&HopSession> {
         self.hop_session.as_deref()
     }
 
@@ -125,15 +132,15 @@ impl Connection {
 
     pub(crate) fn dialler(&self) -> Dialler {
         self.hop_session()
-            .map_or_else(|| self.shared.dialler.read().clone(), |it| it.dialler.clone())
+            .map_or_else(|| self.shared.dialler.read().clone(), |session| session.dialler.clone())
     }
 
     /// Announces another [`Self::port`]. It has yet to see every change since the socket was opened.
-    pub(crate) fn changes(&self) -> Option<PortRx> {
-        if let Role::Traffic(port_rx) = &self.role { Some(port_rx.clone()) } else { None }
+    pub(crate) fn port_changes(&self) -> Option<PortRx> {
+        if let SocketRole::Traffic(port_rx) = &self.role { Some(port_rx.clone()) } else { None }
     }
 
-    pub(super) fn take_shutdown(&self) -> bool {
+    pub(super) fn take_shutdown_request(&self) -> bool {
         self.shutdown.load(Relaxed) && self.shutdown.swap(false, Relaxed)
     }
 
@@ -148,112 +155,126 @@ impl Connection {
     }
 
     /// Returns the newest configuration, or `None` on the admin port.
-    pub(crate) fn config(&self) -> Option<Config> {
+    pub(crate) fn config(&self) -> Option<ConnectionConfig> {
         match self.hop_session() {
-            Some(session) => Some(Config::Destination(session.destination(&self.peer))),
-            None => self.port().map(Config::Port),
+            Some(session) => Some(ConnectionConfig::Destination(session.destination(&self.peer))),
+            None => self.port().map(ConnectionConfig::Port),
         }
     }
 
     /// As [`Self::config`], at the edge.
     pub(super) fn port(&self) -> Option<Arc<Port>> {
-        if let Role::Traffic(port_rx) = &self.role { Some(port_rx.borrow().clone()) } else { None }
+        if let SocketRole::Traffic(port_rx) = &self.role {
+            Some(port_rx.borrow().clone())
+        } else {
+            None
+        }
     }
 
     /// Serves a stream from which `early` was already read.
     pub(super) async fn serve_http(self, mut io: Box<dyn Io>, mut early: Vec<u8>) {
         let this = Arc::new(self);
         // A task of its own, so that its timers are not polled with every request.
-        let watching = guard(Work::Connection, || "a watchdog".into(), this.clone().watch());
+        let watching =
+            guard(Work::Connection, || "a watchdog".into(), this.clone().wait_for_stall_or_stop());
         let mut watchdog = AbortOnDropHandle::new(tokio::spawn(watching));
         let detected = tokio::select! {
-            detected = http2::detect(&mut io, &mut early) => detected,
+            detected = http2::detect_http2(&mut io, &mut early) => detected,
             _ = &mut watchdog => return,
         };
-        let io = Lingering::new(io, early.into(), this.clone());
+        let io = LingeringStream::new(io, early.into(), this.clone());
         let mut serving = match detected {
-            Ok(true) => http2::serve(&this, io).map(drop).boxed(),
-            Ok(false) => http1::serve(&this, io).boxed(),
+            Ok(true) => http2::serve_http2(&this, io).map(drop).boxed(),
+            Ok(false) => http1::serve_http1(&this, io).boxed(),
             Err(_) => return,
         };
-        let Either::Right((stalled, _)) = select(&mut serving, watchdog).await else { return };
-        let stalled = matches!(stalled, Ok(Ok(true)));
+        let Either::Right((watchdog_result, _)) = select(&mut serving, watchdog).await else {
+            return;
+        };
+        let has_stalled = matches!(watchdog_result, Ok(Ok(true)));
         this.shutdown.store(true, Relaxed);
         // A request that arrived at the last moment still finishes.
-        if stalled
-            && (timeout(CLOSE_DELAY, &mut serving).await.is_ok() || this.busy.load(Relaxed) == 0)
+        if has_stalled
+            && (timeout(CLOSE_DELAY, &mut serving).await.is_ok()
+                || this.waiting_requests.load(Relaxed) == 0)
         {
             return;
         }
         tokio::select! {
             _ = serving => {}
-            () = this.stalled() => {}
+            () = this.wait_until_stalled() => {}
         }
     }
 
     /// Returns when the connection is to close, with `true` if the client has stalled.
-    async fn watch(self: Arc<Self>) -> bool {
+    async fn wait_for_stall_or_stop(self: Arc<Self>) -> bool {
         let stopped = async {
             self.stop.cancelled().await;
             self.close();
             sleep(CLOSE_DELAY).await;
         };
         tokio::select! {
-            () = self.stalled() => true,
+            () = self.wait_until_stalled() => true,
             () = stopped => false,
         }
     }
 
     /// Returns when the client has completed no request head and read nothing for too long.
-    async fn stalled(&self) {
+    async fn wait_until_stalled(&self) {
         sleep(self.shared.options.first_request_timeout).await;
-        while let Some(left) = self.time_left() {
+        while let Some(left) = self.time_until_timeout() {
             sleep(left).await;
         }
     }
 
     /// Returns the rest of the client's time-out, which pauses while a request waits for a backend.
-    fn time_left(&self) -> Option<Duration> {
-        let since = (*self.last_progress.lock())?;
+    fn time_until_timeout(&self) -> Option<Duration> {
+        let last_progress = (*self.last_progress.lock())?;
         let limit = self.shared.options.client_timeout;
-        if self.busy.load(Relaxed) > 0 { Some(limit) } else { limit.checked_sub(since.elapsed()) }
+        if self.waiting_requests.load(Relaxed) > 0 {
+            Some(limit)
+        } else {
+            limit.checked_sub(last_progress.elapsed())
+        }
     }
 }
 
-impl Busy {
+impl ActiveRequest {
     /// Each further HTTP/2 stream counts as a connection, since it may need one to a backend.
     pub(super) fn new(connection: Arc<Connection>) -> Self {
-        let first = connection.requests.fetch_add(1, Relaxed) == 0;
-        let ticket = if first { None } else { connection.ticket.another() };
-        let mut busy = Self {
+        let is_only_request = connection.open_requests.fetch_add(1, Relaxed) == 0;
+        let permit = if is_only_request { None } else { connection.permit.try_admit_again() };
+        let mut request = Self {
             connection,
-            admitted: first || ticket.is_some(),
-            active: false,
+            is_within_limit: is_only_request || permit.is_some(),
+            is_waiting: false,
             abort: None,
-            _ticket: ticket,
+            _permit: permit,
         };
-        busy.set(true);
-        busy
+        request.record_progress(true);
+        request
     }
 
-    pub(crate) fn check_admitted(&self) -> Result<(), Refusal> {
-        self.admitted.then_some(()).ok_or_else(|| Refusal::unavailable("too many open requests"))
+    pub(crate) fn check_within_limit(&self) -> Result<(), Refusal> {
+        self.is_within_limit
+            .then_some(())
+            .ok_or_else(|| Refusal::unavailable("too many open requests"))
     }
 
     /// Records progress, and whether the request now waits for a backend.
-    pub(crate) fn set(&mut self, active: bool) {
+    pub(crate) fn record_progress(&mut self, is_waiting: bool) {
         *self.connection.last_progress.lock() = Some(Instant::now());
-        match (std::mem::replace(&mut self.active, active), active) {
-            (false, true) => _ = self.connection.busy.fetch_add(1, Relaxed),
-            (true, false) => _ = self.connection.busy.fetch_sub(1, Relaxed),
+        match (std::mem::replace(&mut self.is_waiting, is_waiting), is_waiting) {
+            (false, true) => _ = self.connection.waiting_requests.fetch_add(1, Relaxed),
+            (true, false) => _ = self.connection.waiting_requests.fetch_sub(1, Relaxed),
             _ => {}
         }
     }
 }
 
-impl Drop for Busy {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.set(false);
-        self.connection.requests.fetch_sub(1, Relaxed);
+        self.record_progress(false);
+        self.connection.open_requests.fetch_sub(1, Relaxed);
     }
 }

@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode;
 
 use super::proxy_protocol;
-use super::request_lines::RequestLines;
+use super::request_lines::RequestLineScanner;
 use crate::filters;
 use crate::message::{self, MAX_HEAD_BYTES, raw_target, xml};
 use crate::request::Request;
@@ -21,38 +21,41 @@ use crate::table::snippet::{Compiler, Context};
 use crate::table::{Listener, Match, PathMatch, Policy, Route, Routes, Serves};
 
 /// Returns `None` if it refuses its input.
-type Reader = fn(&[u8]) -> Option<()>;
+type FuzzCheck = fn(&[u8]) -> Option<()>;
 
 /// Each with a well-formed input, as a start for damaged ones.
-const READERS: [(Reader, &[u8]); 10] = [
+const FUZZ_CHECKS: [(FuzzCheck, &[u8]); 10] = [
     (
-        request_lines,
+        fuzz_request_lines,
         b"PUT /<\xe9 HTTP/1.1\r\nA: <\r\nContent-Length: 4\r\n\r\n<\r\n<\
         PUT http://a/?\" HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n\
         6;a\r\n0\r\n\r\n<\r\n0\r\nA: <\r\n\r\nGET /` HTTP/1.1\r\nUpgrade: h2c\r\nA: <\r\n\r\n",
     ),
-    (path, b"/a/b/..;/%2e/admin%2F\xe9?c"),
-    (path, b"//%61dmin/../a\\admin"),
-    (forwarded, b"x-forwarded-for:[::1]:2, 10.0.0.2\nx-forwarded-proto:wss\nx-forwarded-host:a:1"),
-    (forwarded, b"forwarded:for=\"[::2]:9\";proto=https;host=a, for=10.0.0.2"),
-    (proxy_header, b"PROXY TCP6 ::ffff:192.0.2.1 2001:db8::1 1024 443\r\n"),
+    (fuzz_path_routing, b"/a/b/..;/%2e/admin%2F\xe9?c"),
+    (fuzz_path_routing, b"//%61dmin/../a\\admin"),
     (
-        proxy_header,
+        fuzz_forwarded_headers,
+        b"x-forwarded-for:[::1]:2, 10.0.0.2\nx-forwarded-proto:wss\nx-forwarded-host:a:1",
+    ),
+    (fuzz_forwarded_headers, b"forwarded:for=\"[::2]:9\";proto=https;host=a, for=10.0.0.2"),
+    (fuzz_proxy_header, b"PROXY TCP6 ::ffff:192.0.2.1 2001:db8::1 1024 443\r\n"),
+    (
+        fuzz_proxy_header,
         b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x10\xc0\0\x02\x01\xc0\0\x02\x02ab\0P\x04\0\x01a",
     ),
     (
-        snippet,
+        fuzz_snippet,
         b"/a/b?c=d\nset $v '${uri}$arg_c'; if ($v ~* (?<n>z)(?!y)) { return 302 /$n; } # e\n\
         location ^~ /a { rewrite ^/a(.*) /e$1?f=$v last; } limit_except GET { deny ::/0; }",
     ),
     (
-        snippet,
+        fuzz_snippet,
         b"/\nmore_set_headers -s '200 404' \"A: $upstream_cookie_a\"; expires 1h; \
         proxy_set_header B $http_host; add_header C $1 always; proxy_redirect a /b; \
         proxy_cookie_path / /c; proxy_cookie_domain .a b; proxy_cookie_flags a secure;",
     ),
     (
-        document,
+        fuzz_xml_document,
         b"<?xml version='1.0' encoding='ISO-8859-1'?><s:Envelope xmlns:s='u'><Body b='1'><Fault>\
         <faultcode>s:\xe9&#13;<![CDATA[<]]></faultcode><n>1e3</n><n/></Fault></Body></s:Envelope>",
     ),
@@ -60,33 +63,36 @@ const READERS: [(Reader, &[u8]); 10] = [
 
 /// Lists well-formed inputs for [`edge`].
 pub fn edge_samples() -> impl Iterator<Item = Vec<u8>> {
-    (0_u8..).zip(READERS).map(|(number, (_, sample))| [&[number][..], sample].concat())
+    (0_u8..).zip(FUZZ_CHECKS).map(|(number, (_, sample))| [&[number][..], sample].concat())
 }
 
 /// Runs the reader that the first byte selects, and returns whether it accepts the rest.
 pub fn edge(data: &[u8]) -> bool {
     let Some((&number, input)) = data.split_first() else { return false };
-    let Some((read, _)) = READERS.get(usize::from(number)) else { return false };
+    let Some((read, _)) = FUZZ_CHECKS.get(usize::from(number)) else { return false };
     input.len() < MAX_HEAD_BYTES && read(input).is_some()
 }
 
 /// Checks that masking gives the same bytes however the stream is split, and that no mask
 /// remains in the target, headers or body of a request after unmasking.
-fn request_lines(input: &[u8]) -> Option<()> {
-    let [masked, bytewise] = [usize::MAX, 1].map(|size| {
-        let mut lines = RequestLines::default();
-        let pieces = input.chunks(size);
-        Vec::from_iter(pieces.flat_map(|it| lines.mask(it).unwrap_or_else(|| it.to_vec())))
-    });
+fn fuzz_request_lines(input: &[u8]) -> Option<()> {
+    let [masked, bytewise] =
+        [usize::MAX, 1].map(|size| {
+            let mut lines = RequestLineScanner::default();
+            let pieces = input.chunks(size);
+            Vec::from_iter(pieces.flat_map(|piece| {
+                lines.mask_request_lines(piece).unwrap_or_else(|| piece.to_vec())
+            }))
+        });
     assert_eq!(masked, bytewise);
     let served = &Cell::new(None);
     let service = hyper::service::service_fn(|request: http::Request<Incoming>| async move {
         let (mut head, body) = request.into_parts();
-        raw_target::unmask(&mut head);
+        raw_target::unmask_target(&mut head);
         let body = body.collect().await?.to_bytes();
-        let target = raw_target::wire_target(&head);
+        let target = raw_target::target_for_request_line(&head);
         assert!(target.iter().all(|&byte| byte > b' '));
-        for part in head.headers.values().map(|it| it.as_bytes()).chain([target, &body[..]]) {
+        for part in head.headers.values().map(|value| value.as_bytes()).chain([target, &body[..]]) {
             // Every mask begins with this byte.
             assert!(!part.contains(&0xF4) || input.contains(&0xF4));
         }
@@ -102,12 +108,13 @@ fn request_lines(input: &[u8]) -> Option<()> {
 
 /// Checks that a path routed to `/` cannot reach `/admin`, whether the backend takes it
 /// literally or decodes and normalizes it.
-fn path(input: &[u8]) -> Option<()> {
+fn fuzz_path_routing(input: &[u8]) -> Option<()> {
     let guard = Policy { name: "guard".into(), invalid: Some(String::new()), ..Policy::default() };
-    let listener = listener([("/", Policy::default()), ("/admin", guard)]);
-    let mut request = get(input)?;
-    request.route(&listener).ok().filter(|found| found.route.rule == "/")?;
-    let sent = raw_target::wire_target(&request.head).split(|&byte| byte == b'?').next()?;
+    let listener = listener_with_routes([("/", Policy::default()), ("/admin", guard)]);
+    let mut request = normalized_get_request(input)?;
+    request.route_and_run_snippets(&listener).ok().filter(|found| found.route.rule == "/")?;
+    let sent =
+        raw_target::target_for_request_line(&request.head).split(|&byte| byte == b'?').next()?;
     assert!(sent != b"/admin" && !sent.starts_with(b"/admin/"));
     let decoded = percent_decode(sent).decode_utf8_lossy();
     let mut segments = Vec::new();
@@ -124,7 +131,7 @@ fn path(input: &[u8]) -> Option<()> {
 
 /// Reads one header per line, and checks that none of them overrides the client address that a
 /// trusted proxy appends to `X-Forwarded-For`.
-fn forwarded(input: &[u8]) -> Option<()> {
+fn fuzz_forwarded_headers(input: &[u8]) -> Option<()> {
     let trusted = vec!["10.0.0.0/8".parse().ok()?];
     let edge = Edge { trusted, forwarded_address: true, forwarded_origin: true, ..Edge::default() };
     let mut head = http::Request::get("/");
@@ -135,69 +142,79 @@ fn forwarded(input: &[u8]) -> Option<()> {
     let head = head.body(()).ok()?.into_parts().0;
     let mut claimed = Request::new(head, [10, 0, 0, 1].into(), false, 80);
     let mut relayed = claimed.clone();
-    relayed.head.headers.append("x-forwarded-for", message::value("192.0.2.9".into()));
-    edge.identify(&mut claimed);
-    edge.identify(&mut relayed);
+    relayed
+        .head
+        .headers
+        .append("x-forwarded-for", message::header_value_or_empty("192.0.2.9".into()));
+    edge.identify_client(&mut claimed);
+    edge.identify_client(&mut relayed);
     assert!(!claimed.public_host().contains(['/', '\\', '@', ' ']));
     assert_eq!(relayed.client, IpAddr::from([192, 0, 2, 9]));
     Some(())
 }
 
 /// Address lists see no mapped IPv4 address.
-fn proxy_header(input: &[u8]) -> Option<()> {
-    let (client, _) = proxy_protocol::parse(input).ok()??;
+fn fuzz_proxy_header(input: &[u8]) -> Option<()> {
+    let (client, _) = proxy_protocol::parse_proxy_header(input).ok()??;
     assert_eq!(client, client.to_canonical());
     Some(())
 }
 
 /// Runs the text after the first line, which is a request's target, for a server and a location.
-fn snippet(input: &[u8]) -> Option<()> {
+fn fuzz_snippet(input: &[u8]) -> Option<()> {
     let (target, text) = str::from_utf8(input).ok()?.split_once('\n')?;
     let mut compiler = Compiler::default();
     let mut policy = Policy::default();
     for context in [Context::Server, Context::Location] {
         policy.traffic_mut().edits.snippets.push(Arc::new(compiler.compile_text(text, context)));
     }
-    let request = &mut get(target.as_bytes())?;
-    request.route(&listener([("/", policy)])).ok()?;
-    let value = message::value(format!("a=b; Domain=.a; Path={target}; url=a"));
+    let request = &mut normalized_get_request(target.as_bytes())?;
+    request.route_and_run_snippets(&listener_with_routes([("/", policy)])).ok()?;
+    let value = message::header_value_or_empty(format!("a=b; Domain=.a; Path={target}; url=a"));
     let headers = [LOCATION, REFRESH, SET_COOKIE].map(|name| (name, value.clone()));
     let headers = &mut HeaderMap::from_iter(headers);
-    filters::snippet::input(request);
-    filters::snippet::request(request);
-    filters::snippet::backend_response(request, headers);
-    filters::snippet::response(request, StatusCode::OK, headers);
-    request.check_answer().ok()
+    filters::snippet::edit_client_headers(request);
+    filters::snippet::edit_backend_request_headers(request);
+    filters::snippet::edit_backend_response_headers(request, headers);
+    filters::snippet::edit_response_headers(request, StatusCode::OK, headers);
+    request.check_snippet_response().ok()
 }
 
 /// Converts XML. When escaped, the same input stays text.
-fn document(input: &[u8]) -> Option<()> {
-    let text = String::from_utf8_lossy(input).replace(|it: char| !xml::can_hold(it), "");
+fn fuzz_xml_document(input: &[u8]) -> Option<()> {
+    let text = String::from_utf8_lossy(input)
+        .replace(|character: char| !xml::is_valid_xml_char(character), "");
     let escaped = format!("<a>{}</a>", xml::escape(&text));
     let parsed = roxmltree::Document::parse(&escaped).expect("well-formed XML");
     assert_eq!(parsed.root_element().text().unwrap_or_default(), text);
     let [lists, numbers, booleans] = ["l", "n", "@b"].map(|name| vec![name.to_owned()]);
-    xml::soap_fault(&xml::Types { lists, numbers, booleans }.convert(input, "").ok()?).map(drop)
+    xml::soap_fault(&xml::JsonTypeHints { lists, numbers, booleans }.xml_to_json(input, "").ok()?)
+        .map(drop)
 }
 
-fn get(target: &[u8]) -> Option<Request> {
+fn normalized_get_request(target: &[u8]) -> Option<Request> {
     let mut masked = Vec::new();
-    raw_target::mask(target, &mut masked);
+    raw_target::mask_request_line(target, &mut masked);
     let mut head = http::Request::get(masked).header(HOST, "a").body(()).ok()?.into_parts().0;
-    raw_target::unmask(&mut head);
+    raw_target::unmask_target(&mut head);
     let mut request = Request::new(head, [192, 0, 2, 1].into(), false, 80);
     request.normalize().is_ok().then_some(request)
 }
 
-fn listener<const N: usize>(paths: [(&str, Policy); N]) -> Listener {
+fn listener_with_routes<const N: usize>(paths: [(&str, Policy); N]) -> Listener {
     let routes = paths.map(|(path, policy)| {
         let matches = vec![Match { path: PathMatch::Prefix(path.into()), ..Match::default() }];
         let policies = vec![Arc::new(policy)];
         Arc::new(Route { rule: path.into(), matches, policies, ..Route::default() })
     });
     let serves = Serves::Http(Arc::new(Routes::new(routes.iter().map(|route| ("", route)))));
-    let (name, hostname, tls, policies) = Default::default();
-    Listener { name, hostname, tls, serves, policies }
+    Listener {
+        name: Default::default(),
+        hostname: Default::default(),
+        tls: None,
+        serves,
+        policies: Vec::new(),
+    }
 }
 
 #[cfg(test)]
@@ -207,7 +224,7 @@ mod tests {
     use super::*;
 
     /// Replaces a few ranges after the first byte with a token, a byte or another range.
-    fn damaged(sample: &[u8], random: &mut StdRng) -> Vec<u8> {
+    fn damaged_copy(sample: &[u8], random: &mut StdRng) -> Vec<u8> {
         const TOKENS: &str = "|\r\n|\n| |/|/..|%2e|%2f|%5c|%|\\|;|,|\"|<|$|{|}|é|0|-|99999999999";
         let mut input = sample.to_vec();
         let tokens = Vec::from_iter(TOKENS.split('|'));
@@ -236,7 +253,7 @@ mod tests {
                 outcome.unwrap_or_else(|_| panic!("{}", input.escape_ascii()))
             };
             let accepted =
-                (0..cases).map(|_| damaged(&sample, &mut random)).filter(accepts).count();
+                (0..cases).map(|_| damaged_copy(&sample, &mut random)).filter(accepts).count();
             assert!((1..cases).contains(&accepted), "{accepted}: {}", sample.escape_ascii());
         }
     }

@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Binds a socket, or takes it from a gateway with the same `secret`. The future offers it
 /// to later ones until it is dropped.
-pub(super) fn bind_or_take(
+pub(super) fn bind_or_take_over(
     secret: Option<&str>,
     (address, is_udp): (SocketAddr, bool),
     bind: impl Fn() -> io::Result<Socket>,
@@ -41,16 +41,18 @@ pub(super) fn bind_or_take(
     let name =
         format!("skiff-gateway/{:.32x}", Sha256::digest(format!("{secret} {address} {is_udp}")));
     let (socket, listener) = match bind() {
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => match take(&name) {
-            Ok((socket, listener)) => (socket, Ok(listener)),
-            // The other gateway may just have stopped.
-            Err(_) => (bind()?, listen(&name)),
-        },
-        bound => (bound?, listen(&name)),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+            match receive_offered_socket(&name) {
+                Ok((socket, listener)) => (socket, Ok(listener)),
+                // The other gateway may just have stopped.
+                Err(_) => (bind()?, listen_on_abstract_socket(&name)),
+            }
+        }
+        bound => (bound?, listen_on_abstract_socket(&name)),
     };
     let copy = socket.try_clone()?;
     let offering = async move {
-        if let Err(error) = async { offer(&copy, listener?).await }.await {
+        if let Err(error) = async { offer_socket(&copy, listener?).await }.await {
             tracing::warn!(%address, %error, "the next gateway cannot take this port over");
         }
         pending().await
@@ -58,33 +60,33 @@ pub(super) fn bind_or_take(
     Ok((socket, Either::Right(offering)))
 }
 
-fn listen(name: &str) -> io::Result<UnixListener> {
+fn listen_on_abstract_socket(name: &str) -> io::Result<UnixListener> {
     UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(name)?)
 }
 
-async fn offer(socket: &Socket, listener: UnixListener) -> io::Result<()> {
+async fn offer_socket(socket: &Socket, listener: UnixListener) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let listener = tokio::net::UnixListener::from_std(listener)?;
     loop {
         let (stream, _) = listener.accept().await?;
-        if !is_own_user(&stream) {
+        if !is_peer_same_user(&stream) {
             continue;
         }
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
         let mut control = SendAncillaryBuffer::new(&mut space);
-        let both = [socket.as_fd(), listener.as_fd()];
-        control.push(SendAncillaryMessage::ScmRights(&both));
+        let descriptors = [socket.as_fd(), listener.as_fd()];
+        control.push(SendAncillaryMessage::ScmRights(&descriptors));
         // The other side may have given up, and tries again.
         let _ = sendmsg(&stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL);
     }
 }
 
-fn take(name: &str) -> io::Result<(Socket, UnixListener)> {
+fn receive_offered_socket(name: &str) -> io::Result<(Socket, UnixListener)> {
     let stream = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     stream.connect(&SockAddr::unix(format!("\0{name}"))?)?;
-    if !is_own_user(&stream) {
+    if !is_peer_same_user(&stream) {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
@@ -102,7 +104,7 @@ fn take(name: &str) -> io::Result<(Socket, UnixListener)> {
 }
 
 /// Any user of the machine can see, bind and connect to an abstract socket.
-fn is_own_user(stream: &impl AsFd) -> bool {
+fn is_peer_same_user(stream: &impl AsFd) -> bool {
     // Not rustix's function, which fails for a peer in another PID namespace.
     let peer = getsockopt(stream, sockopt::PeerCredentials);
     peer.is_ok_and(|peer| peer.uid() == nix::unistd::geteuid().as_raw())
@@ -122,10 +124,11 @@ mod tests {
         let first = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = first.local_addr().unwrap();
         let open = |secret| {
-            bind_or_take(secret, (address, false), || Ok(TcpListener::bind(address)?.into()))
+            bind_or_take_over(secret, (address, false), || Ok(TcpListener::bind(address)?.into()))
         };
         let (mut socket, offering) =
-            bind_or_take(Some("ours"), (address, false), || Ok(first.try_clone()?.into())).unwrap();
+            bind_or_take_over(Some("ours"), (address, false), || Ok(first.try_clone()?.into()))
+                .unwrap();
         drop(first);
         // Signals interrupt this thread while it waits for the first offer.
         let _handler = signal(SignalKind::window_change()).unwrap();

@@ -14,45 +14,50 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::linger::Lingering;
-use super::request_lines::RequestLines;
-use super::{Busy, Connection};
-use crate::message::body::{Body, Limits};
-use crate::message::{Interim, MAX_HEAD_BYTES, raw_target};
+use super::linger::LingeringStream;
+use super::request_lines::RequestLineScanner;
+use super::{ActiveRequest, Connection};
+use crate::message::body::{Body, BodyLimits};
+use crate::message::{InterimResponseQueue, MAX_HEAD_BYTES, raw_target};
 use crate::server::exchange;
-use crate::socket::{Polled, replay};
+use crate::socket::{Polled, read_from_memory};
 
 /// Limits one read of an upload, and the queue for a slow reader.
 const MAX_BUFFER_BYTES: usize = 128 << 10;
 
-pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) {
-    let interim = &Arc::new(Interim::default());
+pub(super) async fn serve_http1(connection: &Arc<Connection>, io: LingeringStream) {
+    let interim = &Arc::new(InterimResponseQueue::default());
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
-        let busy = Busy::new(connection.clone());
+        let active_request = ActiveRequest::new(connection.clone());
         let interim = interim.clone();
         let (mut head, body) = request.into_parts();
-        raw_target::unmask(&mut head);
-        let body = Body::limited(body, Limits::default());
+        raw_target::unmask_target(&mut head);
+        let body = Body::with_limits(body, BodyLimits::default());
         let queue = (head.version == Version::HTTP_11).then(|| interim.clone());
-        let answer = async move {
-            let response = exchange::serve(busy, head, body, queue).await;
+        let responding = async move {
+            let response = exchange::serve_request(active_request, head, body, queue).await;
             // `Wire` wakes this task when it has taken them.
             poll_fn(|_| if interim.is_empty() { Poll::Ready(()) } else { Poll::Pending }).await;
             Ok::<_, Infallible>(response)
         };
-        answer.boxed()
+        responding.boxed()
     });
-    let (lines, masked, unsent) = Default::default();
-    let wire = Wire { io, lines, masked, interim: interim.clone(), unsent };
+    let stream = ClientStream {
+        io,
+        lines: Default::default(),
+        masked: Bytes::new(),
+        interim: interim.clone(),
+        unsent: Bytes::new(),
+    };
     let serving = hyper::server::conn::http1::Builder::new()
         .max_header_size(MAX_HEAD_BYTES)
         .max_buf_size(MAX_BUFFER_BYTES)
         .title_case_headers(true)
         .header_read_timeout(None)
-        .serve_connection(TokioIo::new(wire), service);
+        .serve_connection(TokioIo::new(stream), service);
     let mut serving = pin!(serving.with_upgrades());
     poll_fn(|cx| {
-        if connection.take_shutdown() {
+        if connection.take_shutdown_request() {
             serving.as_mut().graceful_shutdown();
         }
         serving.as_mut().poll(cx).map(drop)
@@ -60,18 +65,18 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) {
     .await
 }
 
-struct Wire {
-    io: Lingering,
-    lines: RequestLines,
+struct ClientStream {
+    io: LingeringStream,
+    lines: RequestLineScanner,
     /// Input that hyper has yet to read.
     masked: Bytes,
-    interim: Arc<Interim>,
+    interim: Arc<InterimResponseQueue>,
     /// The rest of an interim response, which precedes hyper's next write.
     unsent: Bytes,
 }
 
-impl Wire {
-    fn poll_unsent(&mut self, cx: &mut Context<'_>) -> Polled<()> {
+impl ClientStream {
+    fn poll_write_unsent(&mut self, cx: &mut Context<'_>) -> Polled<()> {
         while !self.unsent.is_empty() {
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.unsent))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -82,7 +87,7 @@ impl Wire {
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for ClientStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -91,24 +96,24 @@ impl AsyncRead for Wire {
         if self.masked.is_empty() {
             let start = buffer.filled().len();
             ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
-            let Some(masked) = self.lines.mask(&buffer.filled()[start..]) else {
+            let Some(masked) = self.lines.mask_request_lines(&buffer.filled()[start..]) else {
                 return Poll::Ready(Ok(()));
             };
             buffer.set_filled(start);
             self.masked = masked.into();
         }
-        replay(&mut self.masked, buffer)
+        read_from_memory(&mut self.masked, buffer)
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for ClientStream {
     /// hyper flushes after each poll of the service, once its own buffer is empty.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        ready!(self.poll_unsent(cx))?;
+        ready!(self.poll_write_unsent(cx))?;
         if !self.interim.is_empty() {
-            self.unsent = self.interim.take().iter().flat_map(encode_interim).collect();
+            self.unsent = self.interim.take().iter().flat_map(encode_interim_response).collect();
             cx.waker().wake_by_ref();
-            ready!(self.poll_unsent(cx))?;
+            ready!(self.poll_write_unsent(cx))?;
         }
         Pin::new(&mut self.io).poll_flush(cx)
     }
@@ -122,7 +127,7 @@ impl AsyncWrite for Wire {
         cx: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Polled<usize> {
-        ready!(self.poll_unsent(cx))?;
+        ready!(self.poll_write_unsent(cx))?;
         Pin::new(&mut self.io).poll_write_vectored(cx, data)
     }
 
@@ -135,7 +140,7 @@ impl AsyncWrite for Wire {
     }
 }
 
-pub(super) fn encode_interim(response: &Response<()>) -> Vec<u8> {
+pub(super) fn encode_interim_response(response: &Response<()>) -> Vec<u8> {
     let mut head = format!("HTTP/1.1 {}\r\n", response.status()).into_bytes();
     for (name, value) in response.headers() {
         head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());

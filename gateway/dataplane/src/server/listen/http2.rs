@@ -18,11 +18,11 @@ use http_body::Body as _;
 use skiff_panics::{Work, guard};
 use tokio::io::AsyncReadExt;
 
-use super::linger::Lingering;
-use super::{Busy, Connection};
-use crate::message::body::{Body, Limits};
-use crate::message::http2::{Receiving, Sending};
-use crate::message::{self, Interim, Loss, MAX_HEAD_BYTES, headers};
+use super::linger::LingeringStream;
+use super::{ActiveRequest, Connection};
+use crate::message::body::{Body, BodyLimits};
+use crate::message::http2::{BodySender, Http2Body};
+use crate::message::{self, InterimResponseQueue, MAX_HEAD_BYTES, ResponseLoss, headers};
 use crate::server::exchange;
 use crate::socket::Io;
 
@@ -36,21 +36,25 @@ const MAX_HOP_STREAMS: u32 = 4000;
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 
 /// Tests whether a client begins with HTTP/2. Its bytes stay in `read`.
-pub(super) async fn detect(io: &mut Box<dyn Io>, read: &mut Vec<u8>) -> io::Result<bool> {
+pub(super) async fn detect_http2(io: &mut Box<dyn Io>, read: &mut Vec<u8>) -> io::Result<bool> {
     read.reserve(1024);
     while read.len() < PREFACE.len() && PREFACE.starts_with(read) && io.read_buf(read).await? > 0 {}
     Ok(read.starts_with(PREFACE))
 }
 
-pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result<(), h2::Error> {
-    let streams = if connection.hop_session().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
+pub(super) async fn serve_http2(
+    connection: &Arc<Connection>,
+    io: LingeringStream,
+) -> Result<(), h2::Error> {
+    let max_streams =
+        if connection.hop_session().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
     let mut server = h2::server::Builder::new()
-        .max_concurrent_streams(streams)
+        .max_concurrent_streams(max_streams)
         // A client that cancels all its streams at once keeps its connection.
-        .max_pending_accept_reset_streams(streams as usize)
-        .max_concurrent_reset_streams(4 * streams as usize)
+        .max_pending_accept_reset_streams(max_streams as usize)
+        .max_concurrent_reset_streams(4 * max_streams as usize)
         .initial_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(streams * STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(max_streams * STREAM_WINDOW_BYTES)
         // The memory for tiny frames would grow with the connection's window.
         .data_frame_budget(8 << 20)
         .max_frame_size(128 << 10)
@@ -63,50 +67,55 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result
     let closing = connection.hop_session().map(|_| connection.stop.cancelled().fuse());
     let mut closing = pin!(OptionFuture::from(closing));
     let mut is_draining = false;
-    let mut hold = None;
+    let mut network_hold = None;
     poll_fn(|cx| {
-        if connection.take_shutdown() || closing.as_mut().poll(cx) == Poll::Ready(Some(())) {
+        if connection.take_shutdown_request() || closing.as_mut().poll(cx) == Poll::Ready(Some(()))
+        {
             server.graceful_shutdown();
             is_draining = true;
         }
         while let Poll::Ready(next) = server.poll_accept(cx) {
             let Some((request, client)) = next.transpose()? else { return Poll::Ready(Ok(())) };
-            let mut busy = Busy::new(connection.clone());
+            let mut active_request = ActiveRequest::new(connection.clone());
             let stream = if connection.hop_session().is_some_and(|session| session.is_inbound()) {
                 let (abort, registration) = AbortHandle::new_pair();
-                busy.abort = Some(abort);
-                Abortable::new(answer(busy, request, client), registration).map(drop).boxed()
+                active_request.abort = Some(abort);
+                Abortable::new(serve_stream(active_request, request, client), registration)
+                    .map(drop)
+                    .boxed()
             } else {
-                answer(busy, request, client).map(drop).boxed()
+                serve_stream(active_request, request, client).map(drop).boxed()
             };
             tokio::spawn(guard(Work::Connection, || "an HTTP/2 stream".into(), stream));
         }
         // Flow control may keep the responses of an ended server here, where no socket shows them.
         let session = connection.hop_session().filter(|_| is_draining && server.has_streams());
-        hold = session.and_then(|session| hold.take().or_else(|| session.hop.hold_network()));
+        network_hold =
+            session.and_then(|session| network_hold.take().or_else(|| session.hop.hold_network()));
         Poll::Pending
     })
     .await
 }
 
-async fn answer(
-    busy: Busy,
+async fn serve_stream(
+    active_request: ActiveRequest,
     request: Request<RecvStream>,
     mut client: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
     let (head, body) = request.into_parts();
-    let interim = Arc::new(Interim::default());
-    let body = Body::limited(Receiving::new(body, &head.headers), Limits::default());
-    let mut expects = !body.is_end_stream()
-        && message::text(&head.headers, EXPECT)
-            .is_some_and(|it| it.eq_ignore_ascii_case("100-continue"));
-    let connection = busy.connection.clone();
+    let interim = Arc::new(InterimResponseQueue::default());
+    let body = Body::with_limits(Http2Body::new(body, &head.headers), BodyLimits::default());
+    let mut expects_continue = !body.is_end_stream()
+        && message::header_text(&head.headers, EXPECT)
+            .is_some_and(|expectation| expectation.eq_ignore_ascii_case("100-continue"));
+    let connection = active_request.connection.clone();
     let is_grpc = message::is_grpc(&head.headers);
-    let mut serving = pin!(exchange::serve(busy, head, body, Some(interim.clone())));
+    let mut serving =
+        pin!(exchange::serve_request(active_request, head, body, Some(interim.clone())));
     let response = poll_fn(|cx| {
         // The exchange goes first, so that an upload passes the client's reset code on.
         let polled = serving.as_mut().poll(cx);
-        if polled.is_pending() && std::mem::take(&mut expects) {
+        if polled.is_pending() && std::mem::take(&mut expects_continue) {
             let mut response = Response::new(());
             *response.status_mut() = StatusCode::CONTINUE;
             client.send_informational(response)?;
@@ -120,13 +129,16 @@ async fn answer(
         }
     });
     let (mut head, reply) = response.await?.into_parts();
-    if let Some(reason) = head.extensions.get().and_then(|it| pass_loss(&connection, *it, is_grpc))
+    if let Some(reason) = head
+        .extensions
+        .get()
+        .and_then(|loss| reset_code_for_lost_server(&connection, *loss, is_grpc))
     {
         client.send_reset(reason);
         return Ok(());
     }
     headers::remove_where(&mut head.headers, headers::is_hop_by_hop);
-    let now = || message::value(httpdate::fmt_http_date(SystemTime::now()));
+    let now = || message::header_value_or_empty(httpdate::fmt_http_date(SystemTime::now()));
     if connection.hop_session().is_none() {
         head.headers.entry(DATE).or_insert_with(now);
     }
@@ -138,21 +150,27 @@ async fn answer(
     }
     let stream = client.send_response(Response::from_parts(head, ()), false)?;
     // The reply logs its own errors.
-    let _ = Sending::new(stream, reply, Reason::INTERNAL_ERROR).run().await;
+    let _ = BodySender::new(stream, reply, Reason::INTERNAL_ERROR).run().await;
     Ok(())
 }
 
 /// Returns the reset by which a hop's client learns that its server is lost. Closes a connection
 /// that leads nowhere, so that the client resolves the name again.
-fn pass_loss(connection: &Connection, loss: Loss, is_grpc: bool) -> Option<Reason> {
-    connection.hop_session().filter(|session| session.passes_losses(&connection.peer))?;
+fn reset_code_for_lost_server(
+    connection: &Connection,
+    loss: ResponseLoss,
+    is_grpc: bool,
+) -> Option<Reason> {
+    connection
+        .hop_session()
+        .filter(|session| session.passes_on_server_failures(&connection.peer))?;
     match loss {
-        Loss::Unsent => {
+        ResponseLoss::Unsent => {
             connection.close();
             Some(Reason::REFUSED_STREAM)
         }
         // gRPC's own status says `UNAVAILABLE`, and a reset would mean `INTERNAL`.
-        Loss::Closed | Loss::Reset => (!is_grpc).then_some(Reason::INTERNAL_ERROR),
-        Loss::Unreadable => None,
+        ResponseLoss::Closed | ResponseLoss::Reset => (!is_grpc).then_some(Reason::INTERNAL_ERROR),
+        ResponseLoss::Unreadable => None,
     }
 }

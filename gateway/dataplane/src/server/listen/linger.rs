@@ -16,13 +16,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 use super::Connection;
-use crate::socket::{Io, Polled, replay};
+use crate::socket::{Io, Polled, read_from_memory};
 
-const LIMIT: Duration = Duration::from_secs(5);
-const HOP_LIMIT: Duration = Duration::from_secs(60);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+const HOP_LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A stream whose shutdown discards input until the client closes.
-pub(super) struct Lingering {
+pub(super) struct LingeringStream {
     io: Pin<Box<dyn Io>>,
     /// The input that showed the protocol, to be read again.
     early: Bytes,
@@ -30,20 +30,22 @@ pub(super) struct Lingering {
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl Lingering {
+impl LingeringStream {
     pub(super) fn new(io: Box<dyn Io>, early: Bytes, connection: Arc<Connection>) -> Self {
         Self { io: Box::into_pin(io), early, connection, deadline: None }
     }
 }
 
-impl AsyncWrite for Lingering {
+impl AsyncWrite for LingeringStream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
         let Self { io, connection, deadline, .. } = self.get_mut();
         if deadline.is_none() {
             ready!(io.as_mut().poll_shutdown(cx))?;
         }
-        let of_hop = connection.hop_session().map(|_| HOP_LIMIT);
-        if let Some(limit) = of_hop.or(connection.uploading.load(Relaxed).then_some(LIMIT)) {
+        let hop_limit = connection.hop_session().map(|_| HOP_LINGER_TIMEOUT);
+        if let Some(limit) =
+            hop_limit.or(connection.uploading.load(Relaxed).then_some(LINGER_TIMEOUT))
+        {
             let deadline = deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(limit)));
             let mut buffer = [0; 16 << 10];
             while deadline.as_mut().poll(cx).is_pending() {
@@ -79,14 +81,14 @@ impl AsyncWrite for Lingering {
     }
 }
 
-impl AsyncRead for Lingering {
+impl AsyncRead for LingeringStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Polled<()> {
         if !self.early.is_empty() {
-            return replay(&mut self.early, buffer);
+            return read_from_memory(&mut self.early, buffer);
         }
         self.io.as_mut().poll_read(cx, buffer)
     }

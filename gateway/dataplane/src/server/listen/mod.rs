@@ -22,15 +22,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-pub(super) use admission::Admission;
-pub(super) use connection::{Busy, Connection};
+pub(super) use admission::ConnectionLimiter;
+pub(super) use connection::{ActiveRequest, Connection};
 use futures::FutureExt;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use hop::fuzzing as hop_fuzzing;
 pub use hop::{Hop, Side};
-pub(super) use hop::{HopListener, InFlight};
-pub(super) use role::Config;
-use role::Role;
+pub(super) use hop::{HopListener, InFlightTraffic};
+pub(super) use role::ConnectionConfig;
+use role::SocketRole;
 use skiff_panics::{Work, guard};
 use socket2::{Domain, Type};
 use tokio::io::Interest;
@@ -38,7 +38,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::Shared;
+use super::SharedState;
 use crate::table::{Port, Protocol, Socket, Table};
 
 /// Separate from the limit for clients, so that a flood of either spares the other.
@@ -49,8 +49,8 @@ pub(super) type PortRx = watch::Receiver<Arc<Port>>;
 
 /// All sockets but the admin port. Dropping this closes them.
 #[derive(Default)]
-pub(super) struct Sockets {
-    open: HashMap<Key, Open>,
+pub(super) struct ListeningSockets {
+    open: HashMap<SocketKey, OpenSocket>,
     /// The ports that a worker has yet to free.
     closing: Vec<(u16, mpsc::Receiver<()>)>,
     /// Also reaches the sockets that callers hold.
@@ -63,14 +63,14 @@ pub struct Serving {
 }
 
 #[derive(PartialEq, Eq, Hash)]
-struct Key {
+struct SocketKey {
     bind: SocketAddr,
     udp: bool,
     /// Distinguishes sockets whose port the kernel picks.
     name: Option<String>,
 }
 
-struct Open {
+struct OpenSocket {
     address: SocketAddr,
     port_tx: watch::Sender<Arc<Port>>,
     _stop: DropGuard,
@@ -78,34 +78,34 @@ struct Open {
     closed_rx: mpsc::Receiver<()>,
 }
 
-impl Drop for Sockets {
+impl Drop for ListeningSockets {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-impl Sockets {
-    pub(super) fn apply(
+impl ListeningSockets {
+    pub(super) fn apply_table(
         &mut self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedState>,
         table: &Table,
     ) -> Vec<io::Result<SocketAddr>> {
-        let mut desired: HashSet<Key> = table.sockets.iter().map(key).collect();
+        let mut desired: HashSet<SocketKey> = table.sockets.iter().map(socket_key).collect();
         self.closing
             .retain(|(_, closed_rx)| closed_rx.try_recv() == Err(mpsc::TryRecvError::Empty));
         let removed = self.open.extract_if(|key, _| !desired.contains(key));
         self.closing.extend(removed.map(|(_, open)| (open.address.port(), open.closed_rx)));
-        let ensure = |socket: &Socket| {
-            let key = desired.take(&key(socket)).ok_or(io::ErrorKind::AddrInUse)?;
+        let ensure_open = |socket: &Socket| {
+            let key = desired.take(&socket_key(socket)).ok_or(io::ErrorKind::AddrInUse)?;
             match self.open.entry(key) {
                 Entry::Vacant(entry) => {
                     // Only a socket that needs the same port waits for a close.
-                    for (_, closed_rx) in
-                        self.closing.extract_if(.., |it| it.0 == socket.bind.port())
-                    {
+                    let same_port =
+                        self.closing.extract_if(.., |(port, _)| *port == socket.bind.port());
+                    for (_, closed_rx) in same_port {
                         let _ = closed_rx.recv_timeout(Duration::from_secs(1));
                     }
-                    Ok(entry.insert(open(shared, socket)?).address)
+                    Ok(entry.insert(open_socket(shared, socket)?).address)
                 }
                 Entry::Occupied(entry) => {
                     entry.get().port_tx.send_replace(socket.port.clone());
@@ -113,64 +113,84 @@ impl Sockets {
                 }
             }
         };
-        table.sockets.iter().map(ensure).collect()
+        table.sockets.iter().map(ensure_open).collect()
     }
 
-    pub(super) fn adopt(
+    pub(super) fn serve_hop_socket(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedState>,
         socket: socket2::Socket,
         listener: HopListener,
     ) -> io::Result<Serving> {
         let _runtime = shared.workers[0].enter();
         socket.set_nonblocking(true)?;
         match listener.side {
-            Side::Outbound => crate::socket::tune(&socket)?,
-            Side::Inbound { .. } => crate::socket::tune_for_cluster(&socket)?,
+            Side::Outbound => crate::socket::set_tcp_options(&socket)?,
+            Side::Inbound { .. } => crate::socket::set_cluster_tcp_options(&socket)?,
         }
-        let role = Role::Hop(listener);
+        let role = SocketRole::Hop(listener);
         let stop = self.stop.child_token();
-        shared.tasks.spawn(accept(shared.clone(), register(socket)?, role, stop.clone()).boxed());
+        shared.tasks.spawn(
+            accept_connections(shared.clone(), register_with_runtime(socket)?, role, stop.clone())
+                .boxed(),
+        );
         Ok(Serving { _stop: stop.drop_guard() })
     }
 }
 
-pub(super) fn serve_admin(shared: &Arc<Shared>, bind: SocketAddr) -> io::Result<SocketAddr> {
+pub(super) fn open_admin_port(
+    shared: &Arc<SharedState>,
+    bind: SocketAddr,
+) -> io::Result<SocketAddr> {
     let _runtime = shared.workers[0].enter();
     let secret = shared.options.handover_secret.as_deref();
-    let (socket, offering) = handover::bind_or_take(secret, (bind, false), || listen(bind))?;
-    let listener = register(socket)?;
+    let (socket, offering) =
+        handover::bind_or_take_over(secret, (bind, false), || listen_tcp(bind))?;
+    let listener = register_with_runtime(socket)?;
     let address = listener.get_ref().local_addr()?;
-    tokio::spawn(accept(shared.clone(), listener, Role::Admin, CancellationToken::new()).boxed());
+    tokio::spawn(
+        accept_connections(shared.clone(), listener, SocketRole::Admin, CancellationToken::new())
+            .boxed(),
+    );
     tokio::spawn(offering.boxed());
     Ok(address)
 }
 
-fn key(socket: &Socket) -> Key {
+fn socket_key(socket: &Socket) -> SocketKey {
     let udp = matches!(socket.port.protocol, Protocol::Udp(_));
-    Key { bind: socket.bind, udp, name: (socket.bind.port() == 0).then(|| socket.name.clone()) }
+    SocketKey {
+        bind: socket.bind,
+        udp,
+        name: (socket.bind.port() == 0).then(|| socket.name.clone()),
+    }
 }
 
-fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
+fn open_socket(shared: &Arc<SharedState>, socket: &Socket) -> io::Result<OpenSocket> {
     let _runtime = shared.workers[0].enter();
     let (port_tx, port_rx) = watch::channel(socket.port.clone());
     let (closed_tx, closed_rx) = mpsc::channel();
     let stop = CancellationToken::new();
-    let Key { bind, udp, .. } = key(socket);
+    let SocketKey { bind, udp, .. } = socket_key(socket);
     let secret = shared.options.handover_secret.as_deref();
-    let bind_anew = || if udp { bind_udp(bind) } else { listen(bind) };
-    let (socket, offering) = handover::bind_or_take(secret, (bind, udp), bind_anew)?;
+    let bind_anew = || if udp { bind_udp(bind) } else { listen_tcp(bind) };
+    let (socket, offering) = handover::bind_or_take_over(secret, (bind, udp), bind_anew)?;
     let (address, serve) = if udp {
         let udp = std::net::UdpSocket::from(socket);
         (
             udp.local_addr()?,
-            udp::serve(shared.clone(), udp.try_into()?, port_rx, stop.clone()).boxed(),
+            udp::serve_udp_socket(shared.clone(), udp.try_into()?, port_rx, stop.clone()).boxed(),
         )
     } else {
-        let listener = register(socket)?;
+        let listener = register_with_runtime(socket)?;
         (
             listener.get_ref().local_addr()?,
-            accept(shared.clone(), listener, Role::Traffic(port_rx), stop.clone()).boxed(),
+            accept_connections(
+                shared.clone(),
+                listener,
+                SocketRole::Traffic(port_rx),
+                stop.clone(),
+            )
+            .boxed(),
         )
     };
     let serving = async move {
@@ -178,14 +198,14 @@ fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
         drop(closed_tx);
     };
     shared.tasks.spawn(serving.boxed());
-    Ok(Open { address, port_tx, _stop: stop.drop_guard(), closed_rx })
+    Ok(OpenSocket { address, port_tx, _stop: stop.drop_guard(), closed_rx })
 }
 
 /// Not Tokio's listener, which would register each connection with the accepting thread.
 type Listener = AsyncFd<std::net::TcpListener>;
 
 /// A socket for only the family of `address`: the other one has its own.
-fn unbound(address: SocketAddr, of_type: Type) -> io::Result<socket2::Socket> {
+fn new_unbound_socket(address: SocketAddr, of_type: Type) -> io::Result<socket2::Socket> {
     let socket = socket2::Socket::new(Domain::for_address(address), of_type.nonblocking(), None)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -194,45 +214,55 @@ fn unbound(address: SocketAddr, of_type: Type) -> io::Result<socket2::Socket> {
 }
 
 fn bind_udp(bind: SocketAddr) -> io::Result<socket2::Socket> {
-    let socket = unbound(bind, Type::DGRAM)?;
+    let socket = new_unbound_socket(bind, Type::DGRAM)?;
     socket.bind(&bind.into())?;
     Ok(socket)
 }
 
-fn listen(bind: SocketAddr) -> io::Result<socket2::Socket> {
-    let socket = unbound(bind, Type::STREAM)?;
+fn listen_tcp(bind: SocketAddr) -> io::Result<socket2::Socket> {
+    let socket = new_unbound_socket(bind, Type::STREAM)?;
     socket.set_reuse_address(true)?;
     // Accepted connections inherit the options.
-    crate::socket::tune(&socket)?;
+    crate::socket::set_tcp_options(&socket)?;
     socket.bind(&bind.into())?;
     socket.listen(4096)?;
     Ok(socket)
 }
 
-fn register(socket: socket2::Socket) -> io::Result<Listener> {
+fn register_with_runtime(socket: socket2::Socket) -> io::Result<Listener> {
     // SAFETY: the listener owns its descriptor, and is never replaced or closed while registered.
     Ok(unsafe { AsyncFd::register(socket.into()) }?)
 }
 
-async fn accept(shared: Arc<Shared>, listener: Listener, role: Role, stop: CancellationToken) {
-    let (admission, tasks) = match role {
-        Role::Traffic(_) | Role::Hop(_) => (shared.admission.clone(), shared.tasks.clone()),
-        Role::Admin => (Admission::new(MAX_ADMIN_CONNECTIONS), Default::default()),
+async fn accept_connections(
+    shared: Arc<SharedState>,
+    listener: Listener,
+    role: SocketRole,
+    stop: CancellationToken,
+) {
+    let (limiter, tasks) = match role {
+        SocketRole::Traffic(_) | SocketRole::Hop(_) => {
+            (shared.connection_limiter.clone(), shared.tasks.clone())
+        }
+        SocketRole::Admin => (ConnectionLimiter::new(MAX_ADMIN_CONNECTIONS), Default::default()),
     };
     let mut workers = shared.workers.iter().cycle();
     let mut dispatch = |(stream, client): (TcpStream, SocketAddr)| {
         let address = client.ip().to_canonical();
-        let is_proxy = shared.edge.read().trusts(address);
-        if let (Some(ticket), Some(worker)) = (admission.admit(address, is_proxy), workers.next()) {
+        let is_proxy = shared.edge.read().is_trusted_proxy(address);
+        if let (Some(permit), Some(worker)) = (limiter.try_admit(address, is_proxy), workers.next())
+        {
             let connection =
-                Connection::new(shared.clone(), role.clone(), ticket, stop.child_token());
+                Connection::new(shared.clone(), role.clone(), permit, stop.child_token());
             let name = move || format!("connection of {client}");
-            let serving = guard(Work::Connection, name, stream::serve(connection, stream));
+            let serving =
+                guard(Work::Connection, name, stream::serve_tcp_connection(connection, stream));
             tasks.spawn_on(serving, worker);
         }
     };
-    while let Some(accepted) =
-        stop.run_until_cancelled(listener.async_io(Interest::READABLE, |l| l.accept())).await
+    while let Some(accepted) = stop
+        .run_until_cancelled(listener.async_io(Interest::READABLE, |socket| socket.accept()))
+        .await
     {
         match accepted {
             Ok(accepted) => dispatch(accepted),

@@ -12,7 +12,9 @@ const MAX_TEXT_BYTES: usize = 107;
 
 /// Reads the header and nothing after it. Returns the client and its destination, or `None`
 /// for a connection of the proxy's own, such as a health check.
-pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, SocketAddr)>> {
+pub(super) async fn read_proxy_header(
+    stream: &mut TcpStream,
+) -> io::Result<Option<(IpAddr, SocketAddr)>> {
     let mut header = vec![0; MIN_BYTES];
     stream.read_exact(&mut header).await?;
     if header.starts_with(v2::PROTOCOL_PREFIX) {
@@ -28,27 +30,28 @@ pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, S
         stream.read_exact(&mut ahead[..length]).await?;
         header.extend_from_slice(&ahead[..length]);
     }
-    parse(&header)
+    parse_proxy_header(&header)
 }
 
-pub(super) fn parse(header: &[u8]) -> io::Result<Option<(IpAddr, SocketAddr)>> {
+pub(super) fn parse_proxy_header(header: &[u8]) -> io::Result<Option<(IpAddr, SocketAddr)>> {
     let addresses = if header.starts_with(v2::PROTOCOL_PREFIX) {
         let header = v2::Header::try_from(header).map_err(io::Error::other)?;
         match (header.command, header.addresses) {
-            (v2::Command::Proxy, v2::Addresses::IPv4(it)) => v1::Addresses::Tcp4(it),
-            (v2::Command::Proxy, v2::Addresses::IPv6(it)) => v1::Addresses::Tcp6(it),
+            (v2::Command::Proxy, v2::Addresses::IPv4(ipv4)) => v1::Addresses::Tcp4(ipv4),
+            (v2::Command::Proxy, v2::Addresses::IPv6(ipv6)) => v1::Addresses::Tcp6(ipv6),
             _ => v1::Addresses::Unknown,
         }
     } else {
         v1::Header::try_from(header).map_err(io::Error::other)?.addresses
     };
     Ok(match addresses {
-        v1::Addresses::Tcp4(it) => {
-            Some((it.source_address.into(), (it.destination_address, it.destination_port).into()))
-        }
-        v1::Addresses::Tcp6(it) => Some((
-            it.source_address.to_canonical(),
-            (it.destination_address.to_canonical(), it.destination_port).into(),
+        v1::Addresses::Tcp4(ipv4) => Some((
+            ipv4.source_address.into(),
+            (ipv4.destination_address, ipv4.destination_port).into(),
+        )),
+        v1::Addresses::Tcp6(ipv6) => Some((
+            ipv6.source_address.to_canonical(),
+            (ipv6.destination_address.to_canonical(), ipv6.destination_port).into(),
         )),
         v1::Addresses::Unknown => None,
     })

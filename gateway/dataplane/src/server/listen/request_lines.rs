@@ -9,20 +9,20 @@
 //! carries no HTTP, all further bytes pass untouched.
 
 use crate::message::MAX_HEAD_BYTES;
-use crate::message::headers::carries_http;
-use crate::message::raw_target::{mask, needs_mask};
+use crate::message::headers::protocol_carries_http;
+use crate::message::raw_target::{mask_request_line, needs_mask};
 
 #[derive(Default)]
-pub(super) struct RequestLines {
+pub(super) struct RequestLineScanner {
     /// The next line, which follows `skip` bytes of data.
-    next: Line,
+    next: LineKind,
     skip: u64,
     /// The start of a line from earlier reads.
     partial: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
-enum Line {
+enum LineKind {
     #[default]
     Request,
     /// With the body's length so far, or `None` for chunks.
@@ -33,67 +33,69 @@ enum Line {
     Unknown,
 }
 
-impl RequestLines {
+impl RequestLineScanner {
     /// Takes the next bytes of the stream, and returns their replacement if they need one.
-    pub(super) fn mask(&mut self, input: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn mask_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::new();
         let mut copied = 0;
         let mut start = 0;
-        while start < input.len() && self.next != Line::Unknown {
+        while start < input.len() && self.next != LineKind::Unknown {
             // Skip body data, and take the next line or the part of it that has arrived.
             let skipped = self.skip.min((input.len() - start) as u64);
-            (self.skip, start) = (self.skip - skipped, start + skipped as usize);
-            let end =
-                memchr::memchr(b'\n', &input[start..]).map_or(input.len(), |at| start + at + 1);
+            self.skip -= skipped;
+            start += skipped as usize;
+            let end = memchr::memchr(b'\n', &input[start..])
+                .map_or(input.len(), |offset| start + offset + 1);
             let piece = &input[start..end];
             // Copy only if a mask is needed. `output` replaces the input up to `copied`.
-            if self.next == Line::Request && piece.iter().copied().any(needs_mask) {
+            if self.next == LineKind::Request && piece.iter().copied().any(needs_mask) {
                 output.extend_from_slice(&input[copied..start]);
-                mask(piece, &mut output);
+                mask_request_line(piece, &mut output);
                 copied = end;
             }
-            self.advance(piece);
+            self.consume_line_piece(piece);
             start = end;
         }
         (copied > 0).then(|| [&output[..], &input[copied..]].concat())
     }
 
     /// Collects a line, and moves to the next state when it is complete.
-    fn advance(&mut self, piece: &[u8]) {
+    fn consume_line_piece(&mut self, piece: &[u8]) {
         let is_complete = piece.ends_with(b"\n");
         if !is_complete || !self.partial.is_empty() {
             self.partial.extend_from_slice(piece);
         }
         if self.partial.len() > MAX_HEAD_BYTES {
-            self.next = Line::Unknown;
+            self.next = LineKind::Unknown;
         } else if is_complete {
             let joined = std::mem::take(&mut self.partial);
             let line = if joined.is_empty() { piece } else { &joined[..] };
-            (self.next, self.skip) = self.next.after(line).unwrap_or((Line::Unknown, 0));
+            (self.next, self.skip) =
+                self.next.next_line_after(line).unwrap_or((LineKind::Unknown, 0));
         }
     }
 }
 
-impl Line {
+impl LineKind {
     /// Returns the kind of the following line, and the bytes of data before it. Returns `None`
     /// in doubt.
-    fn after(self, line: &[u8]) -> Option<(Self, u64)> {
+    fn next_line_after(self, line: &[u8]) -> Option<(Self, u64)> {
         Some(match (self, line.strip_suffix(b"\r\n")?) {
             (Self::Request | Self::Trailer, []) => (Self::Request, 0),
             (Self::Request, _) => (Self::Header(Some(0)), 0),
             (Self::Header(Some(length)), []) => (Self::Request, length),
             (Self::Header(None), []) => (Self::ChunkSize, 0),
             (Self::Header(mut length), header) => {
-                if let Some(number) = value(header, b"content-length:") {
+                if let Some(number) = header_value_if_named(header, b"content-length:") {
                     length = length.and(Some(str::from_utf8(number).ok()?.parse().ok()?));
-                } else if value(header, b"transfer-encoding:").is_some() {
+                } else if header_value_if_named(header, b"transfer-encoding:").is_some() {
                     length = None;
-                } else if let Some(offers) = value(header, b"upgrade:")
+                } else if let Some(offers) = header_value_if_named(header, b"upgrade:")
                     && !str::from_utf8(offers)
                         .ok()?
                         .split(',')
                         .map(str::trim_ascii)
-                        .all(carries_http)
+                        .all(protocol_carries_http)
                 {
                     return None;
                 }
@@ -110,7 +112,7 @@ impl Line {
 }
 
 /// Returns the value of a header line that starts with `name`, which includes the colon.
-fn value<'a>(header: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+fn header_value_if_named<'a>(header: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (start, value) = header.split_at_checked(name.len())?;
     start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())
 }
@@ -132,9 +134,11 @@ mod tests {
         ] {
             let stream = stream.replace('|', "\r\n");
             for size in 1..=stream.len() {
-                let mut lines = RequestLines::default();
+                let mut lines = RequestLineScanner::default();
                 let pieces = stream.as_bytes().chunks(size);
-                let output = pieces.flat_map(|it| lines.mask(it).unwrap_or_else(|| it.to_vec()));
+                let output = pieces.flat_map(|piece| {
+                    lines.mask_request_lines(piece).unwrap_or_else(|| piece.to_vec())
+                });
                 let output = String::from_utf8(output.collect()).unwrap();
                 assert_eq!(output, stream.replace('<', "\u{10FE3C}"), "{size}");
             }

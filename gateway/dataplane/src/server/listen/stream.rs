@@ -12,15 +12,15 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 
-use super::connection::{Connection, Handshake};
-use super::{Role, hop, proxy_protocol};
+use super::connection::{Connection, TlsHandshakeSettings};
+use super::{SocketRole, hop, proxy_protocol};
 use crate::message::MAX_HEAD_BYTES;
-use crate::server::tunnel::{self, End};
+use crate::server::tunnel::{self, TunnelEnd};
 use crate::socket::{Io, Socket};
-use crate::table::{Dialler, Port, Protocol, Serves, StreamRoute, most_specific};
+use crate::table::{Dialler, Port, Protocol, Serves, StreamRoute, most_specific_for_host};
 use crate::upstream::{self, balance};
 
-struct Opened {
+struct PreparedStream {
     io: Box<dyn Io>,
     /// The bytes that were already taken from `io`.
     read: Vec<u8>,
@@ -28,40 +28,48 @@ struct Opened {
     is_http: bool,
 }
 
-pub(super) async fn serve(
+pub(super) async fn serve_tcp_connection(
     mut connection: Connection,
     stream: std::net::TcpStream,
 ) -> io::Result<()> {
     stream.set_nonblocking(true)?;
-    if let Role::Hop(listener) = &connection.role {
-        return Box::pin(hop::serve(listener.clone(), connection, stream.try_into()?)).await;
+    if let SocketRole::Hop(listener) = &connection.role {
+        return Box::pin(hop::serve_redirected_connection(
+            listener.clone(),
+            connection,
+            stream.try_into()?,
+        ))
+        .await;
     }
     let limit = connection.shared.options.first_request_timeout;
-    let opening = Box::pin(open(&mut connection, Socket::new(stream.try_into()?)));
-    let Opened { io, read, is_http } = timeout(limit, opening).await??;
+    let opening = Box::pin(prepare_stream(&mut connection, Socket::new(stream.try_into()?)));
+    let PreparedStream { io, read, is_http } = timeout(limit, opening).await??;
     if is_http {
         connection.serve_http(io, read).await;
     } else {
-        Box::pin(forward(&connection, (io, read))).await;
+        Box::pin(forward_stream(&connection, (io, read))).await;
     }
     Ok(())
 }
 
-async fn open(connection: &mut Connection, mut stream: Socket) -> io::Result<Opened> {
+async fn prepare_stream(
+    connection: &mut Connection,
+    mut stream: Socket,
+) -> io::Result<PreparedStream> {
     let mut is_http = true;
     if let Some(port) = connection.port() {
-        identify(connection, &port, &mut stream.stream).await?;
+        identify_client_and_destination(connection, &port, &mut stream.stream).await?;
         is_http = match port.protocol {
-            Protocol::Tls(_) => return open_tls(connection, &port, stream).await,
+            Protocol::Tls(_) => return prepare_tls_stream(connection, &port, stream).await,
             Protocol::Tcp(_) | Protocol::Udp(_) => false,
             Protocol::Http(_) => true,
         };
     }
-    Ok(Opened { io: Box::new(stream), read: Vec::new(), is_http })
+    Ok(PreparedStream { io: Box::new(stream), read: Vec::new(), is_http })
 }
 
 /// Finds the true ends of a connection that a proxy made.
-async fn identify(
+async fn identify_client_and_destination(
     connection: &mut Connection,
     port: &Port,
     stream: &mut TcpStream,
@@ -71,48 +79,53 @@ async fn identify(
     Arc::make_mut(&mut connection.peer).destination = Some(local);
     let has_header = {
         let edge = connection.shared.edge.read();
-        edge.proxy_protocol && edge.trusts(proxy)
+        edge.proxy_protocol && edge.is_trusted_proxy(proxy)
     };
     if !has_header || matches!(port.protocol, Protocol::Tcp(_)) {
         return Ok(());
     }
-    let ends = proxy_protocol::read(stream).await.inspect_err(|error| {
+    let addresses = proxy_protocol::read_proxy_header(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::Other {
             tracing::warn!(%proxy, %error, "no valid PROXY header, which use-proxy-protocol requires");
         }
     })?;
-    ends.map_or(Ok(()), |(client, destination)| connection.proxy_for(client, destination))
+    match addresses {
+        Some((client, destination)) => connection.set_proxied_client(client, destination),
+        None => Ok(()),
+    }
 }
 
-async fn open_tls(
+async fn prepare_tls_stream(
     connection: &mut Connection,
     port: &Port,
     mut stream: Socket,
-) -> io::Result<Opened> {
-    let (hello, read) = read_hello(&mut stream).await?;
+) -> io::Result<PreparedStream> {
+    let (hello, read) = read_client_hello(&mut stream).await?;
     let server_name = hello.client_hello().server_name().unwrap_or_default().to_ascii_lowercase();
     let listener = port.listener(&server_name).ok_or(io::ErrorKind::NotFound)?;
     Arc::make_mut(&mut connection.peer).server_name = server_name.clone();
     let Some(tls) = &listener.tls else {
-        return Ok(Opened { io: Box::new(stream), read, is_http: false });
+        return Ok(PreparedStream { io: Box::new(stream), read, is_http: false });
     };
-    let issuers = listener.issuers(&server_name);
+    let issuers = listener.client_authorities(&server_name);
     let validation = tls.validation.clone();
-    connection.tls = Some(Handshake { validation, has_asked: !issuers.is_empty() });
+    connection.tls =
+        Some(TlsHandshakeSettings { validation, has_requested_certificate: !issuers.is_empty() });
     let is_http = matches!(listener.serves, Serves::Http(_));
-    if !is_http && stream_route(connection).is_none() {
+    if !is_http && find_stream_route(connection).is_none() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    let config = if is_http { tls.asking(issuers) } else { tls.stream.clone() };
+    let config =
+        if is_http { tls.config_requesting_client_cert(issuers) } else { tls.stream.clone() };
     let stream = StartHandshake::from_parts(hello, stream).into_stream(config).await?;
     let peer = Arc::make_mut(&mut connection.peer);
     peer.tls = true;
     peer.certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    Ok(Opened { io: Box::new(stream), read: Vec::new(), is_http })
+    Ok(PreparedStream { io: Box::new(stream), read: Vec::new(), is_http })
 }
 
 /// Returns the route that the newest table allows a connection without HTTP.
-fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
+fn find_stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
     let port = connection.port()?;
     let peer = &*connection.peer;
     let listener = match &port.protocol {
@@ -122,35 +135,43 @@ fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
         Protocol::Http(_) => return None,
         Protocol::Tls(_) => port.listener(&peer.server_name)?,
     };
-    let passed = connection.tls.as_ref().map(|handshake| &handshake.validation);
-    let admits = listener.tls.as_ref().map(|tls| &tls.validation) == passed
-        && listener.policies.iter().all(|policy| policy.check_client(peer.address).is_ok());
+    let handshake_validation = connection.tls.as_ref().map(|handshake| &handshake.validation);
+    let is_allowed = listener.tls.as_ref().map(|tls| &tls.validation) == handshake_validation
+        && listener.policies.iter().all(|policy| policy.check_client_address(peer.address).is_ok());
     match &listener.serves {
-        _ if !admits => None,
+        _ if !is_allowed => None,
         Serves::Http(_) => None,
         Serves::Streams(routes) => {
-            Some(most_specific(routes, &peer.server_name, |(host, _)| host)?.1.clone())
+            Some(most_specific_for_host(routes, &peer.server_name, |(host, _)| host)?.1.clone())
         }
     }
 }
 
-async fn forward(connection: &Connection, client: End) -> Option<()> {
-    let route = stream_route(connection)?;
-    let mut changes = connection.changes()?;
+async fn forward_stream(connection: &Connection, client: TunnelEnd) -> Option<()> {
+    let route = find_stream_route(connection)?;
+    let mut changes = connection.port_changes()?;
     let started = Instant::now();
-    let backend = Box::pin(connect(&route, connection.client(), &connection.dialler())).await;
+    let backend =
+        Box::pin(connect_to_backend(&route, connection.client(), &connection.dialler())).await;
     let status = if backend.is_some() { StatusCode::OK } else { StatusCode::BAD_GATEWAY };
-    connection.shared.metrics.record(&route.source, status, started.elapsed());
-    let stands = |new: Arc<StreamRoute>| {
-        tunnel::succeeds((&route.source, &route.backends), (&new.source, &new.backends))
+    connection.shared.metrics.record_for_source(&route.source, status, started.elapsed());
+    let is_still_valid = |new: Arc<StreamRoute>| {
+        tunnel::may_stay_open((&route.source, &route.backends), (&new.source, &new.backends))
     };
     let revoked = async {
-        while tunnel::next_table(connection, &mut changes).await
-            && stream_route(connection).is_some_and(stands)
+        while tunnel::wait_for_next_table(connection, &mut changes).await
+            && find_stream_route(connection).is_some_and(is_still_valid)
         {}
     };
     let ends = [client, (backend?, Vec::new())];
-    if tunnel::relay(&connection.shared.tunnels.of(&route.source), ends, &mut 0, revoked).await {
+    if tunnel::relay_both_directions(
+        &connection.shared.tunnels.totals_for_route(&route.source),
+        ends,
+        &mut 0,
+        revoked,
+    )
+    .await
+    {
         let client = connection.client();
         tracing::info!(route = %route.source, %client, "closed a connection that its route refuses");
     }
@@ -158,7 +179,7 @@ async fn forward(connection: &Connection, client: End) -> Option<()> {
 }
 
 /// Reads the ClientHello, and keeps its bytes for passthrough.
-async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
+async fn read_client_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
     let mut acceptor = Acceptor::default();
     let mut read = Vec::new();
     while read.len() < MAX_HEAD_BYTES {
@@ -175,9 +196,14 @@ async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
     Err(io::ErrorKind::InvalidData.into())
 }
 
-async fn connect(route: &StreamRoute, client: IpAddr, dialler: &Dialler) -> Option<Box<dyn Io>> {
+async fn connect_to_backend(
+    route: &StreamRoute,
+    client: IpAddr,
+    dialler: &Dialler,
+) -> Option<Box<dyn Io>> {
     let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
-    let opened = upstream::stream::connect(upstream, &[], client, dialler, &mut None).await;
+    let opened =
+        upstream::stream::connect_to_upstream(upstream, &[], client, dialler, &mut None).await;
     opened
         .map(|opened| opened.io)
         .inspect_err(|error| tracing::debug!(route = %route.source, %error, "cannot connect"))

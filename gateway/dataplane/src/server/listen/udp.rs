@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::server::Shared;
+use crate::server::SharedState;
 use crate::table::{Address, Dialler, Fence, Port, Protocol, StreamRoute};
 use crate::upstream::{balance, resolve};
 
@@ -26,16 +26,16 @@ const MAX_DATAGRAM: usize = 65_535;
 const MAX_FLOWS: usize = 4096;
 
 /// An endpoint, and the id of the fence that a flow to it has passed.
-type Target = (Address, Option<u128>);
+type FlowTarget = (Address, Option<u128>);
 
-pub(super) async fn serve(
-    shared: Arc<Shared>,
+pub(super) async fn serve_udp_socket(
+    shared: Arc<SharedState>,
     socket: UdpSocket,
     mut port_rx: watch::Receiver<Arc<Port>>,
     stop: CancellationToken,
 ) {
     let socket = Arc::new(socket);
-    let mut flows: HashMap<SocketAddr, (Target, mpsc::Sender<Vec<u8>>)> = HashMap::new();
+    let mut flows: HashMap<SocketAddr, (FlowTarget, mpsc::Sender<Vec<u8>>)> = HashMap::new();
     let mut tasks = JoinSet::new();
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
@@ -57,30 +57,32 @@ pub(super) async fn serve(
             received = socket.recv_from(&mut buffer) => received,
         };
         let port = port_rx.borrow().clone();
-        let (Ok((length, client)), Protocol::Udp(route)) = (received, &port.protocol) else {
-            continue;
-        };
+        let Ok((length, client)) = received else { continue };
+        let Protocol::Udp(route) = &port.protocol else { continue };
         if !route.admits(client.ip()) {
             continue;
         }
-        if flows
-            .get(&client)
-            .is_none_or(|(target, datagram_tx)| datagram_tx.is_closed() || !names(route, target))
-        {
+        let needs_new_flow = flows.get(&client).is_none_or(|(target, datagram_tx)| {
+            datagram_tx.is_closed() || !route_has_target(route, target)
+        });
+        if needs_new_flow {
             flows.remove(&client);
-            let Some((address, fence)) = choose(route).filter(|_| flows.len() < MAX_FLOWS) else {
+            let Some((address, fence)) = choose_endpoint(route).filter(|_| flows.len() < MAX_FLOWS)
+            else {
                 continue;
             };
-            let Some(ticket) = shared.admission.admit(client.ip(), false) else { continue };
-            shared.metrics.record(&route.source, http::StatusCode::OK, Duration::ZERO);
+            let Some(permit) = shared.connection_limiter.try_admit(client.ip(), false) else {
+                continue;
+            };
+            shared.metrics.record_for_source(&route.source, http::StatusCode::OK, Duration::ZERO);
             // Holds what this task reads in one turn. A full queue drops datagrams.
             let (datagram_tx, datagram_rx) = mpsc::channel(128);
             flows.insert(client, ((address.clone(), fence.as_ref().map(Fence::id)), datagram_tx));
             let socket = socket.clone();
             tasks.spawn(async move {
-                let flow = relay(&socket, client, address, fence, datagram_rx);
+                let flow = relay_flow(&socket, client, address, fence, datagram_rx);
                 let _ = guard(Work::Connection, || format!("UDP flow of {client}"), flow).await;
-                drop(ticket);
+                drop(permit);
                 client
             });
         }
@@ -88,12 +90,15 @@ pub(super) async fn serve(
     }
 }
 
-fn choose(route: &StreamRoute) -> Option<(Address, Option<Fence>)> {
+fn choose_endpoint(route: &StreamRoute) -> Option<(Address, Option<Fence>)> {
     let upstream = balance::by_weight(&route.backends)?.upstream.as_ref().ok()?;
-    Some((balance::next(&upstream.endpoints)?.address.clone(), upstream.endpoints.fence().cloned()))
+    Some((
+        balance::pick_round_robin(&upstream.endpoints)?.address.clone(),
+        upstream.endpoints.fence().cloned(),
+    ))
 }
 
-fn names(route: &StreamRoute, (address, fence_id): &Target) -> bool {
+fn route_has_target(route: &StreamRoute, (address, fence_id): &FlowTarget) -> bool {
     let mut upstreams = route.backends.iter().flat_map(|backend| &backend.upstream);
     upstreams.any(|upstream| {
         upstream.endpoints.fence().map(Fence::id) == *fence_id
@@ -101,18 +106,18 @@ fn names(route: &StreamRoute, (address, fence_id): &Target) -> bool {
     })
 }
 
-async fn relay(
+async fn relay_flow(
     listener: &UdpSocket,
     client: SocketAddr,
     address: Address,
     fence: Option<Fence>,
     mut datagram_rx: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
-    let address = resolve::resolve(&address, fence.as_ref()).await?[0];
-    let any: IpAddr =
+    let address = resolve::resolve_and_check(&address, fence.as_ref()).await?[0];
+    let unspecified: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let backend_socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-    Dialler::mark(&socket2::SockRef::from(&backend_socket), address)?;
+    let backend_socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).await?;
+    Dialler::mark_with_max_ttl(&socket2::SockRef::from(&backend_socket), address)?;
     backend_socket.connect(address).await?;
     // Allocates for each reply, so that an idle flow holds no buffer.
     let receive = || {
@@ -142,7 +147,7 @@ mod tests {
         let upstream = Ok(Upstream { endpoints, ..Upstream::default() });
         let backends = vec![Backend { weight: 1, upstream, filters: Vec::new() }];
         let route = StreamRoute { backends, ..StreamRoute::default() };
-        let lasts = |rights| names(&route, &(address.clone(), Some(fence(rights).id())));
+        let lasts = |rights| route_has_target(&route, &(address.clone(), Some(fence(rights).id())));
         assert_eq!(["new", "old"].map(lasts), [true, false]);
     }
 }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use http::StatusCode;
 
-use super::text::{is_early, is_late};
+use super::text::{is_set_after_routing, is_set_during_routing};
 use super::{
-    Context, Directive, Expression, Flag, Lines, Location, Rewrite, Snippet, Step, Test, Text,
+    BlockSettings, CapturingRegex, Context, Directive, IfCondition, LocationMatch,
+    RewriteDirective, RewriteFlag, RoutingStep, Snippet, Text,
 };
-use crate::message::digest;
+use crate::message::truncated_sha256;
 use crate::table::{ConfigResult, Template, invalid};
 
 /// Each may take a quarter of a megabyte.
@@ -20,7 +21,7 @@ const MAX_EXPRESSIONS: usize = 500;
 #[derive(Default)]
 pub struct Compiler {
     variables: BTreeSet<String>,
-    expressions: usize,
+    expression_count: usize,
     /// The lines that are not obeyed.
     pub notes: Vec<Note>,
 }
@@ -41,247 +42,259 @@ impl Compiler {
         let directives = Directive::parse(text);
         let mut snippet = self.compile(directives.as_deref().unwrap_or_default(), context);
         if let Err(error) = directives {
-            self.close(&mut snippet, error);
+            self.reject_block_requests(&mut snippet, error);
         }
-        Snippet { id: Some(digest(text.as_bytes())), ..snippet }
+        Snippet { id: Some(truncated_sha256(text.as_bytes())), ..snippet }
     }
 
     /// Compiles directives.
     pub fn compile(&mut self, directives: &[Directive], context: Context) -> Snippet {
-        self.declare_all(directives);
-        self.block(directives, context as u8, true)
+        self.declare_all_variables(directives);
+        self.compile_block(directives, context as u8, true)
     }
 
     /// A variable may be used before the line that sets it.
-    fn declare_all(&mut self, directives: &[Directive]) {
+    fn declare_all_variables(&mut self, directives: &[Directive]) {
         for directive in directives {
             if let ["set" | "auth_request_set", name, _] = directive.words()[..] {
-                let _ = self.declare(name);
+                let _ = self.declare_variable(name);
             }
-            self.declare_all(directive.block.as_deref().unwrap_or_default());
+            self.declare_all_variables(directive.block.as_deref().unwrap_or_default());
         }
     }
 
-    fn block(&mut self, directives: &[Directive], depth: u8, is_top: bool) -> Snippet {
+    fn compile_block(&mut self, directives: &[Directive], depth: u8, is_top: bool) -> Snippet {
         let mut snippet = Snippet::default();
-        let mut lines = Lines { depth, ..Lines::default() };
-        let mut limits = Vec::new();
-        for directive in directives.iter().filter(|one| !one.is_needless()) {
+        let mut lines = BlockSettings { depth, ..BlockSettings::default() };
+        let mut limit_except_steps = Vec::new();
+        for directive in directives.iter().filter(|directive| !directive.is_needless()) {
             let words = directive.words();
             let outcome = match (&words[..], &directive.block) {
                 (["location", name], Some(_)) if name.starts_with('@') => {
-                    self.ignore(&words, "nothing leads to a named location");
+                    self.report_ignored(&words, "nothing leads to a named location");
                     Ok(())
                 }
-                (["location", place @ ..], Some(inner)) if is_top => self
-                    .location(place)
-                    .map(|place| snippet.locations.push((place, self.content(inner, depth + 1)))),
+                (["location", place @ ..], Some(inner)) if is_top => {
+                    self.parse_location_match(place).map(|place| {
+                        let content = self.compile_location_content(inner, depth + 1);
+                        snippet.locations.push((place, content));
+                    })
+                }
                 // It is no step in nginx, so no `break` skips it.
-                (["limit_except", ..], Some(inner)) => {
-                    self.branch(&words, inner, depth).map(|step| limits.extend(step))
-                }
-                (_, Some(inner)) => {
-                    self.branch(&words, inner, depth).map(|s| snippet.steps.extend(s))
-                }
+                (["limit_except", ..], Some(inner)) => self
+                    .compile_conditional_block(&words, inner, depth)
+                    .map(|step| limit_except_steps.extend(step)),
+                (_, Some(inner)) => self
+                    .compile_conditional_block(&words, inner, depth)
+                    .map(|step| snippet.steps.extend(step)),
                 (["internal"], None) => {
-                    snippet.steps.insert(0, Step::Return(StatusCode::NOT_FOUND, None));
+                    snippet.steps.insert(0, RoutingStep::Return(StatusCode::NOT_FOUND, None));
                     Ok(())
                 }
                 (["set" | "rewrite" | "return" | "break", ..], None) => {
-                    self.step(&words).map(|step| snippet.steps.push(step))
+                    self.compile_step(&words).map(|step| snippet.steps.push(step))
                 }
-                (_, None) => lines.add(self, &words),
+                (_, None) => lines.add_directive(self, &words),
             };
             match outcome {
                 Err(error) if directive.may_guard() => {
-                    self.close(&mut snippet, describe(&words, &error.message));
+                    let message = describe_problem(&words, &error.message);
+                    self.reject_block_requests(&mut snippet, message);
                 }
-                Err(error) => self.ignore(&words, &error.message),
+                Err(error) => self.report_ignored(&words, &error.message),
                 Ok(()) => {}
             }
         }
-        limits.append(&mut snippet.steps);
-        Snippet { steps: limits, lines: Arc::new(lines), ..snippet }
+        limit_except_steps.append(&mut snippet.steps);
+        Snippet { steps: limit_except_steps, lines: Arc::new(lines), ..snippet }
     }
 
     /// nginx looks for files in a location without a backend, so such a location hides a path.
-    fn content(&mut self, directives: &[Directive], depth: u8) -> Snippet {
-        let mut snippet = self.block(directives, depth, false);
-        let meant_to_pass = ["proxy_", "grpc_", "allow", "limit_except"];
-        if !directives.iter().any(|one| meant_to_pass.iter().any(|s| one.name().starts_with(s))) {
+    fn compile_location_content(&mut self, directives: &[Directive], depth: u8) -> Snippet {
+        let mut snippet = self.compile_block(directives, depth, false);
+        let proxying_prefixes = ["proxy_", "grpc_", "allow", "limit_except"];
+        let is_meant_to_proxy = directives.iter().any(|directive| {
+            proxying_prefixes.iter().any(|prefix| directive.name().starts_with(prefix))
+        });
+        if !is_meant_to_proxy {
             let status = if snippet.lines.access.is_empty() {
                 StatusCode::NOT_FOUND
             } else {
                 StatusCode::FORBIDDEN
             };
-            snippet.steps.push(Step::DeadEnd(status));
+            snippet.steps.push(RoutingStep::DeadEnd(status));
         }
         snippet
     }
 
-    fn location(&mut self, words: &[&str]) -> ConfigResult<Location> {
+    fn parse_location_match(&mut self, words: &[&str]) -> ConfigResult<LocationMatch> {
         let (modifier, path) = match *words {
             [modifier, path] => (modifier, path),
             [word] => word.split_at(word.len() - word.trim_start_matches(['=', '~', '*']).len()),
             _ => ("", ""),
         };
         Ok(match modifier {
-            "~" | "~*" => Location::Regex(self.expression(path, modifier == "~*")?),
-            "=" => Location::Exact(path.to_owned()),
+            "~" | "~*" => LocationMatch::Regex(self.compile_regex(path, modifier == "~*")?),
+            "=" => LocationMatch::Exact(path.to_owned()),
             "" | "^~" if path.starts_with('/') => {
-                Location::Prefix { start: path.to_owned(), is_final: modifier == "^~" }
+                LocationMatch::Prefix { start: path.to_owned(), is_final: modifier == "^~" }
             }
             _ => return Err("the path is invalid".into()),
         })
     }
 
     /// Compiles `if` or `limit_except`.
-    fn branch(
+    fn compile_conditional_block(
         &mut self,
         words: &[&str],
         inner: &[Directive],
         depth: u8,
-    ) -> ConfigResult<Option<Step>> {
+    ) -> ConfigResult<Option<RoutingStep>> {
         let condition = match words {
-            ["if", rest @ ..] => self.condition(&without_parentheses(rest).unwrap_or_default()),
+            ["if", rest @ ..] => {
+                self.parse_condition(&without_parentheses(rest).unwrap_or_default())
+            }
             ["limit_except", methods @ ..] => {
                 let methods = methods.join("|").to_uppercase().replace("GET", "GET|HEAD");
-                let test = Test::IsAmong(methods.split('|').map(str::to_owned).collect());
-                Ok((self.early("$request_method")?, test, true))
+                let test = IfCondition::IsAmong(methods.split('|').map(str::to_owned).collect());
+                Ok((self.parse_step_argument("$request_method")?, test, true))
             }
             _ => return Err("Skiff does not understand it".into()),
         };
         match condition {
-            Ok((value, test, negated)) => Ok(Some(Step::If {
+            Ok((value, test, negated)) => Ok(Some(RoutingStep::If {
                 value,
                 test,
                 negated,
-                then: self.block(inner, depth + 1, false),
+                then: self.compile_block(inner, depth + 1, false),
             })),
             Err(error) if inner.iter().any(Directive::may_guard) => Err(error),
             Err(error) => {
-                self.ignore(words, &error.message);
+                self.report_ignored(words, &error.message);
                 Ok(None)
             }
         }
     }
 
-    fn condition(&mut self, words: &[&str]) -> ConfigResult<(Text, Test, bool)> {
+    fn parse_condition(&mut self, words: &[&str]) -> ConfigResult<(Text, IfCondition, bool)> {
         let (value, operator, other) = match *words {
             [value] => (value, "", ""),
             [value, operator, other] => (value, operator, other),
             _ => ("", "", ""),
         };
         let test = match (value.starts_with('$'), operator) {
-            (true, "") => Test::IsSet,
-            (true, "=" | "!=") => Test::Equals(self.early(other)?),
+            (true, "") => IfCondition::IsSet,
+            (true, "=" | "!=") => IfCondition::Equals(self.parse_step_argument(other)?),
             (true, "~" | "~*" | "!~" | "!~*") => {
-                Test::Matches(self.expression(other, operator.ends_with('*'))?)
+                IfCondition::Matches(self.compile_regex(other, operator.ends_with('*'))?)
             }
             _ => return Err("the condition is not supported".into()),
         };
-        Ok((self.early(value)?, test, operator.starts_with('!')))
+        Ok((self.parse_step_argument(value)?, test, operator.starts_with('!')))
     }
 
-    fn step(&mut self, words: &[&str]) -> ConfigResult<Step> {
+    fn compile_step(&mut self, words: &[&str]) -> ConfigResult<RoutingStep> {
         Ok(match *words {
             ["set", name, value] => {
                 if name.starts_with("$proxy_") && name.ends_with("upstream_name") {
-                    self.ignore(words, "the rules of the Ingress choose the backend");
+                    self.report_ignored(words, "the rules of the Ingress choose the backend");
                 }
-                Step::Set(self.declare(name)?, self.early(value)?)
+                RoutingStep::Set(self.declare_variable(name)?, self.parse_step_argument(value)?)
             }
-            ["rewrite", from, to] => self.rewrite(from, to, "")?,
-            ["rewrite", from, to, flag] => self.rewrite(from, to, flag)?,
+            ["rewrite", from, to] => self.compile_rewrite(from, to, "")?,
+            ["rewrite", from, to, flag] => self.compile_rewrite(from, to, flag)?,
             ["return", url] if is_url(url) => {
-                Step::Return(StatusCode::FOUND, Some(self.early(url)?))
+                RoutingStep::Return(StatusCode::FOUND, Some(self.parse_step_argument(url)?))
             }
-            ["return", code] => Step::Return(status(code)?, None),
-            ["return", code, text] => Step::Return(status(code)?, Some(self.early(text)?)),
-            ["break"] => Step::Break,
+            ["return", code] => RoutingStep::Return(parse_status(code)?, None),
+            ["return", code, text] => {
+                RoutingStep::Return(parse_status(code)?, Some(self.parse_step_argument(text)?))
+            }
+            ["break"] => RoutingStep::Break,
             _ => return Err("the number of arguments is wrong".into()),
         })
     }
 
-    fn rewrite(&mut self, from: &str, to: &str, flag: &str) -> ConfigResult<Step> {
+    fn compile_rewrite(&mut self, from: &str, to: &str, flag: &str) -> ConfigResult<RoutingStep> {
         let flag = match flag {
-            "permanent" => Some(Flag::Redirect(StatusCode::MOVED_PERMANENTLY)),
-            _ if flag == "redirect" || is_url(to) => Some(Flag::Redirect(StatusCode::FOUND)),
-            "last" => Some(Flag::Last),
-            "break" => Some(Flag::Break),
+            "permanent" => Some(RewriteFlag::Redirect(StatusCode::MOVED_PERMANENTLY)),
+            _ if flag == "redirect" || is_url(to) => Some(RewriteFlag::Redirect(StatusCode::FOUND)),
+            "last" => Some(RewriteFlag::Last),
+            "break" => Some(RewriteFlag::Break),
             "" => None,
             _ => return Err(invalid!("{flag:?} is not last, break, redirect or permanent")),
         };
         let target = to.strip_suffix('?').unwrap_or(to);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        Ok(Step::Rewrite(Rewrite {
-            from: self.expression(from, false)?,
-            path: self.early(path)?,
-            query: self.early(query)?,
+        Ok(RoutingStep::Rewrite(RewriteDirective {
+            from: self.compile_regex(from, false)?,
+            path: self.parse_step_argument(path)?,
+            query: self.parse_step_argument(query)?,
             keeps_query: target == to,
             flag,
         }))
     }
 
-    pub(super) fn declare(&mut self, word: &str) -> ConfigResult<String> {
+    pub(super) fn declare_variable(&mut self, word: &str) -> ConfigResult<String> {
         let name = word.strip_prefix('$').ok_or("a variable starts with $")?.to_ascii_lowercase();
         self.variables.insert(name.clone());
         Ok(name)
     }
 
-    pub(super) fn expression(
+    pub(super) fn compile_regex(
         &mut self,
         text: &str,
         ignores_case: bool,
-    ) -> ConfigResult<Expression> {
-        self.expressions += 1;
-        if self.expressions > MAX_EXPRESSIONS {
+    ) -> ConfigResult<CapturingRegex> {
+        self.expression_count += 1;
+        if self.expression_count > MAX_EXPRESSIONS {
             return Err(invalid!("more than {MAX_EXPRESSIONS} regular expressions"));
         }
-        let expression = Expression::new(text, ignores_case)?;
-        self.variables.extend(expression.names.iter().map(|(_, name)| name.clone()));
+        let expression = CapturingRegex::new(text, ignores_case)?;
+        self.variables.extend(expression.named_groups.iter().map(|(_, name)| name.clone()));
         Ok(expression)
     }
 
     /// Parses a template with the variables of steps. Its route needs a snippet for their values.
     pub fn template(&self, text: &str) -> Result<Template, String> {
-        Ok(Template::with(text, &|name| self.is_known_early(name))?)
+        Ok(Template::parse_with_variables(text, &|name| self.is_known_during_routing(name))?)
     }
 
     /// Parses the argument of a step.
-    fn early(&self, text: &str) -> ConfigResult<Text> {
-        Text::with(text, &|name| self.is_known_early(name))
+    fn parse_step_argument(&self, text: &str) -> ConfigResult<Text> {
+        Text::parse_with_variables(text, &|name| self.is_known_during_routing(name))
     }
 
-    fn is_known_early(&self, name: &str) -> bool {
-        self.variables.contains(name) || is_early(name)
+    fn is_known_during_routing(&self, name: &str) -> bool {
+        self.variables.contains(name) || is_set_during_routing(name)
     }
 
     /// Parses the value of a header, which may span lines.
     pub fn value(&self, text: &str) -> Result<Text, String> {
-        let is_known = |name: &str| self.is_known_early(name) || is_late(name);
-        Ok(Text::with(&text.replace(['\r', '\n'], " "), &is_known)?)
+        let is_known =
+            |name: &str| self.is_known_during_routing(name) || is_set_after_routing(name);
+        Ok(Text::parse_with_variables(&text.replace(['\r', '\n'], " "), &is_known)?)
     }
 
     /// A backend trusts the headers that a snippet sets, so the client's own never take their place.
-    pub(super) fn value_or_nothing(&mut self, text: &str) -> Text {
+    pub(super) fn header_value_or_empty(&mut self, text: &str) -> Text {
         self.value(text).unwrap_or_else(|error| {
-            self.ignore(&[text], &format!("{error}, so the header is removed"));
+            self.report_ignored(&[text], &format!("{error}, so the header is removed"));
             Text::default()
         })
     }
 
-    pub(super) fn ignore(&mut self, words: &[&str], why: &str) {
-        self.notes.push(Note { message: describe(words, why), closes: false });
+    pub(super) fn report_ignored(&mut self, words: &[&str], why: &str) {
+        self.notes.push(Note { message: describe_problem(words, why), closes: false });
     }
 
-    fn close(&mut self, snippet: &mut Snippet, message: String) {
-        snippet.steps.insert(0, Step::Close(message.clone()));
+    fn reject_block_requests(&mut self, snippet: &mut Snippet, message: String) {
+        snippet.steps.insert(0, RoutingStep::FailClosed(message.clone()));
         self.notes.push(Note { message, closes: true });
     }
 }
 
-fn describe(words: &[&str], why: &str) -> String {
+fn describe_problem(words: &[&str], why: &str) -> String {
     format!("`{:.60}`: {why}", words[..words.len().min(2)].join(" "))
 }
 
@@ -301,8 +314,10 @@ fn is_url(text: &str) -> bool {
     ["http://", "https://", "$scheme"].iter().any(|start| text.starts_with(start))
 }
 
-fn status(code: &str) -> ConfigResult<StatusCode> {
+fn parse_status(code: &str) -> ConfigResult<StatusCode> {
     // nginx closes the connection for 444.
     let status = if code == "444" { Some(StatusCode::FORBIDDEN) } else { code.parse().ok() };
-    status.filter(|s| !s.is_informational()).ok_or_else(|| invalid!("{code:?} is not a status"))
+    status
+        .filter(|status| !status.is_informational())
+        .ok_or_else(|| invalid!("{code:?} is not a status"))
 }

@@ -5,42 +5,42 @@ use std::net::IpAddr;
 use http::HeaderName;
 use ipnet::IpNet;
 
-use super::text::is_late;
-use super::{Compiler, Context, Expression, Text};
+use super::text::is_set_after_routing;
+use super::{CapturingRegex, Compiler, Context, Text};
 use crate::table::{ConfigResult, invalid, parse_range};
 
 /// `add_header` without `always`, and `expires`, apply to these.
-const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
+const ADD_HEADER_STATUSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
 
 #[derive(Default)]
-pub(crate) struct Lines {
+pub(crate) struct BlockSettings {
     /// The number of the `Context`, plus one for each block within it.
     pub(crate) depth: u8,
     /// The first range that has the client decides. `None` has everybody.
-    pub(crate) access: Vec<(Option<IpNet>, Access)>,
+    pub(crate) access: Vec<(Option<IpNet>, AllowOrDeny)>,
     /// Variables from the response of external authentication.
     pub(crate) from_auth: Vec<(String, Text)>,
     /// Edits of the request before authentication.
-    pub(crate) input: Vec<Header>,
-    pub(crate) request: Vec<Header>,
-    pub(crate) response: Vec<Header>,
+    pub(crate) input: Vec<HeaderEdit>,
+    pub(crate) request: Vec<HeaderEdit>,
+    pub(crate) response: Vec<HeaderEdit>,
     pub(crate) hidden: Vec<HeaderName>,
-    pub(crate) redirects: Vec<Replacement>,
-    pub(crate) cookie_domains: Vec<Replacement>,
-    pub(crate) cookie_paths: Vec<Replacement>,
+    pub(crate) redirects: Vec<ReplacementRule>,
+    pub(crate) cookie_domains: Vec<ReplacementRule>,
+    pub(crate) cookie_paths: Vec<ReplacementRule>,
     /// Attributes for the cookies of a name.
-    pub(crate) cookie_flags: Vec<(Search, Vec<&'static str>)>,
+    pub(crate) cookie_flags: Vec<(SearchPattern, Vec<&'static str>)>,
     pub(crate) content_type: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Access {
+pub(crate) enum AllowOrDeny {
     Allow,
     Deny,
 }
 
-pub(crate) struct Header {
-    pub(crate) verb: Verb,
+pub(crate) struct HeaderEdit {
+    pub(crate) verb: HeaderAction,
     pub(crate) name: HeaderName,
     pub(crate) value: Text,
     /// Empty for all.
@@ -50,7 +50,7 @@ pub(crate) struct Header {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Verb {
+pub(crate) enum HeaderAction {
     /// An empty value removes the header, whose name may then end with `*`.
     Set,
     Append,
@@ -60,63 +60,93 @@ pub(crate) enum Verb {
     Expire(i32),
 }
 
-pub(crate) struct Replacement {
-    pub(crate) from: Search,
+pub(crate) struct ReplacementRule {
+    pub(crate) from: SearchPattern,
     pub(crate) to: Text,
 }
 
-pub(crate) enum Search {
+pub(crate) enum SearchPattern {
     Text(Text),
-    Regex(Expression),
+    Regex(CapturingRegex),
 }
 
-impl Lines {
-    pub(super) fn add(&mut self, compiler: &mut Compiler, words: &[&str]) -> ConfigResult<()> {
+impl BlockSettings {
+    pub(super) fn add_directive(
+        &mut self,
+        compiler: &mut Compiler,
+        words: &[&str],
+    ) -> ConfigResult<()> {
         match *words {
-            ["allow", clients] => self.access.push((range(clients)?, Access::Allow)),
-            ["deny", clients] => self.access.push((range(clients)?, Access::Deny)),
-            ["auth_request_set", name, value] => {
-                self.from_auth.push((compiler.declare(name)?, compiler.value_or_nothing(value)));
+            ["allow", clients] => {
+                self.access.push((parse_range_or_all(clients)?, AllowOrDeny::Allow))
             }
-            ["proxy_set_header" | "grpc_set_header", _, _] if self.is_server() => {
-                compiler.ignore(words, "as in ingress-nginx, it works only in a location");
+            ["deny", clients] => {
+                self.access.push((parse_range_or_all(clients)?, AllowOrDeny::Deny))
+            }
+            ["auth_request_set", name, value] => {
+                self.from_auth.push((
+                    compiler.declare_variable(name)?,
+                    compiler.header_value_or_empty(value),
+                ));
+            }
+            ["proxy_set_header" | "grpc_set_header", _, _] if self.is_server_level() => {
+                compiler.report_ignored(words, "as in ingress-nginx, it works only in a location");
             }
             ["proxy_set_header" | "grpc_set_header", name, value] => {
-                self.request.push(header(Verb::Set, name, compiler.value_or_nothing(value))?);
+                self.request.push(new_header_edit(
+                    HeaderAction::Set,
+                    name,
+                    compiler.header_value_or_empty(value),
+                )?);
             }
             ["more_set_input_headers" | "more_clear_input_headers", _, ..] => {
-                for one in more(words, &mut |value| Ok(compiler.value_or_nothing(value)))? {
-                    let waits = one.value.names().any(is_late);
-                    if waits { self.request.push(one) } else { self.input.push(one) }
+                let edits = parse_headers_more(words, &mut |value| {
+                    Ok(compiler.header_value_or_empty(value))
+                })?;
+                for edit in edits {
+                    // If a variable gets its value late, the edit runs after authentication.
+                    if edit.value.variable_names().any(is_set_after_routing) {
+                        self.request.push(edit);
+                    } else {
+                        self.input.push(edit);
+                    }
                 }
             }
             ["more_set_headers" | "more_clear_headers", _, ..] => {
-                self.response.extend(more(words, &mut |value| Ok(compiler.value(value)?))?);
+                self.response
+                    .extend(parse_headers_more(words, &mut |value| Ok(compiler.value(value)?))?);
             }
             ["add_header", name, value] | ["add_header", name, value, "always"] => {
-                let statuses = if words.len() == 3 { SUCCESSES.to_vec() } else { Vec::new() };
-                let added = header(Verb::Add, name, compiler.value(value)?)?;
-                self.response.push(Header { statuses, ..added });
+                let statuses =
+                    if words.len() == 3 { ADD_HEADER_STATUSES.to_vec() } else { Vec::new() };
+                let added = new_header_edit(HeaderAction::Add, name, compiler.value(value)?)?;
+                self.response.push(HeaderEdit { statuses, ..added });
             }
             ["expires", time] => {
-                let seconds = seconds(time).ok_or("the time is not such as 30d or -1")?;
-                let expires = header(Verb::Expire(seconds), "expires", Text::default())?;
-                self.response.push(Header { statuses: SUCCESSES.to_vec(), ..expires });
+                let seconds =
+                    parse_expires_seconds(time).ok_or("the time is not such as 30d or -1")?;
+                let expires =
+                    new_header_edit(HeaderAction::Expire(seconds), "expires", Text::default())?;
+                self.response
+                    .push(HeaderEdit { statuses: ADD_HEADER_STATUSES.to_vec(), ..expires });
             }
             ["proxy_hide_header" | "grpc_hide_header", name] => {
-                self.hidden.push(header_name(name)?)
+                self.hidden.push(parse_header_name(name)?)
             }
-            ["proxy_redirect", from, to] => self.redirects.push(replacement(compiler, from, to)?),
+            ["proxy_redirect", from, to] => {
+                self.redirects.push(parse_replacement(compiler, from, to)?)
+            }
             ["proxy_cookie_path", from, to] => {
-                self.cookie_paths.push(replacement(compiler, from, to)?);
+                self.cookie_paths.push(parse_replacement(compiler, from, to)?);
             }
             ["proxy_cookie_domain", from, to] => {
                 let [from, to] = [from, to].map(|domain| domain.trim_start_matches('.'));
-                self.cookie_domains.push(replacement(compiler, from, to)?);
+                self.cookie_domains.push(parse_replacement(compiler, from, to)?);
             }
             ["proxy_cookie_flags", name, ref flags @ ..] if !flags.is_empty() => {
-                let flags = flags.iter().copied().map(cookie_flag).collect::<Result<_, _>>()?;
-                self.cookie_flags.push((search(compiler, name)?, flags));
+                let flags =
+                    flags.iter().copied().map(parse_cookie_flag).collect::<Result<_, _>>()?;
+                self.cookie_flags.push((parse_search_pattern(compiler, name)?, flags));
             }
             ["default_type", name] => self.content_type = Some(name.to_owned()),
             _ => return Err("Skiff does not understand it".into()),
@@ -124,44 +154,54 @@ impl Lines {
         Ok(())
     }
 
-    pub(super) fn is_server(&self) -> bool {
+    pub(super) fn is_server_level(&self) -> bool {
         self.depth < Context::Location as u8
     }
 
     /// Applies the address list, if the block has one. A client that it does not list may pass.
-    pub(crate) fn access_of(&self, client: IpAddr) -> Option<Access> {
-        let first = self.access.iter().find(|(range, _)| range.is_none_or(|r| r.contains(&client)));
-        (!self.access.is_empty()).then(|| first.map_or(Access::Allow, |(_, access)| *access))
+    pub(crate) fn access_for_client(&self, client: IpAddr) -> Option<AllowOrDeny> {
+        if self.access.is_empty() {
+            return None;
+        }
+        let first_match =
+            self.access.iter().find(|(range, _)| range.is_none_or(|range| range.contains(&client)));
+        Some(first_match.map_or(AllowOrDeny::Allow, |(_, access)| *access))
     }
 }
 
-fn range(text: &str) -> ConfigResult<Option<IpNet>> {
+fn parse_range_or_all(text: &str) -> ConfigResult<Option<IpNet>> {
     let range = (text != "all").then(|| parse_range(text));
     range.transpose().map_err(|_| invalid!("{text:?} is not an address"))
 }
 
-fn header_name(name: &str) -> ConfigResult<HeaderName> {
+fn parse_header_name(name: &str) -> ConfigResult<HeaderName> {
     name.parse().map_err(|_| invalid!("{name:?} is not the name of a header"))
 }
 
-fn header(verb: Verb, name: &str, value: Text) -> ConfigResult<Header> {
-    Ok(Header { verb, name: header_name(name)?, value, statuses: Vec::new(), types: Vec::new() })
+fn new_header_edit(verb: HeaderAction, name: &str, value: Text) -> ConfigResult<HeaderEdit> {
+    Ok(HeaderEdit {
+        verb,
+        name: parse_header_name(name)?,
+        value,
+        statuses: Vec::new(),
+        types: Vec::new(),
+    })
 }
 
 /// Reads a directive of the module headers-more: `more_set_headers -s '404 500' 'Name: value'`.
-fn more(
+fn parse_headers_more(
     words: &[&str],
-    value: &mut dyn FnMut(&str) -> ConfigResult<Text>,
-) -> ConfigResult<Vec<Header>> {
-    let mut verb = Verb::Set;
+    parse_value: &mut dyn FnMut(&str) -> ConfigResult<Text>,
+) -> ConfigResult<Vec<HeaderEdit>> {
+    let mut verb = HeaderAction::Set;
     let mut statuses = Vec::new();
     let mut types = Vec::new();
-    let mut rest = words.iter().copied().skip(1);
+    let mut arguments = words.iter().copied().skip(1);
     let mut pairs = Vec::new();
-    while let Some(word) = rest.next() {
-        let mut list = || rest.next().unwrap_or_default().split_whitespace();
+    while let Some(word) = arguments.next() {
+        let mut list = || arguments.next().unwrap_or_default().split_whitespace();
         match word {
-            "-a" => verb = Verb::Append,
+            "-a" => verb = HeaderAction::Append,
             "-t" => types.extend(list().map(str::to_owned)),
             "-s" => statuses.extend(list().map(|status| status.parse::<u16>().unwrap_or(0))),
             "deny" | "return" | "internal" => return Err("a semicolon is missing".into()),
@@ -169,34 +209,42 @@ fn more(
             _ => pairs.push(word.split_once(':').unwrap_or((word, ""))),
         }
     }
-    let sets = words[0].starts_with("more_set");
+    let is_set_directive = words[0].starts_with("more_set");
     let headers = pairs.into_iter().map(|(name, text)| {
-        let header = header(verb, name.trim(), value(if sets { text.trim() } else { "" })?)?;
-        Ok(Header { statuses: statuses.clone(), types: types.clone(), ..header })
+        let header = new_header_edit(
+            verb,
+            name.trim(),
+            parse_value(if is_set_directive { text.trim() } else { "" })?,
+        )?;
+        Ok(HeaderEdit { statuses: statuses.clone(), types: types.clone(), ..header })
     });
     headers.collect()
 }
 
-fn search(compiler: &mut Compiler, text: &str) -> ConfigResult<Search> {
+fn parse_search_pattern(compiler: &mut Compiler, text: &str) -> ConfigResult<SearchPattern> {
     Ok(match text.strip_prefix('~') {
-        Some(rest) => {
-            Search::Regex(compiler.expression(rest.trim_start_matches('*'), rest.starts_with('*'))?)
-        }
-        None => Search::Text(compiler.value(text)?),
+        Some(rest) => SearchPattern::Regex(
+            compiler.compile_regex(rest.trim_start_matches('*'), rest.starts_with('*'))?,
+        ),
+        None => SearchPattern::Text(compiler.value(text)?),
     })
 }
 
-fn replacement(compiler: &mut Compiler, from: &str, to: &str) -> ConfigResult<Replacement> {
-    Ok(Replacement { from: search(compiler, from)?, to: compiler.value(to)? })
+fn parse_replacement(
+    compiler: &mut Compiler,
+    from: &str,
+    to: &str,
+) -> ConfigResult<ReplacementRule> {
+    Ok(ReplacementRule { from: parse_search_pattern(compiler, from)?, to: compiler.value(to)? })
 }
 
-fn cookie_flag(word: &str) -> ConfigResult<&'static str> {
+fn parse_cookie_flag(word: &str) -> ConfigResult<&'static str> {
     let flags = ["Secure", "HttpOnly", "SameSite=Strict", "SameSite=Lax", "SameSite=None"];
     let flag = flags.into_iter().find(|flag| flag.eq_ignore_ascii_case(word));
     flag.ok_or_else(|| invalid!("{word} is not supported"))
 }
 
-fn seconds(time: &str) -> Option<i32> {
+fn parse_expires_seconds(time: &str) -> Option<i32> {
     const DAY: i32 = 86_400;
     let number = time.trim_end_matches(char::is_alphabetic);
     let unit = match &time[number.len()..] {

@@ -15,9 +15,11 @@ use std::sync::Arc;
 
 pub use compile::{Compiler, Note};
 use http::StatusCode;
-pub(crate) use lines::{Access, Header, Lines, Replacement, Search, Verb};
+pub(crate) use lines::{
+    AllowOrDeny, BlockSettings, HeaderAction, HeaderEdit, ReplacementRule, SearchPattern,
+};
 pub use syntax::Directive;
-pub(crate) use text::Expression;
+pub(crate) use text::CapturingRegex;
 pub use text::Text;
 
 /// The content of a `server`, `location` or `if` block.
@@ -25,9 +27,9 @@ pub use text::Text;
 pub struct Snippet {
     /// A digest of the text, which several Ingresses of a host may repeat.
     pub(crate) id: Option<u128>,
-    pub(crate) steps: Vec<Step>,
-    pub(crate) lines: Arc<Lines>,
-    pub(crate) locations: Vec<(Location, Snippet)>,
+    pub(crate) steps: Vec<RoutingStep>,
+    pub(crate) lines: Arc<BlockSettings>,
+    pub(crate) locations: Vec<(LocationMatch, Snippet)>,
 }
 
 /// The place of a snippet in nginx's configuration, from the outside in.
@@ -42,54 +44,54 @@ pub enum Context {
     Location,
 }
 
-pub(crate) enum Step {
+pub(crate) enum RoutingStep {
     Set(String, Text),
     If {
         value: Text,
-        test: Test,
+        test: IfCondition,
         negated: bool,
         then: Snippet,
     },
-    Rewrite(Rewrite),
+    Rewrite(RewriteDirective),
     Return(StatusCode, Option<Text>),
     Break,
     /// Ends a location without a backend, unless a rewrite has led out of it.
     DeadEnd(StatusCode),
     /// Answers 503 in place of a line that may be a guard and is not understood.
-    Close(String),
+    FailClosed(String),
 }
 
-pub(crate) enum Test {
+pub(crate) enum IfCondition {
     /// Neither empty nor `0`.
     IsSet,
     Equals(Text),
     IsAmong(Vec<String>),
-    Matches(Expression),
+    Matches(CapturingRegex),
 }
 
-pub(crate) struct Rewrite {
-    pub(crate) from: Expression,
+pub(crate) struct RewriteDirective {
+    pub(crate) from: CapturingRegex,
     pub(crate) path: Text,
     pub(crate) query: Text,
     pub(crate) keeps_query: bool,
-    pub(crate) flag: Option<Flag>,
+    pub(crate) flag: Option<RewriteFlag>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Flag {
+pub(crate) enum RewriteFlag {
     Last,
     Break,
     Redirect(StatusCode),
 }
 
-pub(crate) enum Location {
+pub(crate) enum LocationMatch {
     Exact(String),
     /// A final prefix (`^~`) goes before regular expressions.
     Prefix {
         start: String,
         is_final: bool,
     },
-    Regex(Expression),
+    Regex(CapturingRegex),
 }
 
 impl Snippet {
@@ -98,10 +100,10 @@ impl Snippet {
         !self.lines.access.is_empty()
             || !self.locations.is_empty()
             || self.steps.iter().any(|step| match step {
-                Step::If { then, .. } => then.may_refuse(),
-                Step::Return(status, _) => !status.is_success(),
-                Step::Close(_) | Step::DeadEnd(_) => true,
-                Step::Set(..) | Step::Rewrite(_) | Step::Break => false,
+                RoutingStep::If { then, .. } => then.may_refuse(),
+                RoutingStep::Return(status, _) => !status.is_success(),
+                RoutingStep::FailClosed(_) | RoutingStep::DeadEnd(_) => true,
+                RoutingStep::Set(..) | RoutingStep::Rewrite(_) | RoutingStep::Break => false,
             })
     }
 
@@ -109,7 +111,7 @@ impl Snippet {
         !(self.steps.is_empty() && self.locations.is_empty())
     }
 
-    pub(crate) fn is_server(&self) -> bool {
-        self.lines.is_server()
+    pub(crate) fn is_server_level(&self) -> bool {
+        self.lines.is_server_level()
     }
 }

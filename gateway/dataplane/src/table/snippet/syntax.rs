@@ -5,7 +5,7 @@ use std::str::Chars;
 
 use crate::table::{ConfigResult, invalid};
 
-const MAX_BYTES: usize = 64 << 10;
+const MAX_SNIPPET_BYTES: usize = 64 << 10;
 const MAX_DEPTH: usize = 8;
 
 /// A name with its arguments, and perhaps a block.
@@ -15,7 +15,7 @@ pub struct Directive {
     pub(super) block: Option<Vec<Directive>>,
 }
 
-type Input<'a> = Peekable<Chars<'a>>;
+type PeekableChars<'a> = Peekable<Chars<'a>>;
 
 impl Directive {
     /// Builds a directive from its words, which need no quoting.
@@ -30,10 +30,10 @@ impl Directive {
 
     /// Reads a list of directives. The last one may lack its semicolon.
     pub fn parse(text: &str) -> Result<Vec<Self>, String> {
-        if text.len() > MAX_BYTES {
-            return Err(format!("it is longer than {MAX_BYTES} bytes"));
+        if text.len() > MAX_SNIPPET_BYTES {
+            return Err(format!("it is longer than {MAX_SNIPPET_BYTES} bytes"));
         }
-        Ok(block(&mut text.chars().peekable(), 0)?)
+        Ok(parse_block(&mut text.chars().peekable(), 0)?)
     }
 
     /// Returns the name and the arguments.
@@ -46,7 +46,7 @@ impl Directive {
     }
 }
 
-fn block(input: &mut Input<'_>, depth: usize) -> ConfigResult<Vec<Directive>> {
+fn parse_block(input: &mut PeekableChars<'_>, depth: usize) -> ConfigResult<Vec<Directive>> {
     let mut directives = Vec::new();
     let mut words = Vec::<String>::new();
     while let Some(next) = input.next() {
@@ -55,17 +55,17 @@ fn block(input: &mut Input<'_>, depth: usize) -> ConfigResult<Vec<Directive>> {
             ';' if words.is_empty() => {}
             ';' => directives.push(Directive { words: std::mem::take(&mut words), block: None }),
             '{' if words.first().is_some_and(|name| name.ends_with("_by_lua_block")) => {
-                words.extend(lua_names(input)?);
+                words.extend(read_lua_identifiers(input)?);
                 directives.push(Directive { words: std::mem::take(&mut words), block: None });
             }
             '{' if !words.is_empty() && depth < MAX_DEPTH => {
-                let block = Some(block(input, depth + 1)?);
+                let block = Some(parse_block(input, depth + 1)?);
                 directives.push(Directive { words: std::mem::take(&mut words), block });
             }
             '}' if words.is_empty() && depth > 0 => return Ok(directives),
             '{' | '}' => return Err(invalid!("unexpected {next:?}")),
             _ if next.is_ascii_whitespace() => {}
-            _ => words.push(word(next, input)?),
+            _ => words.push(parse_word(next, input)?),
         }
     }
     if depth > 0 {
@@ -76,7 +76,7 @@ fn block(input: &mut Input<'_>, depth: usize) -> ConfigResult<Vec<Directive>> {
 }
 
 /// Skips a block of Lua, and returns its names and keywords.
-fn lua_names(input: &mut Input<'_>) -> ConfigResult<Vec<String>> {
+fn read_lua_identifiers(input: &mut PeekableChars<'_>) -> ConfigResult<Vec<String>> {
     let mut code = String::new();
     let mut depth = 1_usize;
     while depth > 0 {
@@ -84,7 +84,7 @@ fn lua_names(input: &mut Input<'_>) -> ConfigResult<Vec<String>> {
         match next {
             '{' => depth += 1,
             '}' => depth -= 1,
-            '"' | '\'' => _ = word(next, input)?,
+            '"' | '\'' => _ = parse_word(next, input)?,
             '-' if input.peek() == Some(&'-') => _ = input.find(|c| matches!(c, '\n' | '[')),
             _ => {}
         }
@@ -93,15 +93,15 @@ fn lua_names(input: &mut Input<'_>) -> ConfigResult<Vec<String>> {
     Ok(code.split_whitespace().map(str::to_owned).collect())
 }
 
-fn word(first: char, input: &mut Input<'_>) -> ConfigResult<String> {
+fn parse_word(first: char, input: &mut PeekableChars<'_>) -> ConfigResult<String> {
     let quote = matches!(first, '"' | '\'').then_some(first);
     let mut word = String::new();
     let mut pending = quote.is_none().then_some(first);
     loop {
         // The brace of `${name}` opens no block.
-        let ends =
+        let ends_word =
             |c: char| c.is_ascii_whitespace() || c == ';' || c == '{' && !word.ends_with('$');
-        let next = pending.take().or_else(|| input.next_if(|c| quote.is_some() || !ends(*c)));
+        let next = pending.take().or_else(|| input.next_if(|c| quote.is_some() || !ends_word(*c)));
         match next {
             _ if next == quote => return Ok(word),
             None => return Err("a string lacks its closing quote".into()),
@@ -132,9 +132,15 @@ mod tests {
             ("a { b;", None),
             ("a 'b;", None),
         ] {
-            let found = Directive::parse(text).ok();
-            let found = found.map(|all| Vec::from_iter(all.iter().map(|one| one.words.join("|"))));
-            assert_eq!(found.map(|all| all.join(" ")).as_deref(), expected, "{text}");
+            let parsed = Directive::parse(text).ok();
+            let parsed = parsed.map(|directives| {
+                Vec::from_iter(directives.iter().map(|directive| directive.words.join("|")))
+            });
+            assert_eq!(
+                parsed.map(|directives| directives.join(" ")).as_deref(),
+                expected,
+                "{text}"
+            );
         }
     }
 }

@@ -1,16 +1,16 @@
 //! Arguments of directives: text with variables, and regular expressions.
 
-use crate::table::template::{self, Name};
+use crate::table::template::{self, TemplateVariable};
 use crate::table::{ConfigResult, Pattern, Template};
 
 /// Variables beyond those of a template. `request::variables` has their values.
-const NAMES: &str = "connection_upgrade content_length content_type document_uri https ingress_name \
+const NGINX_VARIABLES: &str = "connection_upgrade content_length content_type document_uri https ingress_name \
     literal_dollar msec namespace pass_port pass_server_port proxy_add_x_forwarded_for \
     proxy_host proxy_protocol_addr realip_remote_addr \
     proxy_upstream_name request server_port server_protocol service_name service_port the_real_ip";
 
 /// Variables of the client's certificate.
-const CERTIFICATE_NAMES: &str = "ssl_client_escaped_cert ssl_client_fingerprint ssl_client_i_dn \
+const CERTIFICATE_VARIABLES: &str = "ssl_client_escaped_cert ssl_client_fingerprint ssl_client_i_dn \
     ssl_client_s_dn ssl_client_serial ssl_client_verify";
 
 /// A template in the syntax of snippets: names have no case, and nginx's variables are known.
@@ -18,56 +18,67 @@ const CERTIFICATE_NAMES: &str = "ssl_client_escaped_cert ssl_client_fingerprint 
 pub struct Text(pub(crate) Template);
 
 /// A regular expression whose groups become variables.
-pub(crate) struct Expression {
+pub(crate) struct CapturingRegex {
     pub(crate) pattern: Pattern,
     /// The named groups, by number.
-    pub(crate) names: Vec<(usize, String)>,
+    pub(crate) named_groups: Vec<(usize, String)>,
 }
 
 impl Text {
     /// Parses a text with nginx's own variables.
     pub fn parse(text: &str) -> Result<Self, String> {
-        Ok(Self::with(text, &|name| is_early(name) || is_late(name))?)
+        Ok(Self::parse_with_variables(text, &|name| {
+            is_set_during_routing(name) || is_set_after_routing(name)
+        })?)
     }
 
-    pub(super) fn with(text: &str, is_known: &dyn Fn(&str) -> bool) -> ConfigResult<Self> {
+    pub(super) fn parse_with_variables(
+        text: &str,
+        is_known: &dyn Fn(&str) -> bool,
+    ) -> ConfigResult<Self> {
         let known = |name: &str| Some(name.to_ascii_lowercase()).filter(|name| is_known(name));
-        Template::split(text, &|name| known(name).as_deref().map(Name::of_snippet)).map(Self)
+        Template::split_at_variables(text, &|name| {
+            known(name).as_deref().map(TemplateVariable::from_snippet_name)
+        })
+        .map(Self)
     }
 
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.names().filter_map(|name| match name {
-            Name::OfSnippet(name, _) => Some(name.as_str()),
+    pub(crate) fn variable_names(&self) -> impl Iterator<Item = &str> {
+        self.0.all_variables().filter_map(|name| match name {
+            TemplateVariable::OfSnippet(name, _) => Some(name.as_str()),
             _ => None,
         })
     }
 }
 
-impl Expression {
+impl CapturingRegex {
     pub(super) fn new(text: &str, ignores_case: bool) -> ConfigResult<Self> {
         let pattern =
-            Pattern::in_snippet(&[if ignores_case { "(?i)" } else { "" }, text].concat())?;
+            Pattern::for_snippet(&[if ignores_case { "(?i)" } else { "" }, text].concat())?;
         let named = text.contains('>').then(|| fancy_regex::Regex::new(text).ok()).flatten();
         let names = named.iter().flat_map(|regex| regex.capture_names().enumerate());
         let names = names.filter_map(|(group, name)| Some((group, name?.to_ascii_lowercase())));
-        Ok(Self { pattern, names: names.collect() })
+        Ok(Self { pattern, named_groups: names.collect() })
     }
 }
 
 /// Tests for a variable that has its value while the request is routed.
-pub(super) fn is_early(name: &str) -> bool {
+pub(super) fn is_set_during_routing(name: &str) -> bool {
     let is_nginx = !name.starts_with("body") && !name.starts_with("claim");
-    is_listed(NAMES, name)
-        || is_listed(CERTIFICATE_NAMES, name)
-        || is_nginx && !is_late(name) && template::variable(name).is_some()
+    is_listed(NGINX_VARIABLES, name)
+        || is_listed(CERTIFICATE_VARIABLES, name)
+        || is_nginx && !is_set_after_routing(name) && template::variable_by_name(name).is_some()
 }
 
-pub(super) fn is_late(name: &str) -> bool {
+pub(super) fn is_set_after_routing(name: &str) -> bool {
     name == "remote_user"
-        || ["upstream_http_", "upstream_cookie_", "sent_http_"].iter().any(|s| name.starts_with(s))
+        || ["upstream_http_", "upstream_cookie_", "sent_http_"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
 }
 
 /// Looks for `name` in a list with spaces, whose items may end with `*`.
 pub(super) fn is_listed(list: &str, name: &str) -> bool {
-    list.split(' ').any(|item| item.strip_suffix('*').map_or(item == name, |s| name.starts_with(s)))
+    list.split(' ')
+        .any(|item| item.strip_suffix('*').map_or(item == name, |prefix| name.starts_with(prefix)))
 }

@@ -4,7 +4,7 @@ use super::Directive;
 use super::text::is_listed;
 
 /// They tune nginx's buffers, connections and logs, which no client or backend can tell.
-const TUNING: &str = "access_log error_log log_not_found rewrite_log chunked_transfer_encoding \
+const TUNING_DIRECTIVES: &str = "access_log error_log log_not_found rewrite_log chunked_transfer_encoding \
     client_body_buffer_size client_header_buffer_size large_client_header_buffers grpc_buffer_size \
     http2_* keepalive_* proxy_buffer* proxy_busy_buffers_size proxy_headers_hash_* \
     proxy_http_version proxy_max_temp_file_size proxy_temp_* proxy_socket_keepalive \
@@ -13,7 +13,7 @@ const TUNING: &str = "access_log error_log log_not_found rewrite_log chunked_tra
     ssl_buffer_size uninitialized_variable_warn uwsgi_*";
 
 /// They have an effect, but refuse nobody, or are limits that an annotation sets.
-const OPEN: &str = "absolute_redirect port_in_redirect server_name* merge_slashes brotli* gzip* \
+const NON_BLOCKING_DIRECTIVES: &str = "absolute_redirect port_in_redirect server_name* merge_slashes brotli* gzip* \
     gunzip charset* etag if_modified_since client_* send_timeout limit_conn* limit_rate* limit_req* \
     error_page recursive_error_pages proxy_intercept_errors proxy_cache* proxy_ignore_* \
     proxy_pass_header proxy_connect_timeout proxy_read_timeout proxy_send_timeout \
@@ -28,7 +28,8 @@ const OPEN: &str = "absolute_redirect port_in_redirect server_name* merge_slashe
 
 /// The names in the Lua with which oauth2-proxy's users pass on each part of a split cookie.
 /// The gateway passes on all cookies of an authentication service.
-const COOKIE_LUA: &str = "if ngx var * then ngx header ngx var * ngx var auth_cookie match end";
+const SPLIT_COOKIE_LUA_WORDS: &str =
+    "if ngx var * then ngx header ngx var * ngx var auth_cookie match end";
 
 impl Directive {
     /// Tests whether leaving the directive out could admit a request that it refuses.
@@ -38,7 +39,11 @@ impl Directive {
             // A lone word says nothing, unless it is a guard or the start of one.
             [word] if self.block.is_none() => is_listed("allow deny internal auth*", word),
             [name, "off"] if !is_listed("allow deny return proxy_pass_request*", name) => false,
-            _ => !self.is_needless() && (!is_listed(OPEN, self.name()) || self.hides_guard()),
+            _ => {
+                !self.is_needless()
+                    && (!is_listed(NON_BLOCKING_DIRECTIVES, self.name())
+                        || self.may_hide_access_rule())
+            }
         }
     }
 
@@ -49,16 +54,19 @@ impl Directive {
             ["proxy_pass_request_headers", "on"]
             | ["expires" | "proxy_cookie_domain" | "proxy_cookie_path", "off"]
             | ["proxy_redirect", "off" | "default"] => true,
-            ["access_by_lua_block", ref names @ ..] => {
-                COOKIE_LUA.split(' ').cycle().zip(names).all(|(one, name)| is_listed(one, name))
-            }
-            _ => is_listed(TUNING, self.name()) && !self.hides_guard(),
+            ["access_by_lua_block", ref names @ ..] => SPLIT_COOKIE_LUA_WORDS
+                .split(' ')
+                .cycle()
+                .zip(names)
+                .all(|(expected, name)| is_listed(expected, name)),
+            _ => is_listed(TUNING_DIRECTIVES, self.name()) && !self.may_hide_access_rule(),
         }
     }
 
     /// A forgotten semicolon turns the next line into arguments.
-    fn hides_guard(&self) -> bool {
-        let guards = "allow deny return rewrite internal if location limit_except auth_*";
-        self.words.iter().any(|word| is_listed(guards, word))
+    fn may_hide_access_rule(&self) -> bool {
+        let access_directives =
+            "allow deny return rewrite internal if location limit_except auth_*";
+        self.words.iter().any(|word| is_listed(access_directives, word))
     }
 }

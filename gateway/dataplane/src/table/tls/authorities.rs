@@ -11,8 +11,8 @@ use skiff_http::KnownClient;
 use skiff_http::x509::{parse, read_blocks};
 use x509_parser::prelude::{X509Certificate, X509Version};
 
-use super::{PROVIDER, certificates, roots};
-use crate::message::digest;
+use super::{CRYPTO_PROVIDER, parse_pem_certificates, parse_root_store};
+use crate::message::truncated_sha256;
 
 /// The authorities that may sign a client's certificate; none by default.
 #[derive(Default)]
@@ -38,36 +38,42 @@ impl Authorities {
     /// signatures are not checked: they have the same source as the certificates.
     pub fn new(ca_pem: &[u8], crl_pem: &[u8], max_intermediates: usize) -> Result<Self, String> {
         let lists = read_blocks(crl_pem);
-        let begun = String::from_utf8_lossy(crl_pem).matches("-----BEGIN").count();
-        if !crl_pem.trim_ascii().is_empty() && lists.len() < begun.max(1) {
+        let begin_markers = String::from_utf8_lossy(crl_pem).matches("-----BEGIN").count();
+        if !crl_pem.trim_ascii().is_empty() && lists.len() < begin_markers.max(1) {
             return Err("a revocation list is not in PEM format".into());
         }
         let mut revocations = HashMap::<String, Revocations>::new();
         for block in lists {
             let (_, list) = x509_parser::parse_x509_crl(&block.der)
                 .map_err(|err| format!("invalid revocation list: {err}"))?;
-            let known = revocations.entry(list.issuer().to_string()).or_default();
+            let issuer_revocations = revocations.entry(list.issuer().to_string()).or_default();
             let revoked = list.iter_revoked_certificates();
-            known.serials.extend(revoked.map(|one| one.serial().to_bytes_be()));
-            let end = list.next_update().map_or(i64::MAX, |time| time.timestamp());
-            known.next_update = known.next_update.max(end);
+            issuer_revocations.serials.extend(revoked.map(|entry| entry.serial().to_bytes_be()));
+            let next_update = list.next_update().map_or(i64::MAX, |time| time.timestamp());
+            issuer_revocations.next_update = issuer_revocations.next_update.max(next_update);
         }
-        let subjects = roots(ca_pem)?.subjects();
-        let bundle = certificates(ca_pem)?;
-        let parts = (digest(ca_pem), digest(crl_pem), max_intermediates);
-        let id = digest(format!("{parts:?}").as_bytes());
+        let subjects = parse_root_store(ca_pem)?.subjects();
+        let bundle = parse_pem_certificates(ca_pem)?;
+        let parts = (truncated_sha256(ca_pem), truncated_sha256(crl_pem), max_intermediates);
+        let id = truncated_sha256(format!("{parts:?}").as_bytes());
         Ok(Self { id, subjects, bundle, revocations, max_intermediates })
     }
 
     /// Verifies the chain that a client has sent.
-    pub(crate) fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+    pub(crate) fn verify_client_chain(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
         let (der, sent) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         let leaf = parse(der)?;
         let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let path = self.intermediates(&leaf, sent);
-        if chain.iter().any(|der| parse(der).map_or(true, |one| self.is_revoked(&one)))
-            || path.iter().any(|one| self.is_revoked(one))
-        {
+        let path = self.intermediates_to_root(&leaf, sent);
+        // A certificate that cannot be parsed is treated as revoked.
+        let is_revoked_in_chain = chain
+            .iter()
+            .any(|der| parse(der).map_or(true, |certificate| self.is_revoked(&certificate)));
+        if is_revoked_in_chain || path.iter().any(|intermediate| self.is_revoked(intermediate)) {
             return Err(CertificateError::Revoked.into());
         }
         if path.len() > self.max_intermediates {
@@ -75,19 +81,23 @@ impl Authorities {
         }
         // rustls takes anything as a root, even an expired certificate or one of a user.
         let may_issue = |root: &&CertificateDer<'static>| {
-            parse(root).is_ok_and(|one| {
-                (one.is_ca() || one.version() != X509Version::V3 || root[..] == der[..])
-                    && seconds <= one.validity().not_after.timestamp()
-                    && !self.is_revoked(&one)
+            parse(root).is_ok_and(|certificate| {
+                (certificate.is_ca()
+                    || certificate.version() != X509Version::V3
+                    || root[..] == der[..])
+                    && seconds <= certificate.validity().not_after.timestamp()
+                    && !self.is_revoked(&certificate)
             })
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.bundle.iter().filter(may_issue).cloned());
-        let mut used = sent.to_vec();
-        used.retain(|der| {
-            parse(der).is_ok_and(|one| path.iter().any(|it| it.subject() == one.subject()))
+        let mut used_intermediates = sent.to_vec();
+        used_intermediates.retain(|der| {
+            parse(der).is_ok_and(|certificate| {
+                path.iter().any(|on_path| on_path.subject() == certificate.subject())
+            })
         });
-        verify_chain(der, &used, Arc::new(roots), now)?;
+        verify_chain(der, &used_intermediates, Arc::new(roots), now)?;
         match self.revocations.get(&leaf.issuer().to_string()) {
             Some(list) if seconds <= list.next_update => Ok(()),
             Some(_) => Err(CertificateError::ExpiredRevocationList.into()),
@@ -97,21 +107,23 @@ impl Authorities {
     }
 
     /// Follows the issuers' names from the leaf to a root, since clients send any order.
-    fn intermediates<'a>(
+    fn intermediates_to_root<'a>(
         &'a self,
         leaf: &X509Certificate<'a>,
         sent: &'a [CertificateDer<'_>],
     ) -> Vec<X509Certificate<'a>> {
-        let is_root = |one: &X509Certificate<'a>| one.subject() == one.issuer();
-        let mut known = Vec::from_iter(self.bundle.iter().filter_map(|der| parse(der).ok()));
-        known.sort_by_key(|one| !is_root(one));
-        known.extend(sent.iter().filter_map(|der| parse(der).ok()));
+        let is_root =
+            |certificate: &X509Certificate<'a>| certificate.subject() == certificate.issuer();
+        let mut candidates = Vec::from_iter(self.bundle.iter().filter_map(|der| parse(der).ok()));
+        candidates.sort_by_key(|candidate| !is_root(candidate));
+        candidates.extend(sent.iter().filter_map(|der| parse(der).ok()));
         let mut path: Vec<X509Certificate<'a>> = Vec::new();
-        while let Some(at) =
-            known.iter().position(|one| one.subject() == path.last().unwrap_or(leaf).issuer())
-            && !is_root(&known[at])
+        while let Some(index) = candidates
+            .iter()
+            .position(|candidate| candidate.subject() == path.last().unwrap_or(leaf).issuer())
+            && !is_root(&candidates[index])
         {
-            path.push(known.remove(at));
+            path.push(candidates.remove(index));
         }
         path
     }
@@ -129,11 +141,10 @@ fn verify_chain(
     roots: Arc<RootCertStore>,
     now: UnixTime,
 ) -> Result<(), Error> {
-    let first = KnownClient::new(roots.clone());
-    let second = WebPkiClientVerifier::builder_with_provider(roots, PROVIDER.clone()).build();
-    let (Ok(first), Ok(second)) = (first, second) else {
-        return Err(CertificateError::UnknownIssuer.into());
-    };
+    let first = KnownClient::new(roots.clone()).map_err(|_| CertificateError::UnknownIssuer)?;
+    let second = WebPkiClientVerifier::builder_with_provider(roots, CRYPTO_PROVIDER.clone())
+        .build()
+        .map_err(|_| CertificateError::UnknownIssuer)?;
     let verified = first.verify_client_cert(leaf, intermediates, now);
     verified.or_else(|err| second.verify_client_cert(leaf, intermediates, now).or(Err(err)))?;
     Ok(())

@@ -9,7 +9,7 @@ use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
 
 use super::nistp521::WithP521;
-use super::{Certificate, Identity, alt_names, covers, roots};
+use super::{Certificate, Identity, dns_name_matches, parse_root_store, subject_alt_names};
 use crate::table::{ConfigResult, Upstream};
 
 /// TLS to a backend.
@@ -56,8 +56,16 @@ impl ClientTls {
         names: Vec<AltName>,
         client: Option<Certificate>,
     ) -> Result<Arc<Self>, String> {
-        let resolver = client.clone().map(|own| Arc::new(SingleCertAndKey::from(own.key)) as _);
-        Ok(Self::build(sni, trust, names, resolver, client.as_ref().map(|own| &own.key.cert))?)
+        let resolver = client
+            .clone()
+            .map(|certificate| Arc::new(SingleCertAndKey::from(certificate.key)) as _);
+        Ok(Self::from_cert_resolver(
+            sni,
+            trust,
+            names,
+            resolver,
+            client.as_ref().map(|certificate| &certificate.key.cert),
+        )?)
     }
 
     /// As [`Self::new`], with a client certificate that is renewed in place.
@@ -68,10 +76,10 @@ impl ClientTls {
         identity: Arc<Identity>,
     ) -> Result<Arc<Self>, String> {
         let id = identity.id;
-        Ok(Self::build(sni, trust, names, Some(identity), id)?)
+        Ok(Self::from_cert_resolver(sni, trust, names, Some(identity), id)?)
     }
 
-    fn build(
+    fn from_cert_resolver(
         sni: &str,
         trust: Trust,
         names: Vec<AltName>,
@@ -86,18 +94,19 @@ impl ClientTls {
         let roots = match trust {
             Trust::Any => None,
             Trust::System => Some(SYSTEM_ROOTS.clone()),
-            Trust::Pem(pem) => Some(roots(&pem)?),
+            Trust::Pem(pem) => Some(parse_root_store(&pem)?),
         };
         let trust = match roots {
             // The signature of an unverified certificate proves nothing, so any key type passes.
             None => skiff_http::Trust::Unchecked,
             Some(roots) if names.is_empty() => skiff_http::Trust::Roots(roots),
-            Some(roots) => {
-                skiff_http::Trust::RootsAndNames(roots, Box::new(move |leaf| has_any(leaf, &names)))
-            }
+            Some(roots) => skiff_http::Trust::RootsAndNames(
+                roots,
+                Box::new(move |leaf| is_issued_for_any(leaf, &names)),
+            ),
         };
-        let nobody = skiff_http::Trust::bundle(Vec::new());
-        let mut config = skiff_http::client_config(nobody, identity, &[]);
+        let no_roots = skiff_http::Trust::bundle(Vec::new());
+        let mut config = skiff_http::client_config(no_roots, identity, &[]);
         config.dangerous().set_certificate_verifier(Arc::new(WithP521(trust)));
         // Connections are pooled, a session cache for each route costs memory, and a resumed
         // session would keep the certificates from before a renewal.
@@ -121,10 +130,10 @@ impl Upstream {
 }
 
 /// Tests whether a certificate is issued for one of the names.
-fn has_any(certificate: &[u8], names: &[AltName]) -> bool {
-    alt_names(certificate).iter().any(|presented| {
+fn is_issued_for_any(certificate: &[u8], names: &[AltName]) -> bool {
+    subject_alt_names(certificate).iter().any(|presented| {
         names.iter().any(|wanted| match (presented, wanted) {
-            (AltName::Dns(presented), AltName::Dns(wanted)) => covers(presented, wanted),
+            (AltName::Dns(presented), AltName::Dns(wanted)) => dns_name_matches(presented, wanted),
             _ => presented == wanted,
         })
     })

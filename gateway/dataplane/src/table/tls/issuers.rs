@@ -8,16 +8,16 @@ use crate::table::{Listener, Route, Serves, host_patterns};
 
 /// The authorities of routes by host pattern.
 #[derive(Default)]
-pub(crate) struct Issuers(HashMap<Box<str>, Vec<Arc<Authorities>>>);
+pub(crate) struct ClientAuthoritiesByHost(HashMap<Box<str>, Vec<Arc<Authorities>>>);
 
-impl Issuers {
-    pub(crate) fn of(routes: &[(&str, &Arc<Route>)]) -> Self {
+impl ClientAuthoritiesByHost {
+    pub(crate) fn from_routes(routes: &[(&str, &Arc<Route>)]) -> Self {
         let mut issuers = Self::default();
         for (host, route) in routes {
-            let all = route.policies.iter().flat_map(|policy| &policy.traffic);
-            for check in all.flat_map(|traffic| &traffic.access.client_certificate) {
-                let known = issuers.entry(host);
-                if known.iter().all(|one| one.id != check.authorities.id) {
+            let settings = route.policies.iter().flat_map(|policy| &policy.traffic);
+            for check in settings.flat_map(|traffic| &traffic.access.client_certificate) {
+                let known = issuers.authorities_entry(host);
+                if known.iter().all(|authorities| authorities.id != check.authorities.id) {
                     known.push(check.authorities.clone());
                 }
             }
@@ -25,24 +25,25 @@ impl Issuers {
         // A wildcard must not make browsers prompt on hosts that have routes of their own.
         if issuers.0.keys().any(|host| host.is_empty() || host.starts_with('.')) {
             for (host, _) in routes {
-                issuers.entry(host);
+                issuers.authorities_entry(host);
             }
         }
         issuers
     }
 
-    fn entry(&mut self, host: &str) -> &mut Vec<Arc<Authorities>> {
+    fn authorities_entry(&mut self, host: &str) -> &mut Vec<Arc<Authorities>> {
         self.0.entry(host.trim_start_matches('*').into()).or_default()
     }
 }
 
 impl Listener {
     /// Returns the authorities that the routes of a host accept from clients.
-    pub(crate) fn issuers(&self, host: &str) -> &[Arc<Authorities>] {
+    pub(crate) fn client_authorities(&self, host: &str) -> &[Arc<Authorities>] {
         match &self.serves {
             Serves::Http(routes) if !routes.issuers.0.is_empty() => {
-                let found = host_patterns(host).find_map(|pattern| routes.issuers.0.get(pattern));
-                found.map(Vec::as_slice).unwrap_or_default()
+                let authorities =
+                    host_patterns(host).find_map(|pattern| routes.issuers.0.get(pattern));
+                authorities.map(Vec::as_slice).unwrap_or_default()
             }
             _ => &[],
         }

@@ -21,14 +21,14 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{AltName, Certificate, ClientTls, alt_names, roots};
+use super::{AltName, Certificate, ClientTls, parse_root_store, subject_alt_names};
 
 /// Application protocol of a mesh connection that carries HTTP.
 pub const MESH_HTTP: &str = "skiff-mesh-http";
 /// Application protocol of a mesh connection that carries anything else.
 pub const MESH_TCP: &str = "skiff-mesh-tcp";
 
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+static MESH_CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 });
@@ -37,7 +37,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 #[derive(Debug)]
 pub struct MeshIdentity {
     id: Arc<str>,
-    keys: Arc<Keys>,
+    keys: Arc<CurrentCredentials>,
     client: ClientConfig,
     server: Arc<ServerConfig>,
     /// Keyed for each identity, so that two of them never share a connection.
@@ -47,16 +47,17 @@ pub struct MeshIdentity {
 impl MeshIdentity {
     /// Starts without a certificate. Handshakes fail until one is installed.
     pub fn new(id: &str) -> Arc<Self> {
-        let keys = Arc::<Keys>::default();
-        let any_member = Arc::new(Verifier { keys: keys.clone(), expected: None });
-        let mut client = ClientConfig::builder_with_provider(PROVIDER.clone())
+        let keys = Arc::<CurrentCredentials>::default();
+        let any_member = Arc::new(MeshPeerVerifier { keys: keys.clone(), expected: None });
+        let mut client = ClientConfig::builder_with_provider(MESH_CRYPTO_PROVIDER.clone())
             .with_protocol_versions(&[&TLS13])
             .expect("the cipher suite is of TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(any_member.clone())
             .with_client_cert_resolver(keys.clone());
-        (client.resumption, client.enable_sni) = (Resumption::disabled(), false);
-        let mut server = ServerConfig::builder_with_provider(PROVIDER.clone())
+        client.resumption = Resumption::disabled();
+        client.enable_sni = false;
+        let mut server = ServerConfig::builder_with_provider(MESH_CRYPTO_PROVIDER.clone())
             .with_protocol_versions(&[&TLS13])
             .expect("the cipher suite is of TLS 1.3")
             .with_client_cert_verifier(any_member)
@@ -80,13 +81,14 @@ impl MeshIdentity {
         if only_spiffe_id(&certificate.names) != Some(&self.id) {
             return Err(format!("the certificate is not issued for {}", self.id));
         }
-        *self.keys.0.write() = Some((certificate.key, roots(roots_pem)?));
+        *self.keys.0.write() = Some((certificate.key, parse_root_store(roots_pem)?));
         Ok(())
     }
 
     /// Settings of a client that accepts only the server `peer_id`.
     pub fn client(&self, peer_id: &str) -> Arc<ClientTls> {
-        let verifier = Verifier { keys: self.keys.clone(), expected: Some(peer_id.to_owned()) };
+        let verifier =
+            MeshPeerVerifier { keys: self.keys.clone(), expected: Some(peer_id.to_owned()) };
         let mut config = self.client.clone();
         let fingerprint = self.hasher.hash_one(peer_id);
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
@@ -100,12 +102,12 @@ impl MeshIdentity {
 
     /// For tests: makes identities that trust only each other.
     pub fn with_own_authority<const N: usize>(ids: [&str; N]) -> Result<[Arc<Self>; N], String> {
-        let all = ids.map(Self::new);
+        let identities = ids.map(Self::new);
         let issue = || -> Result<(), Box<dyn std::error::Error>> {
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-            for identity in &all {
+            for identity in &identities {
                 let mut params = CertificateParams::default();
                 let key = KeyPair::generate()?;
                 params.subject_alt_names = vec![SanType::URI((*identity.id).try_into()?)];
@@ -117,13 +119,13 @@ impl MeshIdentity {
             Ok(())
         };
         issue().map_err(|err| err.to_string())?;
-        Ok(all)
+        Ok(identities)
     }
 }
 
 /// The SPIFFE id in a certificate. It proves nothing unless a handshake has verified it.
 pub fn spiffe_id(leaf_der: &[u8]) -> Option<String> {
-    only_spiffe_id(&alt_names(leaf_der)).map(str::to_owned)
+    only_spiffe_id(&subject_alt_names(leaf_der)).map(str::to_owned)
 }
 
 fn only_spiffe_id(names: &[AltName]) -> Option<&str> {
@@ -135,9 +137,9 @@ fn only_spiffe_id(names: &[AltName]) -> Option<&str> {
 
 /// The current certificate and authorities.
 #[derive(Debug, Default)]
-struct Keys(RwLock<Option<(Arc<CertifiedKey>, Arc<RootCertStore>)>>);
+struct CurrentCredentials(RwLock<Option<(Arc<CertifiedKey>, Arc<RootCertStore>)>>);
 
-impl ResolvesClientCert for Keys {
+impl ResolvesClientCert for CurrentCredentials {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.0.read().as_ref()?.0.clone())
     }
@@ -147,25 +149,25 @@ impl ResolvesClientCert for Keys {
     }
 }
 
-impl ResolvesServerCert for Keys {
+impl ResolvesServerCert for CurrentCredentials {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.read().as_ref()?.0.clone())
     }
 }
 
 #[derive(Debug)]
-struct Verifier {
-    keys: Arc<Keys>,
+struct MeshPeerVerifier {
+    keys: Arc<CurrentCredentials>,
     /// `None` accepts every member.
     expected: Option<String>,
 }
 
-impl Verifier {
+impl MeshPeerVerifier {
     /// The mesh's certificates serve both ends, so both get a server's check.
-    fn verify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
+    fn verify_peer(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
         let (_, roots) = self.keys.0.read().clone().ok_or(CertificateError::UnknownIssuer)?;
         let parsed = ParsedCertificate::try_from(leaf)?;
-        let algorithms = PROVIDER.signature_verification_algorithms.all;
+        let algorithms = MESH_CRYPTO_PROVIDER.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms)?;
         match (spiffe_id(leaf), &self.expected) {
             (None, _) => Err(CertificateError::NotValidForName.into()),
@@ -195,16 +197,21 @@ macro_rules! verify_signatures {
             leaf: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(text, leaf, signed, &PROVIDER.signature_verification_algorithms)
+            verify_tls13_signature(
+                text,
+                leaf,
+                signed,
+                &MESH_CRYPTO_PROVIDER.signature_verification_algorithms,
+            )
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            PROVIDER.signature_verification_algorithms.supported_schemes()
+            MESH_CRYPTO_PROVIDER.signature_verification_algorithms.supported_schemes()
         }
     };
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for MeshPeerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -213,13 +220,13 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(leaf, now).map(|()| ServerCertVerified::assertion())
+        self.verify_peer(leaf, now).map(|()| ServerCertVerified::assertion())
     }
 
     verify_signatures!();
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for MeshPeerVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -230,7 +237,7 @@ impl ClientCertVerifier for Verifier {
         _: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, now).map(|()| ClientCertVerified::assertion())
+        self.verify_peer(leaf, now).map(|()| ClientCertVerified::assertion())
     }
 
     verify_signatures!();
@@ -261,27 +268,27 @@ mod tests {
         let [web, db] = MeshIdentity::with_own_authority([WEB, DB]).unwrap();
         let [foreign] = MeshIdentity::with_own_authority([DB]).unwrap();
         let empty = MeshIdentity::new(DB);
-        let key = |of: &MeshIdentity| of.keys.0.read().clone().unwrap().0;
+        let key = |identity: &MeshIdentity| identity.keys.0.read().clone().unwrap().0;
         let copied = CertifiedKey::new(key(&web).cert.clone(), key(&foreign).key.clone());
         let copied = Arc::new(rustls::sign::SingleCertAndKey::from(copied));
-        let careless = |own| client_config(Trust::Unchecked, own, &[]);
+        let unchecking_client = |certificate| client_config(Trust::Unchecked, certificate, &[]);
         let to_db = || web.client(DB).config.clone();
         for (name, client, server, expected) in [
             ("members", to_db(), &db, Some(WEB)),
-            ("another client library", careless(Some(web.keys.clone())), &db, Some(WEB)),
+            ("another client library", unchecking_client(Some(web.keys.clone())), &db, Some(WEB)),
             ("another server", to_db(), &web, None),
             ("a foreign server", to_db(), &foreign, None),
             ("a server without a certificate", to_db(), &empty, None),
-            ("a foreign client", careless(Some(foreign.keys.clone())), &db, None),
-            ("a client without the key", careless(Some(copied)), &db, None),
-            ("a client without a certificate", careless(None), &db, None),
+            ("a foreign client", unchecking_client(Some(foreign.keys.clone())), &db, None),
+            ("a client without the key", unchecking_client(Some(copied)), &db, None),
+            ("a client without a certificate", unchecking_client(None), &db, None),
         ] {
             assert_eq!(handshake(client, server).await.as_deref(), expected, "{name}");
         }
 
-        let verifier = Verifier { keys: db.keys.clone(), expected: None };
+        let verifier = MeshPeerVerifier { keys: db.keys.clone(), expected: None };
         let late = UnixTime::since_unix_epoch(Duration::from_secs(1 << 37));
-        let refusal = verifier.verify(&key(&web).cert[0], late).unwrap_err();
+        let refusal = verifier.verify_peer(&key(&web).cert[0], late).unwrap_err();
         assert!(refusal.to_string().contains("expired"), "{refusal}");
         assert_eq!(web.client(DB).fingerprint, web.client(DB).fingerprint);
         assert_ne!(web.client(DB).fingerprint, db.client(DB).fingerprint);

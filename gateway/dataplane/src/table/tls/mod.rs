@@ -15,7 +15,7 @@ use std::sync::{Arc, LazyLock};
 pub use authorities::Authorities;
 pub use client::{AltName, ClientTls, Trust};
 pub use identity::Identity;
-pub(super) use issuers::Issuers;
+pub(super) use issuers::ClientAuthoritiesByHost;
 pub use mesh::{MESH_HTTP, MESH_TCP, MeshIdentity, spiffe_id};
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
@@ -30,7 +30,8 @@ use crate::table::ConfigResult;
 
 pub use self::issued::Issued;
 
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(nistp521::provider()));
+static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(nistp521::provider_with_p521()));
 
 /// A certificate chain with its private key.
 #[derive(Clone, Debug)]
@@ -45,11 +46,11 @@ pub struct Certificate {
 impl Certificate {
     /// Parses a chain and a key, and checks that they belong together.
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, String> {
-        let chain = certificates(chain)?;
+        let chain = parse_pem_certificates(chain)?;
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0])
             .map_err(|err| format!("invalid certificate: {err}"))?;
         let not_after = leaf.validity().not_after.timestamp();
-        let mut names = alt_names(&chain[0]);
+        let mut names = subject_alt_names(&chain[0]);
         if names.is_empty() {
             let common_names =
                 leaf.subject().iter_common_name().filter_map(|name| name.as_str().ok());
@@ -58,10 +59,10 @@ impl Certificate {
         let key = read_key(key)
             .or_else(|| PrivateKeyDer::from_pem_slice(key).ok())
             .ok_or("the private key is not in PEM format")?;
-        let key = PROVIDER
+        let key = CRYPTO_PROVIDER
             .key_provider
             .load_private_key(key.clone_key())
-            .or_else(|err| nistp521::signing_key(key.secret_der()).ok_or(err))
+            .or_else(|err| nistp521::parse_signing_key(key.secret_der()).ok_or(err))
             .map_err(|err| format!("unusable private key: {err}"))?;
         // Compared here, because rustls cannot parse the version 1 certificates of `openssl x509 -req`.
         if key.public_key().is_some_and(|public| public.as_ref() != leaf.public_key().raw) {
@@ -77,45 +78,54 @@ impl Certificate {
 
     /// Generates a certificate for hosts that have none.
     pub fn self_signed() -> Result<Self, String> {
-        let made = rcgen::generate_simple_self_signed(vec!["skiff-gateway.invalid".to_owned()])
-            .map_err(|err| format!("cannot generate a certificate: {err}"))?;
-        Self::from_pem(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes())
+        let generated =
+            rcgen::generate_simple_self_signed(vec!["skiff-gateway.invalid".to_owned()])
+                .map_err(|err| format!("cannot generate a certificate: {err}"))?;
+        Self::from_pem(
+            generated.cert.pem().as_bytes(),
+            generated.signing_key.serialize_pem().as_bytes(),
+        )
     }
 
     /// Tests whether the certificate is issued for a host.
     pub fn covers(&self, host: &str) -> bool {
-        self.names.iter().any(|name| matches!(name, AltName::Dns(name) if covers(name, host)))
+        self.names
+            .iter()
+            .any(|name| matches!(name, AltName::Dns(name) if dns_name_matches(name, host)))
     }
 }
 
 /// Tests whether a PEM text begins with a usable authority.
 pub fn has_authority(pem: &[u8]) -> bool {
-    certificates(pem).is_ok_and(|mut all| RootCertStore::empty().add(all.swap_remove(0)).is_ok())
+    parse_pem_certificates(pem)
+        .is_ok_and(|mut all| RootCertStore::empty().add(all.swap_remove(0)).is_ok())
 }
 
 /// A wildcard in a certificate stands for one label.
-fn covers(name: &str, host: &str) -> bool {
+fn dns_name_matches(name: &str, host: &str) -> bool {
     name == host
         || host.split_once('.').is_some_and(|(_, domain)| name.strip_prefix("*.") == Some(domain))
 }
 
 /// Parses at least one certificate. Secrets may be in the dialect of rustls or of Go.
-fn certificates(pem: &[u8]) -> ConfigResult<Vec<CertificateDer<'static>>> {
+fn parse_pem_certificates(pem: &[u8]) -> ConfigResult<Vec<CertificateDer<'static>>> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    Some(parsed.unwrap_or_else(|_| read_certificates(pem)))
-        .filter(|list| !list.is_empty())
-        .ok_or_else(|| "no certificate in PEM format".into())
+    let certificates = parsed.unwrap_or_else(|_| read_certificates(pem));
+    if certificates.is_empty() {
+        return Err("no certificate in PEM format".into());
+    }
+    Ok(certificates)
 }
 
-fn roots(pem: &[u8]) -> ConfigResult<Arc<RootCertStore>> {
+fn parse_root_store(pem: &[u8]) -> ConfigResult<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(pem)? {
+    for certificate in parse_pem_certificates(pem)? {
         roots.add(certificate).map_err(|err| format!("invalid CA certificate: {err}"))?;
     }
     Ok(Arc::new(roots))
 }
 
-fn alt_names(der: &[u8]) -> Vec<AltName> {
+fn subject_alt_names(der: &[u8]) -> Vec<AltName> {
     let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) else { return Vec::new() };
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
     let convert = |name: &GeneralName<'_>| match *name {

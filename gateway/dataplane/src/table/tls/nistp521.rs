@@ -21,56 +21,63 @@ use rustls_pki_types::{
     SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime, alg_id,
 };
 
-const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
+const P521_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
-static ALGORITHMS: [Ecdsa; 3] = [
-    Ecdsa(SCHEME, alg_id::ECDSA_SHA512, &digest::SHA512),
+static ALGORITHMS: [P521Verifier; 3] = [
+    P521Verifier(P521_SCHEME, alg_id::ECDSA_SHA512, &digest::SHA512),
     // A scheme of TLS 1.2 names only the hash.
-    Ecdsa(SignatureScheme::ECDSA_NISTP384_SHA384, alg_id::ECDSA_SHA384, &digest::SHA384),
-    Ecdsa(SignatureScheme::ECDSA_NISTP256_SHA256, alg_id::ECDSA_SHA256, &digest::SHA256),
+    P521Verifier(SignatureScheme::ECDSA_NISTP384_SHA384, alg_id::ECDSA_SHA384, &digest::SHA384),
+    P521Verifier(SignatureScheme::ECDSA_NISTP256_SHA256, alg_id::ECDSA_SHA256, &digest::SHA256),
 ];
 
-type Signed = Result<HandshakeSignatureValid, Error>;
+type SignatureResult = Result<HandshakeSignatureValid, Error>;
 
 /// A private key.
 #[derive(Clone, Debug)]
-struct Key(p521::ecdsa::SigningKey);
+struct P521SigningKey(p521::ecdsa::SigningKey);
 
 /// Verification with one hash function.
 #[derive(Debug)]
-struct Ecdsa(SignatureScheme, AlgorithmIdentifier, &'static digest::Algorithm);
+struct P521Verifier(SignatureScheme, AlgorithmIdentifier, &'static digest::Algorithm);
 
 /// Makes a verifier accept handshakes that are signed with a P-521 key.
 #[derive(Debug)]
 pub(super) struct WithP521<V>(pub(super) V);
 
 /// Returns ring's provider, extended for chains with P-521 authorities.
-pub(super) fn provider() -> CryptoProvider {
+pub(super) fn provider_with_p521() -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
-    let mut all = provider.signature_verification_algorithms.all.to_vec();
-    all.extend(ALGORITHMS.iter().map(|own| own as &dyn SignatureVerificationAlgorithm));
-    provider.signature_verification_algorithms.all = all.leak();
+    let mut algorithms = provider.signature_verification_algorithms.all.to_vec();
+    algorithms.extend(
+        ALGORITHMS.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm),
+    );
+    provider.signature_verification_algorithms.all = algorithms.leak();
     provider
 }
 
 /// Parses a private key in PKCS#8 or SEC1 format.
-pub(super) fn signing_key(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
-    Some(Arc::new(Key(p521::SecretKey::from_der(der).ok()?.into())))
+pub(super) fn parse_signing_key(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
+    Some(Arc::new(P521SigningKey(p521::SecretKey::from_der(der).ok()?.into())))
 }
 
-fn verify_handshake(message: &[u8], leaf: &[u8], signed: &DigitallySignedStruct) -> Signed {
+fn verify_handshake_signature(
+    message: &[u8],
+    leaf: &[u8],
+    signed: &DigitallySignedStruct,
+) -> SignatureResult {
     let leaf = skiff_http::x509::parse(leaf)?;
     let key = &leaf.public_key().subject_public_key.data;
-    let verifies = |own: &Ecdsa| {
-        own.0 == signed.scheme && own.verify_signature(key, message, signed.signature()).is_ok()
+    let verifies = |algorithm: &P521Verifier| {
+        algorithm.0 == signed.scheme
+            && algorithm.verify_signature(key, message, signed.signature()).is_ok()
     };
     let valid = ALGORITHMS.iter().any(verifies).then(HandshakeSignatureValid::assertion);
     valid.ok_or(Error::InvalidCertificate(rustls::CertificateError::BadSignature))
 }
 
-impl SigningKey for Key {
+impl SigningKey for P521SigningKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        offered.contains(&SCHEME).then(|| Box::new(self.clone()) as Box<dyn Signer>)
+        offered.contains(&P521_SCHEME).then(|| Box::new(self.clone()) as Box<dyn Signer>)
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
@@ -83,18 +90,18 @@ impl SigningKey for Key {
     }
 }
 
-impl Signer for Key {
+impl Signer for P521SigningKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signed: Result<Signature, _> = self.0.try_sign(message);
         Ok(signed.map_err(|err| Error::General(err.to_string()))?.to_der().as_bytes().to_vec())
     }
 
     fn scheme(&self) -> SignatureScheme {
-        SCHEME
+        P521_SCHEME
     }
 }
 
-impl SignatureVerificationAlgorithm for Ecdsa {
+impl SignatureVerificationAlgorithm for P521Verifier {
     fn verify_signature(
         &self,
         key: &[u8],
@@ -124,14 +131,14 @@ macro_rules! handshake_methods {
             message: &[u8],
             leaf: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
-        ) -> Signed {
+        ) -> SignatureResult {
             let by_ring = self.0.$verify(message, leaf, signed);
-            by_ring.or_else(|err| verify_handshake(message, leaf, signed).or(Err(err)))
+            by_ring.or_else(|err| verify_handshake_signature(message, leaf, signed).or(Err(err)))
         })*
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
             // Last, because in TLS 1.2 it also offers SHA-512 for the other curves.
-            [self.0.supported_verify_schemes(), vec![SCHEME]].concat()
+            [self.0.supported_verify_schemes(), vec![P521_SCHEME]].concat()
         }
     };
 }

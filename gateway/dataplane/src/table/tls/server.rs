@@ -12,7 +12,7 @@ use rustls::sign::CertifiedKey;
 use skiff_http::{AnyClient, KnownClient};
 
 use super::nistp521::WithP521;
-use super::{Authorities, Certificate, Identity, PROVIDER, roots};
+use super::{Authorities, CRYPTO_PROVIDER, Certificate, Identity, parse_root_store};
 use crate::table::{ConfigResult, host_patterns};
 
 /// TLS termination.
@@ -40,11 +40,11 @@ impl ServerTls {
         certificates: Vec<(String, Certificate)>,
         validation: Option<ClientValidation>,
     ) -> Result<Arc<Self>, String> {
-        let mut by_host = ByHost::default();
+        let mut by_host = CertificatesByHost::default();
         for (host, certificate) in certificates {
             by_host.0.entry(host.trim_start_matches('*').to_owned()).or_default().push(certificate);
         }
-        Ok(Self::build(Arc::new(by_host), validation)?)
+        Ok(Self::from_cert_resolver(Arc::new(by_host), validation)?)
     }
 
     /// Serves one certificate that is renewed in place.
@@ -52,16 +52,20 @@ impl ServerTls {
         identity: Arc<Identity>,
         validation: Option<ClientValidation>,
     ) -> Result<Arc<Self>, String> {
-        Ok(Self::build(identity, validation)?)
+        Ok(Self::from_cert_resolver(identity, validation)?)
     }
 
     /// Returns the settings for HTTP with a request for a client certificate, which the routes
     /// judge. A listener that requires one keeps its own settings.
-    pub(crate) fn asking(&self, issuers: &[Arc<Authorities>]) -> Arc<ServerConfig> {
+    pub(crate) fn config_requesting_client_cert(
+        &self,
+        issuers: &[Arc<Authorities>],
+    ) -> Arc<ServerConfig> {
         if issuers.is_empty() || self.validation.is_some() {
             return self.http.clone();
         }
-        let mut subjects = Vec::from_iter(issuers.iter().flat_map(|one| &one.subjects).cloned());
+        let mut subjects =
+            Vec::from_iter(issuers.iter().flat_map(|authorities| &authorities.subjects).cloned());
         // The names only help a client to choose, and must fit into one message.
         if subjects.iter().map(|name| name.as_ref().len() + 2).sum::<usize>() > 16 << 10 {
             subjects.clear();
@@ -74,18 +78,18 @@ impl ServerTls {
         Arc::new(config)
     }
 
-    fn build(
+    fn from_cert_resolver(
         resolver: Arc<dyn ResolvesServerCert>,
         validation: Option<ClientValidation>,
     ) -> ConfigResult<Arc<Self>> {
         let verifier = match &validation {
             None => WebPkiClientVerifier::no_client_auth(),
             Some(ClientValidation { ca_pem, optional: true }) => {
-                Arc::new(WithP521(AnyClient(roots(ca_pem)?.subjects())))
+                Arc::new(WithP521(AnyClient(parse_root_store(ca_pem)?.subjects())))
             }
-            Some(ClientValidation { ca_pem, optional: false }) => {
-                Arc::new(WithP521(KnownClient::new(roots(ca_pem)?).map_err(|err| err.to_string())?))
-            }
+            Some(ClientValidation { ca_pem, optional: false }) => Arc::new(WithP521(
+                KnownClient::new(parse_root_store(ca_pem)?).map_err(|err| err.to_string())?,
+            )),
         };
         let stream = server_config(verifier, resolver);
         let mut http = stream.clone();
@@ -98,7 +102,7 @@ fn server_config(
     verifier: Arc<dyn ClientCertVerifier>,
     resolver: Arc<dyn ResolvesServerCert>,
 ) -> ServerConfig {
-    ServerConfig::builder_with_provider(PROVIDER.clone())
+    ServerConfig::builder_with_provider(CRYPTO_PROVIDER.clone())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .with_client_cert_verifier(verifier)
@@ -106,16 +110,19 @@ fn server_config(
 }
 
 #[derive(Debug, Default)]
-struct ByHost(HashMap<String, Vec<Certificate>>);
+struct CertificatesByHost(HashMap<String, Vec<Certificate>>);
 
-impl ResolvesServerCert for ByHost {
+impl ResolvesServerCert for CertificatesByHost {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().unwrap_or_default();
         let now = jiff::Timestamp::now().as_second();
         let candidates = host_patterns(host).find_map(|pattern| self.0.get(pattern))?;
-        let usable = candidates
-            .iter()
-            .filter(|c| c.key.key.choose_scheme(hello.signature_schemes()).is_some());
-        usable.min_by_key(|c| (!c.covers(host), c.not_after < now)).map(|c| c.key_for(host))
+        let usable = candidates.iter().filter(|certificate| {
+            certificate.key.key.choose_scheme(hello.signature_schemes()).is_some()
+        });
+        // Prefer a certificate that is issued for the host, and then one that has not expired.
+        let best = usable
+            .min_by_key(|certificate| (!certificate.covers(host), certificate.not_after < now))?;
+        Some(best.certified_key_for(host))
     }
 }

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::{Authorization, MutualTls, Traffic};
 use crate::table::snippet::Text;
-use crate::table::template::Name;
+use crate::table::template::TemplateVariable;
 use crate::table::{Authorities, ExternalAuth, Pattern, Policy, Route, Template, Upstream};
 
 /// Authentication beyond the fields of a policy.
@@ -92,13 +92,13 @@ pub struct AuthCache {
     /// Keeps the responses of different routes and settings apart.
     pub(crate) id: u128,
     /// The variables of the key.
-    pub(crate) names: Vec<Name>,
+    pub(crate) key_variables: Vec<TemplateVariable>,
     pub(crate) lifetimes: Vec<(Option<StatusCode>, Duration)>,
 }
 
 /// The place of a key set.
 #[derive(Clone)]
-pub(crate) struct KeySource {
+pub(crate) struct JwksSource {
     pub(crate) url: String,
     pub(crate) upstream: Upstream,
     pub(crate) target: String,
@@ -119,9 +119,9 @@ impl Traffic {
 
 impl Route {
     /// Tests whether external authentication needs the variables of snippets.
-    pub(crate) fn asks_with_variables(&self) -> bool {
-        let all = self.policies.iter().flat_map(|policy| &policy.traffic);
-        all.flat_map(|traffic| &traffic.access.external).any(|external| {
+    pub(crate) fn auth_needs_snippet_variables(&self) -> bool {
+        let settings = self.policies.iter().flat_map(|policy| &policy.traffic);
+        settings.flat_map(|traffic| &traffic.access.external).any(|external| {
             let SubrequestOptions { cache, headers, .. } = &external.options;
             cache.is_some() || headers.iter().any(|(_, text)| !text.0.is_literal())
         })
@@ -153,8 +153,10 @@ impl AuthCache {
     /// The first lifetime with a response's status, or with none, applies.
     pub fn new(key: Text, lifetimes: Vec<(Option<StatusCode>, Duration)>) -> Self {
         // Each variable counts once, which bounds the size of a key.
-        let names = BTreeSet::from_iter(key.names()).into_iter().map(Name::of_snippet);
-        Self { id: rand::random(), names: names.collect(), lifetimes }
+        let names = BTreeSet::from_iter(key.variable_names())
+            .into_iter()
+            .map(TemplateVariable::from_snippet_name);
+        Self { id: rand::random(), key_variables: names.collect(), lifetimes }
     }
 
     /// Stops sharing responses with the settings that this is a clone of.

@@ -7,49 +7,49 @@ use std::cell::Cell;
 
 use serde_json::Value;
 
-use crate::message::{Malformed, json_field, json_text, xml};
-use crate::table::template::Name;
+use crate::message::{MalformedMessage, json_to_plain_text, json_value_at_path, xml};
+use crate::table::template::TemplateVariable;
 use crate::table::{ConfigResult, Template, Variable, invalid};
 
 const MAX_RESULT_BYTES: usize = 4 << 20;
-const TOO_LARGE: &str = "the template's result is too large";
+const TOO_LARGE_MESSAGE: &str = "the template's result is too large";
 /// The attribute that repeats an element for each item of a list.
-const EACH: &str = "skiff-each";
-const PLAIN_XML: &str = "application/xml; charset=utf-8";
+const EACH_ATTRIBUTE: &str = "skiff-each";
+const PLAIN_XML_CONTENT_TYPE: &str = "application/xml; charset=utf-8";
 
 pub(crate) enum BodyTemplate {
-    Json(Node),
+    Json(JsonTemplateNode),
     /// With its content type.
-    Xml(Element, &'static str),
+    Xml(XmlTemplateElement, &'static str),
     /// With the function that escapes values.
     Text(Template, fn(&str) -> String),
 }
 
-pub(crate) enum Node {
+pub(crate) enum JsonTemplateNode {
     Literal(Value),
     Text(Template),
-    List(Vec<Node>),
-    Object(Vec<(String, Node)>),
+    List(Vec<JsonTemplateNode>),
+    Object(Vec<(String, JsonTemplateNode)>),
 }
 
-pub(crate) struct Element {
+pub(crate) struct XmlTemplateElement {
     name: String,
     /// The path of the list in the body.
     each: Option<String>,
     attributes: Vec<(String, Template)>,
-    children: Vec<Child>,
+    children: Vec<XmlTemplateChild>,
 }
 
-enum Child {
+enum XmlTemplateChild {
     Text(Template),
-    Element(Element),
+    Element(XmlTemplateElement),
 }
 
 /// The values of variables.
-struct Values<'a> {
+struct RenderContext<'a> {
     /// The body, and then the current item of each list, by path.
     scopes: Vec<(&'a str, &'a Value)>,
-    others: &'a dyn Fn(&Name) -> Value,
+    others: &'a dyn Fn(&TemplateVariable) -> Value,
     /// The bytes left for values, or the reason why there is no result.
     budget: Cell<Result<usize, &'static str>>,
     /// Fails on a field of a body that has none.
@@ -57,29 +57,29 @@ struct Values<'a> {
 }
 
 impl BodyTemplate {
-    pub(super) fn json(value: &Value) -> ConfigResult<Self> {
-        Node::parse(value).map(Self::Json)
+    pub(super) fn parse_json(value: &Value) -> ConfigResult<Self> {
+        JsonTemplateNode::parse(value).map(Self::Json)
     }
 
-    pub(super) fn xml(text: &str) -> ConfigResult<Self> {
+    pub(super) fn parse_xml(text: &str) -> ConfigResult<Self> {
         let document = xml::parse(text.trim_start()).map_err(|error| error.to_string())?;
         let content_type = match document.root_element().tag_name().namespace() {
             Some("http://schemas.xmlsoap.org/soap/envelope/") => "text/xml; charset=utf-8",
             Some("http://www.w3.org/2003/05/soap-envelope") => {
                 "application/soap+xml; charset=utf-8"
             }
-            _ => PLAIN_XML,
+            _ => PLAIN_XML_CONTENT_TYPE,
         };
-        Ok(Self::Xml(Element::parse(document.root_element())?, content_type))
+        Ok(Self::Xml(XmlTemplateElement::parse(document.root_element())?, content_type))
     }
 
-    pub(super) fn text(text: &str, content_type: &str) -> ConfigResult<Self> {
-        let is = |word: &str| content_type.to_ascii_lowercase().contains(word);
-        let escape: fn(&str) -> String = if is("html") || is("xml") {
+    pub(super) fn parse_text(text: &str, content_type: &str) -> ConfigResult<Self> {
+        let type_contains = |word: &str| content_type.to_ascii_lowercase().contains(word);
+        let escape: fn(&str) -> String = if type_contains("html") || type_contains("xml") {
             xml::escape
-        } else if is("urlencoded") {
+        } else if type_contains("urlencoded") {
             |value| form_urlencoded::byte_serialize(value.as_bytes()).collect()
-        } else if is("json") {
+        } else if type_contains("json") {
             |value| {
                 let quoted = Value::from(value).to_string();
                 quoted[1..quoted.len() - 1].to_owned()
@@ -91,7 +91,7 @@ impl BodyTemplate {
     }
 
     pub(super) fn is_soap(&self) -> bool {
-        matches!(self, Self::Xml(_, content_type) if *content_type != PLAIN_XML)
+        matches!(self, Self::Xml(_, content_type) if *content_type != PLAIN_XML_CONTENT_TYPE)
     }
 
     pub(crate) fn content_type(&self) -> &'static str {
@@ -106,21 +106,23 @@ impl BodyTemplate {
     pub(crate) fn render(
         &self,
         body: &Value,
-        others: &dyn Fn(&Name) -> Value,
-    ) -> Result<String, Malformed> {
+        others: &dyn Fn(&TemplateVariable) -> Value,
+    ) -> Result<String, MalformedMessage> {
         let is_strict =
             !matches!(self, Self::Json(_)) && body.as_str().is_some_and(|text| !text.is_empty());
         let budget = Cell::new(Ok(MAX_RESULT_BYTES));
-        let mut values = Values { scopes: vec![("", body)], others, budget, is_strict };
+        let mut values = RenderContext { scopes: vec![("", body)], others, budget, is_strict };
         let text = match self {
-            Self::Json(node) => node.fill(&values).to_string(),
+            Self::Json(node) => node.render_json(&values).to_string(),
             Self::Text(template, escape) => {
-                template.render_after(&mut |_, one| escape(&json_text(&values.get(one))))
+                template.render_with_preceding_text(&mut |_, variable| {
+                    escape(&json_to_plain_text(&values.variable_value(variable)))
+                })
             }
             Self::Xml(root, _) => {
                 let mut text = r#"<?xml version="1.0" encoding="utf-8"?>"#.to_owned();
-                root.write(&mut values, &mut text)?;
-                if !text.chars().all(xml::can_hold) {
+                root.write_element(&mut values, &mut text)?;
+                if !text.chars().all(xml::is_valid_xml_char) {
                     return Err("a value has a character that XML cannot hold".into());
                 }
                 text
@@ -130,38 +132,41 @@ impl BodyTemplate {
     }
 }
 
-impl<'a> Values<'a> {
-    fn get(&self, variable: &Name) -> Value {
+impl<'a> RenderContext<'a> {
+    fn variable_value(&self, variable: &TemplateVariable) -> Value {
         let value = match variable {
             _ if self.budget.get().is_err() => return Value::Null,
-            Name::Common(Variable::Body(path)) => self.field(path).clone(),
+            TemplateVariable::Common(Variable::Body(path)) => self.body_field(path).clone(),
             other => (self.others)(other),
         };
-        let spend = |left: usize| left.checked_sub(value.to_string().len()).ok_or(TOO_LARGE);
+        let spend =
+            |left: usize| left.checked_sub(value.to_string().len()).ok_or(TOO_LARGE_MESSAGE);
         self.budget.set(self.budget.get().and_then(spend));
         value
     }
 
-    fn text(&self, template: &Template) -> String {
-        template.render_after(&mut |_, variable| json_text(&self.get(variable)))
+    fn render_text(&self, template: &Template) -> String {
+        template.render_with_preceding_text(&mut |_, variable| {
+            json_to_plain_text(&self.variable_value(variable))
+        })
     }
 
-    fn field(&self, path: &str) -> &'a Value {
+    fn body_field(&self, path: &str) -> &'a Value {
         if self.is_strict && !path.is_empty() {
             self.budget.set(Err("the body is not JSON"));
         }
-        let found = self.scopes.iter().rev().find_map(|&(list, item)| {
+        let value = self.scopes.iter().rev().find_map(|&(list, item)| {
             Some(match path.strip_prefix(list)? {
                 "" => item,
-                rest if list.is_empty() => json_field(item, rest),
-                rest => json_field(item, rest.strip_prefix('.')?),
+                rest if list.is_empty() => json_value_at_path(item, rest),
+                rest => json_value_at_path(item, rest.strip_prefix('.')?),
             })
         });
-        found.unwrap_or(&Value::Null)
+        value.unwrap_or(&Value::Null)
     }
 }
 
-impl Node {
+impl JsonTemplateNode {
     fn parse(value: &Value) -> ConfigResult<Self> {
         Ok(match value {
             Value::String(text) => Self::Text(Template::parse(text)?),
@@ -177,23 +182,24 @@ impl Node {
         })
     }
 
-    fn fill(&self, values: &Values<'_>) -> Value {
+    fn render_json(&self, values: &RenderContext<'_>) -> Value {
         match self {
             Self::Literal(literal) => literal.clone(),
-            Self::Text(template) => match template.only_name() {
-                Some(variable) => values.get(variable),
-                None => values.text(template).into(),
+            Self::Text(template) => match template.only_template_variable() {
+                Some(variable) => values.variable_value(variable),
+                None => values.render_text(template).into(),
             },
-            Self::List(items) => items.iter().map(|item| item.fill(values)).collect(),
+            Self::List(items) => items.iter().map(|item| item.render_json(values)).collect(),
             Self::Object(fields) => {
-                let filled = fields.iter().map(|(name, node)| (name.clone(), node.fill(values)));
+                let filled =
+                    fields.iter().map(|(name, node)| (name.clone(), node.render_json(values)));
                 Value::Object(filled.collect())
             }
         }
     }
 }
 
-impl Element {
+impl XmlTemplateElement {
     fn parse(node: roxmltree::Node<'_, '_>) -> ConfigResult<Self> {
         // The parser resolves prefixes, but values such as `xsd:int` need them as they are.
         let name_at = |start: usize| {
@@ -204,68 +210,80 @@ impl Element {
         let mut attributes = Vec::new();
         let mut children = Vec::new();
         let parent = node.parent_element();
-        for own in node.namespaces() {
-            if parent.is_none_or(|parent| parent.namespaces().all(|outer| outer != own)) {
-                let name = own.name().map_or("xmlns".to_owned(), |name| format!("xmlns:{name}"));
-                attributes.push((name, Template::parse(&own.uri().replace('$', "$$"))?));
+        for namespace in node.namespaces() {
+            if parent.is_none_or(|parent| parent.namespaces().all(|outer| outer != namespace)) {
+                let name =
+                    namespace.name().map_or("xmlns".to_owned(), |name| format!("xmlns:{name}"));
+                attributes.push((name, Template::parse(&namespace.uri().replace('$', "$$"))?));
             }
         }
         for attribute in node.attributes() {
             let value = Template::parse(attribute.value())?;
-            if attribute.name() != EACH {
+            if attribute.name() != EACH_ATTRIBUTE {
                 attributes.push((name_at(attribute.range().start), value));
             } else if let (Some(Variable::Body(path)), Some(_)) = (value.only_variable(), parent) {
                 each = Some(path.clone());
             } else {
-                return Err(invalid!("{EACH} needs an inner element and one ${{body.PATH}}"));
+                return Err(invalid!(
+                    "{EACH_ATTRIBUTE} needs an inner element and one ${{body.PATH}}"
+                ));
             }
         }
         for child in node.children() {
             if child.is_element() {
-                children.push(Child::Element(Self::parse(child)?));
+                children.push(XmlTemplateChild::Element(Self::parse(child)?));
             } else if child.is_text() {
-                children.push(Child::Text(Template::parse(child.text().unwrap_or_default())?));
+                children.push(XmlTemplateChild::Text(Template::parse(
+                    child.text().unwrap_or_default(),
+                )?));
             }
         }
         Ok(Self { name: name_at(node.range().start + 1), each, attributes, children })
     }
 
-    fn write_each<'a>(
+    fn write_for_each_item<'a>(
         &'a self,
-        values: &mut Values<'a>,
+        values: &mut RenderContext<'a>,
         out: &mut String,
-    ) -> Result<(), Malformed> {
-        let Some(path) = self.each.as_deref() else { return self.write(values, out) };
-        let items: &[Value] = match values.field(path) {
+    ) -> Result<(), MalformedMessage> {
+        let Some(path) = self.each.as_deref() else { return self.write_element(values, out) };
+        let items: &[Value] = match values.body_field(path) {
             Value::Null => &[],
             Value::Array(items) => items,
             single => std::slice::from_ref(single),
         };
         for item in items {
             values.scopes.push((path, item));
-            self.write(values, out)?;
+            self.write_element(values, out)?;
             values.scopes.pop();
         }
         Ok(())
     }
 
-    fn write<'a>(&'a self, values: &mut Values<'a>, out: &mut String) -> Result<(), Malformed> {
+    fn write_element<'a>(
+        &'a self,
+        values: &mut RenderContext<'a>,
+        out: &mut String,
+    ) -> Result<(), MalformedMessage> {
         out.extend(["<", &self.name]);
         for (name, value) in &self.attributes {
             // A parser would turn these into spaces.
-            let value =
-                xml::escape(&values.text(value)).replace('\n', "&#10;").replace('\t', "&#9;");
+            let value = xml::escape(&values.render_text(value))
+                .replace('\n', "&#10;")
+                .replace('\t', "&#9;");
             out.extend([" ", name, "=\"", &value, "\""]);
         }
         out.push('>');
         for child in &self.children {
             match child {
-                Child::Text(text) => out.push_str(&xml::escape(&values.text(text))),
-                Child::Element(element) => element.write_each(values, out)?,
+                XmlTemplateChild::Text(text) => {
+                    out.push_str(&xml::escape(&values.render_text(text)))
+                }
+                XmlTemplateChild::Element(element) => element.write_for_each_item(values, out)?,
             }
         }
         out.extend(["</", &self.name, ">"]);
-        if out.len() > MAX_RESULT_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
+        if out.len() > MAX_RESULT_BYTES { Err(TOO_LARGE_MESSAGE.into()) } else { Ok(()) }
     }
 }
 
@@ -291,12 +309,13 @@ mod tests {
             ("<a>$body</a>", json!("\0"), "cannot hold"),
             (long.as_str(), json!(vec![0; 1000]), "too large"),
         ] {
-            let found = BodyTemplate::xml(template).unwrap().render(&body, &|_| Value::Null);
-            let found = found.unwrap_or_else(|error| error.to_string());
-            assert!(found.ends_with(expected), "{found}");
+            let rendered =
+                BodyTemplate::parse_xml(template).unwrap().render(&body, &|_| Value::Null);
+            let rendered = rendered.unwrap_or_else(|error| error.to_string());
+            assert!(rendered.ends_with(expected), "{rendered}");
         }
         for invalid in ["", "<$host/>", "<a>$nonsense</a>", "<a skiff-each='$body'/>"] {
-            assert!(BodyTemplate::xml(invalid).is_err(), "{invalid}");
+            assert!(BodyTemplate::parse_xml(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -308,18 +327,19 @@ mod tests {
             ("application/json", "<\\\""),
             ("application/x-www-form-urlencoded", "%3C%22"),
         ] {
-            let template = BodyTemplate::text("$body", content_type).unwrap();
+            let template = BodyTemplate::parse_text("$body", content_type).unwrap();
             assert_eq!(template.render(&json!("<\""), &|_| Value::Null).unwrap(), expected);
         }
     }
 
     #[test]
     fn every_value_survives_the_way_to_xml_and_back() {
-        let template = BodyTemplate::xml("<a><b c='$body'/><d>$body</d></a>").unwrap();
+        let template = BodyTemplate::parse_xml("<a><b c='$body'/><d>$body</d></a>").unwrap();
         let parts = ["", "<", "]]>", "&amp;", "\"", "'", "\r", "\n", "\t", "é", "$body", "<!--"];
         for value in parts.iter().flat_map(|first| parts.map(|second| format!("{first}{second}"))) {
             let text = template.render(&json!(value), &|_| Value::Null).unwrap();
-            let convert = |end: usize| xml::Types::default().convert(&text.as_bytes()[..end], "");
+            let convert =
+                |end: usize| xml::JsonTypeHints::default().xml_to_json(&text.as_bytes()[..end], "");
             assert_eq!(convert(text.len()), Ok(json!({"a": {"b": {"@c": value}, "d": value}})));
             assert!((0..text.len()).all(|end| convert(end).is_err()), "a part of {text}");
         }

@@ -1,7 +1,7 @@
 //! Settings of response compression.
 
 /// ingress-nginx's types, and those of SOAP.
-const TYPES: &str = "text/html text/plain text/css text/javascript text/xml text/x-component \
+const DEFAULT_MEDIA_TYPES: &str = "text/html text/plain text/css text/javascript text/xml text/x-component \
     application/json application/xml *+json *+xml application/javascript \
     application/x-javascript application/vnd.ms-fontobject application/x-font-ttf \
     font/opentype image/x-icon";
@@ -25,14 +25,15 @@ impl Compression {
         }
     }
 
-    pub(crate) fn covers(&self, content_type: &str) -> bool {
-        let media = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    pub(crate) fn applies_to_content_type(&self, content_type: &str) -> bool {
+        let media_type =
+            content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         let matches = |pattern: &str| match pattern.split_once('*') {
-            Some((start, end)) => media.starts_with(start) && media.ends_with(end),
-            None => pattern == media,
+            Some((start, end)) => media_type.starts_with(start) && media_type.ends_with(end),
+            None => pattern == media_type,
         };
         // An event stream would hold an encoder for hours, and gRPC has its own compression.
         !["text/event-stream", "application/grpc*"].into_iter().any(matches)
-            && self.types.as_deref().unwrap_or(TYPES).split_whitespace().any(matches)
+            && self.types.as_deref().unwrap_or(DEFAULT_MEDIA_TYPES).split_whitespace().any(matches)
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::translate::{duration, field, number, text};
+use super::translate::{optional_field, parse_duration, saturating_u32, str_or_empty};
 use crate::table::{ConfigResult, Dialler, Template};
 
 /// Balancing, buffering and failover. For each field, the closest policy that sets it counts.
@@ -118,20 +118,20 @@ impl Default for Ejection {
 
 impl Delivery {
     /// Takes the whole spec of a TrafficPolicy.
-    pub(super) fn read(spec: &Value) -> ConfigResult<Self> {
+    pub(super) fn from_spec(spec: &Value) -> ConfigResult<Self> {
         Ok(Self {
-            balance: field(spec, "loadBalancer", balance)?,
-            ejection: field(spec, "outlierDetection", ejection)?,
-            retry_budget_percent: number(&spec["retry"]["budgetPercent"]),
-            timeout: field(spec, "timeout", duration)?,
-            pool: spec.get("connectionPool").map(pool),
+            balance: optional_field(spec, "loadBalancer", parse_load_balancer)?,
+            ejection: optional_field(spec, "outlierDetection", parse_outlier_detection)?,
+            retry_budget_percent: saturating_u32(&spec["retry"]["budgetPercent"]),
+            timeout: optional_field(spec, "timeout", parse_duration)?,
+            pool: spec.get("connectionPool").map(parse_connection_pool),
             ..Self::default()
         })
     }
 }
 
-fn balance(spec: &Value) -> ConfigResult<Balance> {
-    match (text(&spec["type"]), spec["key"].as_str()) {
+fn parse_load_balancer(spec: &Value) -> ConfigResult<Balance> {
+    match (str_or_empty(&spec["type"]), spec["key"].as_str()) {
         ("RoundRobin", None) => Ok(Balance::RoundRobin),
         ("LeastRequest", None) => Ok(Balance::LeastRequest),
         ("Random", None) => Ok(Balance::Random),
@@ -141,19 +141,19 @@ fn balance(spec: &Value) -> ConfigResult<Balance> {
     }
 }
 
-fn ejection(spec: &Value) -> ConfigResult<Ejection> {
+fn parse_outlier_detection(spec: &Value) -> ConfigResult<Ejection> {
     let default = Ejection::default();
     Ok(Ejection {
-        consecutive_failures: number(&spec["consecutiveFailures"])
+        consecutive_failures: saturating_u32(&spec["consecutiveFailures"])
             .unwrap_or(default.consecutive_failures),
-        duration: field(spec, "ejectFor", duration)?.unwrap_or(default.duration),
-        max_percent: number(&spec["maxPercent"]).unwrap_or(default.max_percent).min(100),
+        duration: optional_field(spec, "ejectFor", parse_duration)?.unwrap_or(default.duration),
+        max_percent: saturating_u32(&spec["maxPercent"]).unwrap_or(default.max_percent).min(100),
         only_gateway_errors: spec["onlyGatewayErrors"] == true,
     })
 }
 
-fn pool(spec: &Value) -> ConnectionPool {
-    let limit = |name: &str| number(&spec[name]).filter(|&limit| limit > 0);
+fn parse_connection_pool(spec: &Value) -> ConnectionPool {
+    let limit = |name: &str| saturating_u32(&spec[name]).filter(|&limit| limit > 0);
     ConnectionPool {
         max_connections: limit("maxConnections"),
         max_pending: limit("maxPending"),

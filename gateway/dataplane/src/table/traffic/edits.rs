@@ -66,7 +66,7 @@ impl Edits {
 }
 
 impl Route {
-    pub(crate) fn edits(&self) -> impl Iterator<Item = &Edits> {
+    pub(crate) fn edit_settings(&self) -> impl Iterator<Item = &Edits> {
         self.policies.iter().filter_map(|policy| Some(&policy.traffic.as_ref()?.edits))
     }
 }

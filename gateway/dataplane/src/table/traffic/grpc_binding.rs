@@ -7,14 +7,14 @@ use prost_reflect::{
 };
 use serde_json::{Value, json};
 
-use crate::message::Malformed;
+use crate::message::MalformedMessage;
 use crate::table::{ConfigResult, Pattern, invalid};
 
 /// Bounds the recursion for a parameter such as `next.next.next`.
 const MAX_FIELD_DEPTH: usize = 16;
 
 /// The bindings of a descriptor set.
-pub(crate) struct Transcoder(pub(crate) Vec<Binding>);
+pub(crate) struct Transcoder(pub(crate) Vec<HttpBinding>);
 
 impl Transcoder {
     /// Binds the methods of the named services, or of all.
@@ -26,24 +26,23 @@ impl Transcoder {
         {
             return Err(invalid!("the descriptor set has no service {missing}"));
         }
-        let option = pool.get_extension_by_name("google.api.http");
+        let http_extension = pool.get_extension_by_name("google.api.http");
         let mut bindings = Vec::new();
-        for service in pool
-            .services()
-            .filter(|s| services.is_empty() || services.iter().any(|name| name == s.full_name()))
-        {
+        let selected_services = pool.services().filter(|service| {
+            services.is_empty() || services.iter().any(|name| name == service.full_name())
+        });
+        for service in selected_services {
             for method in service.methods().filter(|method| !method.is_client_streaming()) {
                 let options = method.options();
-                let rule =
-                    options.extensions().find(|(extension, _)| Some(extension) == option.as_ref());
+                let rule = options
+                    .extensions()
+                    .find(|(extension, _)| Some(extension) == http_extension.as_ref());
                 let rule =
                     rule.and_then(|(_, rule)| to_json(rule.as_message()?).ok()).unwrap_or_default();
                 let implicit = json!({"post": grpc_path(&method), "body": "*"});
-                for rule in [&rule, &implicit]
-                    .into_iter()
-                    .chain(rule["additionalBindings"].as_array().into_iter().flatten())
-                {
-                    bindings.extend(Binding::new(&method, rule)?);
+                let additional = rule["additionalBindings"].as_array().into_iter().flatten();
+                for rule in [&rule, &implicit].into_iter().chain(additional) {
+                    bindings.extend(HttpBinding::new(&method, rule)?);
                 }
             }
         }
@@ -51,13 +50,13 @@ impl Transcoder {
     }
 }
 
-pub(crate) struct Binding {
+pub(crate) struct HttpBinding {
     pub(crate) method: MethodDescriptor,
     /// The JSON name of the field that is the whole response.
     pub(crate) response_field: Option<String>,
     /// Among matching bindings, the one with the most literal text wins.
     pub(crate) literal_bytes: usize,
-    verb: String,
+    http_method: String,
     path: Pattern,
     /// The field for each group of `path`.
     path_fields: Vec<String>,
@@ -69,7 +68,7 @@ pub(crate) fn grpc_path(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
-impl Binding {
+impl HttpBinding {
     /// Compiles a `google.api.HttpRule`, if it has a path.
     fn new(method: &MethodDescriptor, rule: &Value) -> ConfigResult<Option<Self>> {
         let standard = ["get", "put", "post", "delete", "patch"]
@@ -83,16 +82,16 @@ impl Binding {
         let mut expression = String::new();
         let mut path_fields = Vec::new();
         let mut literal_bytes = 0;
-        let mut glob = |text: &str| {
+        let mut glob_to_regex = |text: &str| {
             literal_bytes += text.bytes().filter(|&byte| byte != b'*').count();
             regex::escape(text).replace(r"\*\*", ".*").replace(r"\*", "[^/]+")
         };
         for (position, piece) in template.split(['{', '}']).enumerate() {
             if position % 2 == 0 {
-                expression += &glob(piece);
+                expression += &glob_to_regex(piece);
             } else {
                 let (field, segments) = piece.split_once('=').unwrap_or((piece, "*"));
-                expression += &format!("({})", glob(segments));
+                expression += &format!("({})", glob_to_regex(segments));
                 path_fields.push(field.to_owned());
             }
         }
@@ -102,19 +101,23 @@ impl Binding {
             method: method.clone(),
             response_field: response_field.map(|field| field.json_name().to_owned()),
             literal_bytes,
-            verb: verb.to_ascii_uppercase(),
+            http_method: verb.to_ascii_uppercase(),
             path: Pattern::whole(&expression)?,
             path_fields,
             body_field: rule["body"].as_str().unwrap_or_default().to_owned(),
         }))
     }
 
-    pub(crate) fn matches(&self, head: &Parts) -> bool {
-        head.method == *self.verb && self.path.is_match(head.uri.path())
+    pub(crate) fn matches_request(&self, head: &Parts) -> bool {
+        head.method == *self.http_method && self.path.is_match(head.uri.path())
     }
 
     /// Builds the request message as JSON. The path has the last word, since routes check it.
-    pub(crate) fn input(&self, uri: &Uri, body: &[u8]) -> Result<Value, Malformed> {
+    pub(crate) fn build_request_message(
+        &self,
+        uri: &Uri,
+        body: &[u8],
+    ) -> Result<Value, MalformedMessage> {
         let descriptor = self.method.input();
         let mut input = json!({});
         if !self.body_field.is_empty() && !body.is_empty() {
@@ -124,12 +127,12 @@ impl Binding {
         }
         for (name, text) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
             // Unknown parameters, such as an API key, are not for the backend.
-            let _ = set(&mut input, &descriptor, &name, &text);
+            let _ = set_message_field(&mut input, &descriptor, &name, &text);
         }
-        let groups = self.path.groups(uri.path());
+        let groups = self.path.path_groups(uri.path());
         for (field, group) in self.path_fields.iter().zip(groups.iter().skip(1)) {
             let text = percent_encoding::percent_decode_str(group).decode_utf8_lossy();
-            set(&mut input, &descriptor, field, &text)
+            set_message_field(&mut input, &descriptor, field, &text)
                 .ok_or_else(|| format!("cannot set the field {field}"))?;
         }
         Ok(input)
@@ -140,19 +143,26 @@ pub(crate) fn to_json(message: &DynamicMessage) -> Result<Value, serde_json::Err
     message.serialize_with_options(serde_json::value::Serializer, &SerializeOptions::new())
 }
 
-fn set(message: &mut Value, descriptor: &MessageDescriptor, path: &str, text: &str) -> Option<()> {
+fn set_message_field(
+    message: &mut Value,
+    descriptor: &MessageDescriptor,
+    path: &str,
+    text: &str,
+) -> Option<()> {
     let fields = message.as_object_mut().filter(|_| path.split('.').count() <= MAX_FIELD_DEPTH)?;
-    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+    let (name, nested_path) = path.split_once('.').unwrap_or((path, ""));
     let field =
         descriptor.get_field_by_name(name).or_else(|| descriptor.get_field_by_json_name(name))?;
     // A field has two spellings, and only one may remain.
-    let other = fields.remove(field.name());
-    let slot = fields.entry(field.json_name()).or_insert(other.unwrap_or_default());
+    let by_protobuf_name = fields.remove(field.name());
+    let slot = fields.entry(field.json_name()).or_insert(by_protobuf_name.unwrap_or_default());
     if slot.is_null() {
         *slot = if field.is_list() { json!([]) } else { json!({}) };
     }
     let value = match field.kind() {
-        kind if !rest.is_empty() => return set(slot, kind.as_message()?, rest, text),
+        kind if !nested_path.is_empty() => {
+            return set_message_field(slot, kind.as_message()?, nested_path, text);
+        }
         Kind::Bool | Kind::Enum(_) => serde_json::from_str(text).unwrap_or_else(|_| text.into()),
         _ => Value::from(text),
     };

@@ -25,11 +25,11 @@ pub(crate) use body_template::BodyTemplate;
 pub use compression::Compression;
 pub use delivery::*;
 pub use edits::*;
-pub(crate) use fault::Fault;
+pub(crate) use fault::FaultInjection;
 use grpc_binding::Transcoder;
 use http::HeaderName;
-use jwt_keys::Key;
-pub(crate) use transform::{FixedResponse, Transform};
+use jwt_keys::VerificationKey;
+pub(crate) use transform::{FixedResponse, MessageTransform};
 pub use translate::{Read, translate, translate_with_error};
 
 use super::{Policy, Retry, Template, Upstream};
@@ -48,22 +48,22 @@ pub struct Traffic {
     /// Of a TrafficPolicy's spec without its targets, and of the keys that it names.
     pub(crate) digest: u128,
     pub(crate) api_keys: Option<ApiKeys>,
-    pub(crate) jwt: Option<Jwt>,
-    pub(crate) request: Transform,
-    pub(crate) response: Transform,
+    pub(crate) jwt: Option<JwtSettings>,
+    pub(crate) request: MessageTransform,
+    pub(crate) response: MessageTransform,
     pub(crate) fixed_response: Option<FixedResponse>,
     pub(crate) compression: Option<Arc<Compression>>,
     pub(crate) consumer: Option<Template>,
-    pub(crate) cache: Option<Caching>,
+    pub(crate) cache: Option<CacheSettings>,
     pub(crate) grpc_web: bool,
     pub(crate) transcoder: Option<Transcoder>,
     pub(crate) scale_to_zero: Option<ScaleToZero>,
     pub(crate) circuit_breaker: Option<CircuitBreaker>,
     pub(crate) retry: Option<Retry>,
     pub(crate) wait_for_backend: Option<Duration>,
-    pub(crate) fault: Option<Fault>,
+    pub(crate) fault: Option<FaultInjection>,
     /// See [`Policy::for_upstream`].
-    pub(crate) of_upstream: Option<(String, Vec<Arc<Policy>>)>,
+    pub(crate) upstream_policies: Option<(String, Vec<Arc<Policy>>)>,
 }
 
 pub(crate) struct ApiKeys {
@@ -74,28 +74,28 @@ pub(crate) struct ApiKeys {
     pub(crate) names: HashSet<String>,
 }
 
-pub(crate) struct Jwt {
-    pub(crate) keys: Keys,
+pub(crate) struct JwtSettings {
+    pub(crate) keys: JwtKeys,
     pub(crate) issuer: Option<String>,
     pub(crate) audiences: Vec<String>,
     pub(crate) cookie: Option<String>,
-    pub(crate) required: Vec<Requirement>,
+    pub(crate) required: Vec<ClaimRequirement>,
 }
 
-pub(crate) enum Keys {
-    Fixed(Vec<Key>),
-    Url(KeySource),
+pub(crate) enum JwtKeys {
+    Fixed(Vec<VerificationKey>),
+    Url(JwksSource),
 }
 
 /// A claim that must have one of the values.
-pub(crate) struct Requirement {
+pub(crate) struct ClaimRequirement {
     pub(crate) claim: String,
     pub(crate) values: Vec<String>,
     /// Empty for all methods.
     pub(crate) methods: Vec<String>,
 }
 
-pub(crate) struct Caching {
+pub(crate) struct CacheSettings {
     /// For responses that state no lifetime.
     pub(crate) default_ttl: Option<Duration>,
 }
@@ -132,8 +132,8 @@ impl Traffic {
     /// Lists the servers that authentication calls, so that they can get a fence.
     pub fn servers(&self) -> impl Iterator<Item = &Upstream> {
         let keys = self.jwt.as_ref().and_then(|jwt| match &jwt.keys {
-            Keys::Url(source) => Some(&source.upstream),
-            Keys::Fixed(_) => None,
+            JwtKeys::Url(source) => Some(&source.upstream),
+            JwtKeys::Fixed(_) => None,
         });
         self.access.external.iter().map(|external| &external.service.upstream).chain(keys)
     }

@@ -4,22 +4,22 @@ use http::{HeaderName, Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::BodyTemplate;
-use super::translate::{field, header, text, texts};
+use super::translate::{editable_header_name, optional_field, str_or_empty, string_list};
 use crate::message::xml;
 use crate::table::{ConfigResult, Template, invalid};
 
 #[derive(Default)]
-pub(crate) struct Transform {
+pub(crate) struct MessageTransform {
     /// An empty result removes the header.
     pub(crate) headers: Vec<(HeaderName, Template)>,
     pub(crate) body: Option<BodyTemplate>,
     pub(crate) method: Option<Method>,
     /// Present if the original body is XML.
-    pub(crate) from_xml: Option<xml::Types>,
+    pub(crate) from_xml: Option<xml::JsonTypeHints>,
     /// Replaces `body` for a SOAP fault.
     pub(crate) fault: Option<BodyTemplate>,
     /// `$5` stays text unless the route's path has that group.
-    pub(crate) keeps_prices: bool,
+    pub(crate) keeps_literal_dollar_amounts: bool,
     /// No variable reads the original body, so it may have any encoding.
     pub(crate) ignores_body: bool,
     /// Another document, such as a login page, is an error.
@@ -28,50 +28,56 @@ pub(crate) struct Transform {
 
 pub(crate) struct FixedResponse {
     pub(crate) status: StatusCode,
-    pub(crate) content: Transform,
+    pub(crate) content: MessageTransform,
 }
 
-impl Transform {
-    pub(super) fn request(spec: &Value) -> ConfigResult<Self> {
-        let transform = Self::read(spec, false)?;
-        let method = field(spec, "method", |name| {
-            text(name).parse::<Method>().map_err(|error| invalid!("{error}"))
+impl MessageTransform {
+    pub(super) fn from_request_spec(spec: &Value) -> ConfigResult<Self> {
+        let transform = Self::parse_common_fields(spec, false)?;
+        let method = optional_field(spec, "method", |name| {
+            str_or_empty(name).parse::<Method>().map_err(|error| invalid!("{error}"))
         })?;
         let is_soap = transform.body.as_ref().is_some_and(BodyTemplate::is_soap);
         Ok(Self { method: method.or(is_soap.then_some(Method::POST)), ..transform })
     }
 
     /// `request` is that of the same policy.
-    pub(super) fn response(spec: &Value, request: &Self) -> ConfigResult<Self> {
+    pub(super) fn from_response_spec(spec: &Value, request: &Self) -> ConfigResult<Self> {
         let sends_xml = matches!(request.body, Some(BodyTemplate::Xml(..)));
         let has = |name: &str| spec.get(name).is_some();
-        let mut transform = Self::read(spec, has("fault") || (sends_xml && has("body")))?;
+        let mut transform =
+            Self::parse_common_fields(spec, has("fault") || (sends_xml && has("body")))?;
         if transform.from_xml.is_some() {
-            let default = BodyTemplate::json(&json!({"error": "$body"}))?;
-            transform.fault = field(spec, "fault", BodyTemplate::json)?.or(Some(default));
+            let default = BodyTemplate::parse_json(&json!({"error": "$body"}))?;
+            transform.fault =
+                optional_field(spec, "fault", BodyTemplate::parse_json)?.or(Some(default));
             transform.expects_envelope = request.body.as_ref().is_some_and(BodyTemplate::is_soap);
         }
         Ok(transform)
     }
 
-    fn read(spec: &Value, is_xml: bool) -> ConfigResult<Self> {
+    fn parse_common_fields(spec: &Value, is_xml: bool) -> ConfigResult<Self> {
         let mut headers = Vec::new();
         for (name, value) in spec["headers"].as_object().into_iter().flatten() {
-            headers.push((header(name)?, Template::parse(text(value))?));
+            headers.push((editable_header_name(name)?, Template::parse(str_or_empty(value))?));
         }
         let from_xml = (is_xml || spec.get("fromXML").is_some()).then(|| {
             let [lists, numbers, booleans] =
-                ["lists", "numbers", "booleans"].map(|name| texts(&spec["fromXML"][name]));
-            xml::Types { lists, numbers, booleans }
+                ["lists", "numbers", "booleans"].map(|name| string_list(&spec["fromXML"][name]));
+            xml::JsonTypeHints { lists, numbers, booleans }
         });
         let bodies = (
-            field(spec, "body", BodyTemplate::json)?,
-            field(spec, "xml", |xml| BodyTemplate::xml(text(xml)))?,
-            field(spec, "text", |plain| BodyTemplate::text(text(plain), content_type(spec)))?,
+            optional_field(spec, "body", BodyTemplate::parse_json)?,
+            optional_field(spec, "xml", |xml| BodyTemplate::parse_xml(str_or_empty(xml)))?,
+            optional_field(spec, "text", |plain| {
+                BodyTemplate::parse_text(str_or_empty(plain), declared_content_type(spec))
+            })?,
         );
         let body = match bodies {
-            (None, None, None) if from_xml.is_some() => Some(BodyTemplate::json(&json!("$body"))?),
-            (one, None, None) | (None, one, None) | (None, None, one) => one,
+            (None, None, None) if from_xml.is_some() => {
+                Some(BodyTemplate::parse_json(&json!("$body"))?)
+            }
+            (only, None, None) | (None, only, None) | (None, None, only) => only,
             _ => return Err("set only one of body, xml and text".into()),
         };
         let source = spec.to_string();
@@ -82,14 +88,17 @@ impl Transform {
 }
 
 impl FixedResponse {
-    pub(super) fn read(spec: &Value) -> ConfigResult<Self> {
-        let mut content = Transform { keeps_prices: true, ..Transform::read(spec, false)? };
+    pub(super) fn from_spec(spec: &Value) -> ConfigResult<Self> {
+        let mut content = MessageTransform {
+            keeps_literal_dollar_amounts: true,
+            ..MessageTransform::parse_common_fields(spec, false)?
+        };
         // As JSON, a page would be sent in quotes, and its values not escaped for its type.
         if let Some(page) = spec["body"].as_str() {
-            let declared = content_type(spec);
+            let declared = declared_content_type(spec);
             let is_json = declared.is_empty() || declared.contains("json");
             if !is_json || Template::parse(page)?.only_variable().is_none() {
-                content.body = Some(BodyTemplate::text(page, declared)?);
+                content.body = Some(BodyTemplate::parse_text(page, declared)?);
             }
         }
         let status = match spec["status"].as_u64().unwrap_or(200) {
@@ -104,8 +113,8 @@ impl FixedResponse {
 }
 
 /// The type that the template's headers declare. Of several spellings, the last is sent.
-fn content_type(spec: &Value) -> &str {
+fn declared_content_type(spec: &Value) -> &str {
     let mut headers = spec["headers"].as_object().into_iter().flatten();
-    let found = headers.rfind(|(name, _)| name.eq_ignore_ascii_case("content-type"));
-    found.map_or("", |(_, value)| text(value))
+    let header = headers.rfind(|(name, _)| name.eq_ignore_ascii_case("content-type"));
+    header.map_or("", |(_, value)| str_or_empty(value))
 }

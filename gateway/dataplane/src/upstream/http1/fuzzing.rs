@@ -17,7 +17,7 @@ pub const SAMPLES: [&str; 4] = [
 
 /// A response as the gateway would forward it.
 #[derive(Debug, PartialEq)]
-struct Received {
+struct ParsedResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
@@ -33,58 +33,67 @@ pub fn response(data: &[u8]) -> bool {
     let method = if method % 2 == 0 { Method::GET } else { Method::HEAD };
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async {
-        let whole = with_own(&method, reply, &[usize::MAX]).await;
+        let whole = read_with_skiff_client(&method, reply, &[usize::MAX]).await;
         let sizes = sizes.map(|size| usize::from(size).max(1));
-        assert_eq!(whole, with_own(&method, reply, &sizes).await, "in pieces of {sizes:?}");
-        if let (Some(own), Some(other)) = (&whole, &with_hyper(&method, reply).await) {
-            assert_eq!((own.status, &own.body), (other.status, &other.body));
+        assert_eq!(
+            whole,
+            read_with_skiff_client(&method, reply, &sizes).await,
+            "in pieces of {sizes:?}"
+        );
+        if let (Some(from_skiff), Some(from_hyper)) =
+            (&whole, &read_with_hyper_client(&method, reply).await)
+        {
+            assert_eq!(
+                (from_skiff.status, &from_skiff.body),
+                (from_hyper.status, &from_hyper.body)
+            );
         }
         whole.is_some()
     })
 }
 
 /// Each read gets one piece of `reply`. Their sizes repeat.
-async fn with_own(method: &Method, reply: &[u8], sizes: &[usize]) -> Option<Received> {
+async fn read_with_skiff_client(
+    method: &Method,
+    reply: &[u8],
+    sizes: &[usize],
+) -> Option<ParsedResponse> {
     let mut rest = Bytes::copy_from_slice(reply);
     let pieces = sizes.iter().cycle().map(|&size| rest.split_to(size.min(rest.len())));
     let pieces = Vec::from_iter(pieces.take_while(|piece| !piece.is_empty()).map(io::Result::Ok));
     let io = tokio::io::join(StreamReader::new(futures::stream::iter(pieces)), tokio::io::sink());
     let key =
-        Key::new(&Upstream::default(), &Address::Name("a".into(), 80), Dialler::PROCESS, false);
-    let (head, body) = request(method).into_parts();
-    read(
-        Connection::new(key, Opened::in_memory(io))
-            .send(&head, body, Limits::default(), None)
-            .await
-            .ok()?,
-    )
-    .await
+        PoolKey::new(&Upstream::default(), &Address::Name("a".into(), 80), Dialler::PROCESS, false);
+    let (head, body) = empty_request(method).into_parts();
+    let connection = Connection::new(key, OpenedStream::in_memory(io));
+    let response = connection.send(&head, body, BodyLimits::default(), None).await.ok()?;
+    read_whole_response(response).await
 }
 
-async fn with_hyper(method: &Method, reply: &[u8]) -> Option<Received> {
-    let (ours, mut theirs) = tokio::io::duplex(1000);
+async fn read_with_hyper_client(method: &Method, reply: &[u8]) -> Option<ParsedResponse> {
+    let (client_io, mut server_io) = tokio::io::duplex(1000);
     let reply = reply.to_vec();
     // hyper refuses a response that precedes its request.
     tokio::spawn(async move {
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
-            request.push(theirs.read_u8().await?);
+            request.push(server_io.read_u8().await?);
         }
-        theirs.write_all(&reply).await
+        server_io.write_all(&reply).await
     });
-    let response = skiff_http::send_once(ours, request(method)).await.ok()?;
-    read(response.map(|body| Body::limited(body, Limits::default()))).await
+    let response = skiff_http::send_once(client_io, empty_request(method)).await.ok()?;
+    read_whole_response(response.map(|body| Body::with_limits(body, BodyLimits::default()))).await
 }
 
-fn request(method: &Method) -> Request<Body> {
+fn empty_request(method: &Method) -> Request<Body> {
     Request::builder().method(method).body(Body::empty()).expect("a valid request")
 }
 
-async fn read(response: Response<Body>) -> Option<Received> {
+async fn read_whole_response(response: Response<Body>) -> Option<ParsedResponse> {
     let (mut head, body) = response.into_parts();
     remove_hop_by_hop(&mut head.headers).ok()?;
-    let (body, trailers) = body.read().await.ok()?;
-    Some(Received { status: head.status, headers: head.headers, body, trailers })
+    let (body, trailers) = body.read_to_end().await.ok()?;
+    Some(ParsedResponse { status: head.status, headers: head.headers, body, trailers })
 }
 
 #[cfg(test)]
@@ -93,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    fn damaged(case: usize, random: &mut StdRng) -> Vec<u8> {
+    fn damaged_response(case: usize, random: &mut StdRng) -> Vec<u8> {
         let mut reply = SAMPLES[case % SAMPLES.len()].as_bytes().to_vec();
         for _ in 0..random.random_range(0..3) {
             let start = random.random_range(0..reply.len());
@@ -108,18 +117,20 @@ mod tests {
     async fn damaged_responses_are_read_as_hyper_reads_them() {
         let mut random = StdRng::seed_from_u64(1);
         let mut accepted = 0;
-        let content = |received: Received| (received.status, received.body);
+        let content = |received: ParsedResponse| (received.status, received.body);
         for case in 0..20_000 {
-            let reply = damaged(case, &mut random);
-            let own =
-                with_own(&Method::GET, &reply, &[random.random_range(1..100)]).await.map(content);
+            let reply = damaged_response(case, &mut random);
+            let from_skiff =
+                read_with_skiff_client(&Method::GET, &reply, &[random.random_range(1..100)])
+                    .await
+                    .map(content);
             // hyper skips a line feed at the start of the trailers.
-            if own.is_none() && reply.windows(5).any(|part| part == b"\n0\r\n\n") {
+            if from_skiff.is_none() && reply.windows(5).any(|part| part == b"\n0\r\n\n") {
                 continue;
             }
-            let other = with_hyper(&Method::GET, &reply).await.map(content);
-            assert_eq!(own, other, "{}", reply.escape_ascii());
-            accepted += own.iter().count();
+            let from_hyper = read_with_hyper_client(&Method::GET, &reply).await.map(content);
+            assert_eq!(from_skiff, from_hyper, "{}", reply.escape_ascii());
+            accepted += from_skiff.iter().count();
         }
         assert!((5_000..15_000).contains(&accepted), "{accepted}");
     }
@@ -129,7 +140,7 @@ mod tests {
         let mut random = StdRng::seed_from_u64(2);
         let accepts = |&case: &usize| {
             let choices: [u8; 5] = std::array::from_fn(|_| random.random_range(0..20));
-            response(&[&choices[..], &damaged(case, &mut random)].concat())
+            response(&[&choices[..], &damaged_response(case, &mut random)].concat())
         };
         let accepted = (0..2000).filter(accepts).count();
         assert!((500..1900).contains(&accepted), "{accepted}");

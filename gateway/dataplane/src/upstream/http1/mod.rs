@@ -42,29 +42,31 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::pool::{self, Key};
-use super::{CLOSED, Failure, Link, Opened, Origin, answered};
-use crate::message::body::{Body, BodyError, Limits, Polled};
-use crate::message::http1::{
-    Decoder, Encoder, TRUNK, TRUNK_LOSSES, TRUNK_STAYS, Verbatim, keeps_alive,
+use super::pool::{self, PoolKey};
+use super::{
+    AttemptFailure, CLOSED_WITHOUT_RESPONSE, ConnectionInfo, HopClientState, OpenedStream, answered,
 };
-use crate::message::{Interim, Loss};
-use crate::socket::{Io, Reset};
+use crate::message::body::{Body, BodyError, BodyLimits, PolledFrame};
+use crate::message::http1::{
+    BodyDecoder, MessageEncoder, TRUNK_HEADER, TRUNK_LOSSES, TRUNK_STAYS, VerbatimHead, keeps_alive,
+};
+use crate::message::{InterimResponseQueue, ResponseLoss};
+use crate::socket::{Io, ResetSwitch};
 
 /// The size of a read doubles between these limits while the backend fills it.
 const MIN_READ_BYTES: usize = 8 << 10;
 const MAX_READ_BYTES: usize = 128 << 10;
 
 pub(super) struct Connection {
-    pub(super) key: Key,
-    pub(super) link: Link,
+    pub(super) key: PoolKey,
+    pub(super) link: ConnectionInfo,
     /// The client of the last request, in a hop.
-    pub(super) origin: Option<Arc<Origin>>,
+    pub(super) origin: Option<Arc<HopClientState>>,
     pub(super) opened_at: Instant,
     is_half_closed: bool,
     io: Box<dyn Io>,
-    reset: Reset,
-    upload: Encoder,
+    reset: ResetSwitch,
+    upload: MessageEncoder,
     /// Received bytes that are not parsed yet.
     input: BytesMut,
     read_bytes: usize,
@@ -73,25 +75,27 @@ pub(super) struct Connection {
     /// The further requests that a policy allows.
     pub(super) requests_left: Option<u32>,
     /// Dropping it tells a detached upload that the response is over.
-    over_tx: Option<oneshot::Sender<()>>,
+    response_ended_tx: Option<oneshot::Sender<()>>,
 }
 
 /// The backend's side of a tunnel, in the extensions of a 101 response.
 #[derive(Clone)]
-pub(crate) struct Upgraded(Arc<Mutex<Option<Box<Connection>>>>);
+pub(crate) struct UpgradedConnection(Arc<Mutex<Option<Box<Connection>>>>);
 
 /// A response's body that is still arriving.
-struct Download {
+struct ResponseBody {
     /// `None` after the end.
     connection: Option<Box<Connection>>,
-    decoder: Decoder,
+    decoder: BodyDecoder,
     /// Present if the response began before the request ended.
     upload_failed: Option<Arc<AtomicBool>>,
 }
 
 impl Connection {
-    pub(super) fn new(key: Key, Opened { io, reset, link, .. }: Opened) -> Box<Self> {
-        let (upload, input, over_tx) = Default::default();
+    pub(super) fn new(
+        key: PoolKey,
+        OpenedStream { io, reset, link, .. }: OpenedStream,
+    ) -> Box<Self> {
         Box::new(Self {
             key,
             link,
@@ -100,12 +104,12 @@ impl Connection {
             is_half_closed: false,
             io,
             reset,
-            upload,
-            input,
+            upload: MessageEncoder::default(),
+            input: BytesMut::new(),
             read_bytes: MIN_READ_BYTES,
             keeps_alive: true,
             requests_left: None,
-            over_tx,
+            response_ended_tx: None,
         })
     }
 
@@ -114,43 +118,43 @@ impl Connection {
         mut self: Box<Self>,
         head: &'a Parts,
         body: Body,
-        limits: Limits,
-        interim: Option<&'a Interim>,
-    ) -> impl Future<Output = Result<Response<Body>, Failure>> + 'a {
+        limits: BodyLimits,
+        interim: Option<&'a InterimResponseQueue>,
+    ) -> impl Future<Output = Result<Response<Body>, AttemptFailure>> + 'a {
         self.upload.start(body, |output, length| request::write_head(output, head, length));
         if let Some(origin) = &self.origin {
             *origin.in_flight.lock() = Some(self.reset.clone());
         }
         let mut waiting = Some((self, limits));
-        let mut held = None;
+        let mut delayed_response = None;
         poll_fn(move |cx| {
             let (this, _) = waiting.as_mut().expect("polled after the response");
-            let response = match held.take() {
+            let response = match delayed_response.take() {
                 Some(response) => response,
                 None => match ready!(this.poll_head(cx, head, interim)) {
                     Ok(response) => response,
                     Err(failure) => {
                         let (this, _) = waiting.take().expect("present above");
-                        return Poll::Ready(Err(this.fail(failure)));
+                        return Poll::Ready(Err(this.end_with_failure(failure)));
                     }
                 },
             };
             // A server may accept `h2c` before it reads the request's body.
             if response.status() == StatusCode::SWITCHING_PROTOCOLS
                 && this.origin.is_some()
-                && this.upload.poll(cx, &mut *this.io).is_pending()
+                && this.upload.poll_send(cx, &mut *this.io).is_pending()
             {
-                held = Some(response);
+                delayed_response = Some(response);
                 return Poll::Pending;
             }
             let (this, limits) = waiting.take().expect("present above");
-            Poll::Ready(this.with_body(response, limits))
+            Poll::Ready(this.attach_response_body(response, limits))
         })
     }
 
     /// Tests that the backend has neither closed an idle connection nor sent on it.
     /// Either of these wakes the task of `cx` later.
-    pub(super) fn is_quiet(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn is_idle_and_open(&mut self, cx: &mut Context<'_>) -> bool {
         // Every socket looks quiet to a task that has used up its cooperative budget.
         pin!(tokio::task::unconstrained(self.io.read_u8())).poll(cx).is_pending()
     }
@@ -165,33 +169,47 @@ impl Connection {
         &mut self,
         cx: &mut Context<'_>,
         request: &Parts,
-        interim: Option<&Interim>,
-    ) -> Poll<Result<Response<Decoder>, Failure>> {
+        interim: Option<&InterimResponseQueue>,
+    ) -> Poll<Result<Response<BodyDecoder>, AttemptFailure>> {
         // Send what the socket takes. The backend may answer before the request has ended.
-        if let Poll::Ready(Err(err)) = self.upload.poll(cx, &mut *self.io) {
-            return Poll::Ready(Err(Failure::Broken(Loss::Closed, err.to_string())));
+        if let Poll::Ready(Err(err)) = self.upload.poll_send(cx, &mut *self.io) {
+            return Poll::Ready(Err(AttemptFailure::Broken(ResponseLoss::Closed, err.to_string())));
         }
-        let form = request.extensions.get::<Verbatim>();
+        let verbatim = request.extensions.get::<VerbatimHead>();
         loop {
-            let parsed = response::parse(&mut self.input, &request.method, interim, form.is_some());
-            if let Some(mut head) = parsed.map_err(|cause| Failure::malformed(&cause.0))? {
+            let parsed = response::parse_response_head(
+                &mut self.input,
+                &request.method,
+                interim,
+                verbatim.is_some(),
+            );
+            if let Some(mut head) = parsed.map_err(|cause| AttemptFailure::malformed(&cause.0))? {
                 // On a trunk, the other hop may report that its application has not answered.
-                let word = self.link.is_trunk.then(|| head.response.headers_mut().remove(TRUNK));
-                let word = word.flatten();
-                let loss = TRUNK_LOSSES.iter().find(|it| word.as_ref().is_some_and(|w| w == it.1));
+                let trunk_header = if self.link.is_trunk {
+                    head.response.headers_mut().remove(TRUNK_HEADER)
+                } else {
+                    None
+                };
+                let loss = trunk_header
+                    .as_ref()
+                    .and_then(|value| TRUNK_LOSSES.iter().find(|entry| value == entry.1));
                 match loss {
-                    Some((Loss::Unsent, _)) => return Poll::Ready(Err(Failure::Refused(None))),
-                    Some((loss, _)) => return Poll::Ready(Err(Failure::Unanswered(*loss))),
+                    Some((ResponseLoss::Unsent, _)) => {
+                        return Poll::Ready(Err(AttemptFailure::Refused(None)));
+                    }
+                    Some((loss, _)) => return Poll::Ready(Err(AttemptFailure::Unanswered(*loss))),
                     None => {}
                 }
                 // Decide whether the connection can carry another request.
-                self.keeps_alive = match word {
-                    Some(word) => {
-                        word == TRUNK_STAYS && *head.response.body() != Decoder::UntilClose
+                self.keeps_alive = match trunk_header {
+                    Some(value) => {
+                        value == TRUNK_STAYS && *head.response.body() != BodyDecoder::UntilClose
                     }
                     None => {
                         head.keeps_alive
-                            && form.is_none_or(|it| keeps_alive(it.version, &request.headers))
+                            && verbatim.is_none_or(|verbatim| {
+                                keeps_alive(verbatim.version, &request.headers)
+                            })
                     }
                 };
                 return Poll::Ready(Ok(head.response));
@@ -199,7 +217,7 @@ impl Connection {
             // The head is incomplete, so read more. The end of the stream is a failure here.
             return Poll::Ready(Err(match ready!(self.poll_input(cx)) {
                 Ok(0) if self.origin.is_some() && !self.input.trim_ascii().is_empty() => {
-                    Failure::malformed("it ends within its head")
+                    AttemptFailure::malformed("it ends within its head")
                 }
                 // Outside of a trunk, the endpoint's hop passes its application's close on.
                 Ok(0)
@@ -207,12 +225,14 @@ impl Connection {
                         && self.link.identity.is_some()
                         && !self.link.is_trunk =>
                 {
-                    Failure::Unanswered(Loss::Closed)
+                    AttemptFailure::Unanswered(ResponseLoss::Closed)
                 }
-                Ok(0) => Failure::Broken(Loss::Closed, CLOSED.to_owned()),
+                Ok(0) => {
+                    AttemptFailure::Broken(ResponseLoss::Closed, CLOSED_WITHOUT_RESPONSE.to_owned())
+                }
                 Ok(_) => continue,
-                Err(err) => Failure::Broken(
-                    Loss::Reset,
+                Err(err) => AttemptFailure::Broken(
+                    ResponseLoss::Reset,
                     format!("cannot read the backend's response: {err}"),
                 ),
             }));
@@ -220,50 +240,52 @@ impl Connection {
     }
 
     /// Hands a connection with an unreadable response to the hop, which may pass it on unread.
-    fn fail(self: Box<Self>, failure: Failure) -> Failure {
-        if let (Failure::Malformed(_), Some(origin)) = (&failure, self.origin.clone())
+    fn end_with_failure(self: Box<Self>, failure: AttemptFailure) -> AttemptFailure {
+        if let (AttemptFailure::Malformed(_), Some(origin)) = (&failure, self.origin.clone())
             && self.upload.is_complete()
         {
-            *origin.own.lock() = Some(self.into_stream());
+            *origin.dedicated_connection.lock() = Some(self.into_stream());
         }
         failure
     }
 
     /// Tells a hop whether a body has ended in a reset. A missing `close_notify` is no reset.
-    fn broken(&self, err: &io::Error) -> BodyError {
+    fn record_read_error(&self, err: &io::Error) -> BodyError {
         if let Some(origin) = &self.origin {
             origin.is_server_reset.store(err.kind() != io::ErrorKind::UnexpectedEof, Relaxed);
         }
         BodyError::Broken
     }
 
-    fn into_stream(self: Box<Self>) -> Opened {
+    fn into_stream(self: Box<Self>) -> OpenedStream {
         let Self { io, input, reset, link, .. } = *self;
-        Opened { io, early: input.to_vec(), reset, link }
+        OpenedStream { io, early: input.to_vec(), reset, link }
     }
 
     /// Attaches the body to a response, and hands the connection to its next owner.
-    fn with_body(
+    fn attach_response_body(
         mut self: Box<Self>,
-        response: Response<Decoder>,
-        limits: Limits,
-    ) -> Result<Response<Body>, Failure> {
+        response: Response<BodyDecoder>,
+        limits: BodyLimits,
+    ) -> Result<Response<Body>, AttemptFailure> {
         let (mut head, decoder) = response.into_parts();
         let is_uploaded = self.upload.is_complete();
         let body = match decoder {
             // After an upgrade, the connection belongs to the tunnel.
             _ if head.status == StatusCode::SWITCHING_PROTOCOLS => {
                 if !is_uploaded {
-                    return Err(Failure::malformed("it switches protocols within the request"));
+                    return Err(AttemptFailure::malformed(
+                        "it switches protocols within the request",
+                    ));
                 }
-                head.extensions.insert(Upgraded(Arc::new(Mutex::new(Some(self)))));
+                head.extensions.insert(UpgradedConnection(Arc::new(Mutex::new(Some(self)))));
                 Body::empty()
             }
             // The whole body has arrived with the head.
-            Decoder::Length(length) if length <= self.input.len() as u64 => {
+            BodyDecoder::Length(length) if length <= self.input.len() as u64 => {
                 let body = self.input.split_to(length as usize).freeze();
                 if is_uploaded {
-                    self.release();
+                    self.release_for_reuse();
                 } else if self.keeps_alive || self.origin.is_some() {
                     self.detach_upload();
                 }
@@ -272,7 +294,10 @@ impl Connection {
             // The body keeps the connection until its end.
             decoder => {
                 let upload_failed = (!is_uploaded).then(|| self.detach_upload());
-                Body::limited(Download { connection: Some(self), decoder, upload_failed }, limits)
+                Body::with_limits(
+                    ResponseBody { connection: Some(self), decoder, upload_failed },
+                    limits,
+                )
             }
         };
         Ok(Response::from_parts(head, body))
@@ -283,15 +308,16 @@ impl Connection {
     fn detach_upload(&mut self) -> Arc<AtomicBool> {
         let io = std::mem::replace(&mut self.io, Box::new(tokio::io::empty()));
         let (reader, mut writer) = tokio::io::split(io);
-        (self.io, self.keeps_alive) = (Box::new(tokio::io::join(reader, tokio::io::sink())), false);
+        self.io = Box::new(tokio::io::join(reader, tokio::io::sink()));
+        self.keeps_alive = false;
         let mut upload = std::mem::take(&mut self.upload);
         let failed = Arc::new(AtomicBool::new(upload.is_abandoned()));
         let flag = failed.clone();
         let name = || "an upload".to_owned();
-        let (over_tx, over_rx) = oneshot::channel();
-        self.over_tx.replace(over_tx);
+        let (response_ended_tx, response_ended_rx) = oneshot::channel();
+        self.response_ended_tx.replace(response_ended_tx);
         let mut sending = Box::pin(async move {
-            let outcome = poll_fn(|cx| upload.poll(cx, &mut writer)).await;
+            let outcome = poll_fn(|cx| upload.poll_send(cx, &mut writer)).await;
             flag.store(upload.is_abandoned(), Relaxed);
             if outcome.is_err() {
                 let _ = writer.shutdown().await;
@@ -300,7 +326,7 @@ impl Connection {
         tokio::spawn(guard(Work::Connection, name, async move {
             tokio::select! {
                 () = sending.as_mut() => {}
-                _ = over_rx => answered::finish(sending.as_mut()).await,
+                _ = response_ended_rx => answered::finish_unless_stalled(sending.as_mut()).await,
             }
         }));
         failed
@@ -309,7 +335,7 @@ impl Connection {
     /// Reads into `input`. In a hop, first passes on the client's half-close after its request.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.upload.is_complete()
-            && self.origin.as_ref().is_some_and(|it| it.has_ended.load(Relaxed))
+            && self.origin.as_ref().is_some_and(|origin| origin.has_ended.load(Relaxed))
         {
             self.is_half_closed = true;
             self.origin.take_if(|_| Pin::new(&mut self.io).poll_shutdown(cx).is_ready());
@@ -323,14 +349,14 @@ impl Connection {
     }
 
     /// Returns the connection to the pool, or to its one client, after a complete response.
-    fn release(mut self: Box<Self>) {
+    fn release_for_reuse(mut self: Box<Self>) {
         self.origin.iter().for_each(|origin| *origin.in_flight.lock() = None);
         let is_spent = self.is_half_closed || self.requests_left == Some(0);
         if !self.keeps_alive || is_spent || !self.input.is_empty() {
             return;
         }
         if let Some(origin) = self.origin.take_if(|origin| origin.is_tied(false)) {
-            *origin.own.lock() = Some(self.into_stream());
+            *origin.dedicated_connection.lock() = Some(self.into_stream());
             return;
         }
         if self.origin.is_some() && self.link.identity.is_some() && !self.link.is_trunk {
@@ -338,43 +364,47 @@ impl Connection {
             return self.close();
         }
         if self.read_bytes > MIN_READ_BYTES {
-            (self.input, self.read_bytes) = (BytesMut::new(), MIN_READ_BYTES);
+            self.input = BytesMut::new();
+            self.read_bytes = MIN_READ_BYTES;
         }
-        pool::put(self);
+        pool::return_idle_connection(self);
     }
 }
 
-impl Upgraded {
+impl UpgradedConnection {
     /// Returns the stream, with the bytes that arrived with the response.
-    pub(crate) fn take(self) -> Option<Opened> {
+    pub(crate) fn take(self) -> Option<OpenedStream> {
         self.0.lock().take().map(Connection::into_stream)
     }
 }
 
-impl http_body::Body for Download {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let this = self.get_mut();
         let Some(connection) = &mut this.connection else { return Poll::Ready(None) };
         loop {
             let frame = this.decoder.decode(&mut connection.input)?;
             if this.decoder.is_done() {
                 if let Some(connection) = this.connection.take() {
-                    connection.release();
+                    connection.release_for_reuse();
                 }
                 return Poll::Ready(frame.map(Ok));
             }
             if let Some(frame) = frame {
                 return Poll::Ready(Some(Ok(frame)));
             }
-            if ready!(connection.poll_input(cx)).map_err(|err| connection.broken(&err))? == 0 {
+            if ready!(connection.poll_input(cx))
+                .map_err(|err| connection.record_read_error(&err))?
+                == 0
+            {
                 // A failed write may have taken the error of a reset.
                 if this.upload_failed.as_ref().is_some_and(|failed| failed.load(Relaxed)) {
                     return Poll::Ready(Some(Err(BodyError::Broken)));
                 }
-                this.decoder.close()?;
+                this.decoder.handle_connection_close()?;
             }
         }
     }

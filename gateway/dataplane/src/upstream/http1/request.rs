@@ -4,28 +4,31 @@ use http::header::{CONNECTION, CONTENT_LENGTH, TE, TRAILER, TRANSFER_ENCODING};
 use http::request::Parts;
 
 use crate::message;
-use crate::message::http1::{Framing, MAX_FIELDS, Verbatim, write_field};
+use crate::message::http1::{Framing, MAX_FIELDS, VerbatimHead, write_field};
 
 /// The types of `http` admit no line break in any part, and no space in the first line.
 pub(super) fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) -> Framing {
-    let target = message::raw_target::wire_target(head);
-    let form = head.extensions.get();
-    let protocol = form.filter(|_| length.is_some()).map_or(&b"HTTP/1.1"[..], Verbatim::protocol);
+    let target = message::raw_target::target_for_request_line(head);
+    let verbatim = head.extensions.get();
+    // HTTP/1.0 has no chunked encoding, so keep the original version only if the length is known.
+    let protocol =
+        verbatim.filter(|_| length.is_some()).map_or(&b"HTTP/1.1"[..], VerbatimHead::version_text);
     for part in [head.method.as_str().as_bytes(), b" ", target, b" ", protocol, b"\r\n"] {
         output.extend_from_slice(part);
     }
-    let framing = match (length, form) {
+    let framing = match (length, verbatim) {
         (Some(0), None) if head.method.is_safe() => Framing::Undeclared,
         (Some(0), Some(_)) if !head.headers.contains_key(CONTENT_LENGTH) => Framing::Undeclared,
         (Some(length), _) => Framing::Length(length),
         (None, Some(_)) => Framing::Chunked(None),
         (None, None) => {
-            let names = message::items(&head.headers, TRAILER).filter_map(|it| it.parse().ok());
+            let names = message::comma_separated_items(&head.headers, TRAILER)
+                .filter_map(|name| name.parse().ok());
             Framing::Chunked(Some(names.take(MAX_FIELDS).collect()))
         }
     };
-    if let Some(form) = form {
-        form.write(output, &head.headers, Some(&framing));
+    if let Some(verbatim) = verbatim {
+        verbatim.write_headers(output, &head.headers, Some(&framing));
         return framing;
     }
     for (name, value) in &head.headers {
@@ -36,7 +39,7 @@ pub(super) fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>
         }
         write_field(output, name, value.as_bytes());
     }
-    if let Some((name, value)) = framing.header(&mut itoa::Buffer::new()) {
+    if let Some((name, value)) = framing.declaring_header(&mut itoa::Buffer::new()) {
         write_field(output, &name, value);
     }
     output.extend_from_slice(b"\r\n");

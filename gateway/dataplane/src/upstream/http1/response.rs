@@ -9,25 +9,25 @@ use httparse::{ParserConfig, Status};
 use hyper::ext::ReasonPhrase;
 
 use crate::message::http1::{
-    Decoder, MAX_FIELDS, MAX_HEAD_BYTES, MAX_HOP_FIELDS, Verbatim, content_length, header_map,
-    keeps_alive,
+    BodyDecoder, MAX_FIELDS, MAX_HEAD_BYTES, MAX_HOP_FIELDS, VerbatimHead, copy_to_header_map,
+    keeps_alive, parse_content_length,
 };
-use crate::message::{self, Interim, Malformed};
+use crate::message::{self, InterimResponseQueue, MalformedMessage};
 
-pub(super) struct Head {
+pub(super) struct ResponseHead {
     /// With the decoder for its body.
-    pub(super) response: Response<Decoder>,
+    pub(super) response: Response<BodyDecoder>,
     pub(super) keeps_alive: bool,
 }
 
 /// Takes the final response's head from `input`, if that is complete. Queues interim responses.
 /// A hop keeps the head's form, and forgives what clients forgive.
-pub(super) fn parse(
+pub(super) fn parse_response_head(
     input: &mut BytesMut,
     method: &Method,
-    interim: Option<&Interim>,
+    interim: Option<&InterimResponseQueue>,
     is_hop: bool,
-) -> Result<Option<Head>, Malformed> {
+) -> Result<Option<ResponseHead>, MalformedMessage> {
     while !input.is_empty() {
         let mut fields = [const { MaybeUninit::uninit() }; MAX_HOP_FIELDS];
         let fields = &mut fields[..if is_hop { MAX_HOP_FIELDS } else { MAX_FIELDS }];
@@ -47,10 +47,10 @@ pub(super) fn parse(
         };
         let is_interim = matches!(parsed.code, Some(100 | 102..200));
         let raw = is_hop.then(|| &allowed[..length]);
-        let head = (!is_interim).then(|| convert(&parsed, method, raw)).transpose()?;
+        let head = (!is_interim).then(|| build_response_head(&parsed, method, raw)).transpose()?;
         if let Some(interim) = interim.filter(|_| is_interim)
             && let Some(Ok(status)) = parsed.code.map(StatusCode::from_u16)
-            && let Some(headers) = header_map(parsed.headers)
+            && let Some(headers) = copy_to_header_map(parsed.headers)
         {
             interim.push(status, headers);
         }
@@ -62,63 +62,66 @@ pub(super) fn parse(
     Ok(None)
 }
 
-fn convert(
+fn build_response_head(
     parsed: &httparse::Response<'_, '_>,
     method: &Method,
     raw: Option<&[u8]>,
-) -> Result<Head, Malformed> {
+) -> Result<ResponseHead, MalformedMessage> {
     let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
     let status = status.ok_or("invalid response status")?;
     let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
-    let (form, headers) = match raw {
-        Some(raw) => Verbatim::read(raw, version, parsed.headers).unzip(),
-        None => (None, header_map(parsed.headers)),
+    let (verbatim, headers) = match raw {
+        Some(raw) => VerbatimHead::from_parsed_fields(raw, version, parsed.headers).unzip(),
+        None => (None, copy_to_header_map(parsed.headers)),
     };
     let mut headers = headers.ok_or("invalid header")?;
 
     let mut closes = !keeps_alive(version, &headers);
     let decoder = if method == Method::HEAD || matches!(status.as_u16(), 101 | 204 | 304) {
-        Decoder::Length(0)
+        BodyDecoder::Length(0)
     } else if headers.contains_key(TRANSFER_ENCODING) {
         if version == Version::HTTP_10 || !message::is_chunked(&headers) {
             return Err("unsupported Transfer-Encoding".into());
         }
         // The backend itself may have gone by the length.
         closes |= headers.contains_key(CONTENT_LENGTH);
-        Decoder::ChunkSize
+        BodyDecoder::ChunkSize
     } else {
-        let length = content_length(&mut headers)?;
+        let length = parse_content_length(&mut headers)?;
         closes |= length.is_none();
-        length.map_or(Decoder::UntilClose, Decoder::Length)
+        length.map_or(BodyDecoder::UntilClose, BodyDecoder::Length)
     };
 
     let mut response = Response::new(decoder);
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     if let Some(reason) = parsed.reason.filter(|reason| Some(*reason) != status.canonical_reason())
         && let Ok(reason) = ReasonPhrase::try_from(reason.as_bytes())
     {
         response.extensions_mut().insert(reason);
     }
-    if let Some(form) = form {
-        response.extensions_mut().insert(form);
+    if let Some(verbatim) = verbatim {
+        response.extensions_mut().insert(verbatim);
     }
-    Ok(Head { response, keeps_alive: !closes })
+    Ok(ResponseHead { response, keeps_alive: !closes })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn framing(method: Method, head: &str) -> Option<(Decoder, bool)> {
+    fn parse_framing_and_keep_alive(method: Method, head: &str) -> Option<(BodyDecoder, bool)> {
         let mut input = BytesMut::from(&*format!("HTTP/{head}\n\nrest").replace('\n', "\r\n"));
-        let head = parse(&mut input, &method, None, false).ok()?.expect("the head is complete");
+        let head = parse_response_head(&mut input, &method, None, false)
+            .ok()?
+            .expect("the head is complete");
         assert_eq!(input, "rest");
         Some((head.response.into_body(), head.keeps_alive))
     }
 
     #[test]
     fn framing_and_reuse_follow_the_head() {
-        use Decoder::*;
+        use BodyDecoder::*;
         for (head, expected) in [
             ("1.1 200 OK\nContent-Length: 4", Some((Length(4), true))),
             ("1.1 200\ncontent-length: 4, 4\nCONTENT-LENGTH: 04", Some((Length(4), true))),
@@ -141,16 +144,21 @@ mod tests {
             ("1.1 099 Low", None),
             ("2.0 200 OK", None),
         ] {
-            assert_eq!(framing(Method::GET, head), expected, "{head}");
+            assert_eq!(parse_framing_and_keep_alive(Method::GET, head), expected, "{head}");
         }
-        assert_eq!(framing(Method::HEAD, "1.1 200 OK\nContent-Length: 4"), Some((Length(0), true)));
+        assert_eq!(
+            parse_framing_and_keep_alive(Method::HEAD, "1.1 200 OK\nContent-Length: 4"),
+            Some((Length(0), true))
+        );
     }
 
     #[test]
     fn heads_are_limited() {
-        let with = |fields: String| framing(Method::GET, &format!("1.1 204 OK{fields}")).is_some();
-        assert!(with("\nA: b".repeat(MAX_FIELDS)) && !with("\nA: b".repeat(MAX_FIELDS + 1)));
-        let long = |length| with(format!("\nA: {}", "b".repeat(length)));
+        let accepts = |fields: String| {
+            parse_framing_and_keep_alive(Method::GET, &format!("1.1 204 OK{fields}")).is_some()
+        };
+        assert!(accepts("\nA: b".repeat(MAX_FIELDS)) && !accepts("\nA: b".repeat(MAX_FIELDS + 1)));
+        let long = |length| accepts(format!("\nA: {}", "b".repeat(length)));
         assert!(long(MAX_HEAD_BYTES - 100) && !long(MAX_HEAD_BYTES));
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Link, Opened};
+use super::{ConnectionInfo, OpenedStream};
 use crate::message::MAX_HEAD_BYTES;
 use crate::socket::Io;
 
@@ -45,25 +45,25 @@ pub(super) struct Connection {
     sender: SendRequest<Bytes>,
     /// The reference count is the number of open streams, plus one for the pool.
     streams: Arc<()>,
-    health: Arc<Health>,
+    health: Arc<ConnectionHealth>,
     is_tls: bool,
     /// Closes the client's connection to which this one is tied.
     client: Option<CancellationToken>,
-    pub(super) link: Link,
+    pub(super) link: ConnectionInfo,
 }
 
 #[derive(Default)]
-struct Health {
+struct ConnectionHealth {
     /// Each stuck upload and each unanswered ping holds a clone.
     stalls: Arc<()>,
-    asked: Notify,
-    answered: Notify,
+    request_sent: Notify,
+    response_received: Notify,
 }
 
 impl Connection {
     /// Waits for the backend's settings. Fails with `InvalidData` if it sends something else.
     pub(super) async fn handshake(
-        Opened { io, link, .. }: Opened,
+        OpenedStream { io, link, .. }: OpenedStream,
         is_tls: bool,
         client: Option<CancellationToken>,
     ) -> io::Result<Self> {
@@ -93,14 +93,18 @@ impl Connection {
             })
         })
         .await?;
-        let health = Arc::new(Health::default());
+        let health = Arc::new(ConnectionHealth::default());
         let name = || "HTTP/2 to a backend".to_owned();
         let pinging = connection.ping_pong().map(|pings| {
             let pinging = guard(Work::Connection, name, health.clone().ping_when_silent(pings));
             AbortOnDropHandle::new(tokio::spawn(pinging))
         });
         let tie = client.clone().map(|client| (client, sender.clone()));
-        tokio::spawn(guard(Work::Connection, name, drive(connection, tie).map(|()| drop(pinging))));
+        tokio::spawn(guard(
+            Work::Connection,
+            name,
+            run_connection(connection, tie).map(|()| drop(pinging)),
+        ));
         Ok(Self { sender, streams: Arc::default(), health, is_tls, client, link })
     }
 
@@ -114,14 +118,14 @@ impl Connection {
         self.client.as_ref().is_some_and(|closing| !closing.is_cancelled())
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_room_for_stream(&self) -> bool {
         Arc::strong_count(&self.streams) <= self.sender.current_max_send_streams().min(MAX_STREAMS)
             && Arc::strong_count(&self.health.stalls) == 1
     }
 }
 
 /// Runs a connection. The end or the GOAWAY of a tied one closes its client's connection.
-async fn drive(
+async fn run_connection(
     connection: h2::client::Connection<Box<dyn Io>>,
     tie: Option<(CancellationToken, SendRequest<Bytes>)>,
 ) {
@@ -140,16 +144,16 @@ async fn drive(
     }
 }
 
-impl Health {
+impl ConnectionHealth {
     async fn ping_when_silent(self: Arc<Self>, mut pings: PingPong) {
         loop {
-            self.asked.notified().await;
-            if timeout(PING_DELAY, self.answered.notified()).await.is_ok() {
+            self.request_sent.notified().await;
+            if timeout(PING_DELAY, self.response_received.notified()).await.is_ok() {
                 // Spares a busy connection a wake-up for each request.
                 sleep(PING_DELAY).await;
                 continue;
             }
-            let answered = self.answered.notified();
+            let answered = self.response_received.notified();
             let stall = self.stalls.clone();
             if pings.ping(Ping::opaque()).await.is_err() {
                 return;

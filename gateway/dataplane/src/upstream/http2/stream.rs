@@ -20,23 +20,23 @@ use skiff_panics::{Work, guard};
 use tokio::sync::oneshot;
 
 use super::Connection;
-use crate::message::body::{Body, BodyError, Limits, Polled};
-use crate::message::buffer::Prefix;
-use crate::message::http2::{Receiving, Sending};
+use crate::message::body::{Body, BodyError, BodyLimits, PolledFrame};
+use crate::message::buffer::BodyPrefix;
+use crate::message::http2::{BodySender, Http2Body};
 use crate::message::{self, headers};
-use crate::message::{Interim, Loss};
-use crate::upstream::{Failure, answered};
+use crate::message::{InterimResponseQueue, ResponseLoss};
+use crate::upstream::{AttemptFailure, answered};
 
 /// Counts as an open stream until both directions have ended.
-struct Slot {
+struct StreamSlot {
     _streams: Arc<()>,
 }
 
-struct Download {
-    body: Receiving,
+struct ResponseBody {
+    body: Http2Body,
     /// Cancels an upload that outlasts the response's head.
     cancel_tx: Option<oneshot::Sender<()>>,
-    _slot: Arc<Slot>,
+    _slot: Arc<StreamSlot>,
 }
 
 impl Connection {
@@ -44,48 +44,51 @@ impl Connection {
         mut self,
         head: &Parts,
         body: Body,
-        limits: Limits,
-        interim: Option<&Interim>,
-    ) -> Result<Response<Body>, Failure> {
-        let request = self.request(head, &body).map_err(|err| Failure::Invalid(err.to_string()))?;
+        limits: BodyLimits,
+        interim: Option<&InterimResponseQueue>,
+    ) -> Result<Response<Body>, AttemptFailure> {
+        let request = self
+            .build_http2_request(head, &body)
+            .map_err(|err| AttemptFailure::Invalid(err.to_string()))?;
         let is_over = body.is_end_stream();
         let (mut response, stream) = match self.sender.send_request(request, is_over) {
             Ok(opened) => opened,
             Err(err) if err.is_io() || err.is_go_away() => {
-                return Err(Failure::Refused(Some(body)));
+                return Err(AttemptFailure::Refused(Some(body)));
             }
-            Err(err) => return Err(Failure::Invalid(err.to_string())),
+            Err(err) => return Err(AttemptFailure::Invalid(err.to_string())),
         };
-        self.health.asked.notify_waiters();
-        let copy = matches!(body, Body::Stream(_)).then(Prefix::default);
-        let mut upload = Sending::new(stream, body, Reason::CANCEL);
-        (upload.copy, upload.stalls) = (copy, Arc::downgrade(&self.health.stalls));
-        let answer = poll_fn(|cx| {
+        self.health.request_sent.notify_waiters();
+        let copy = matches!(body, Body::Stream(_)).then(BodyPrefix::default);
+        let mut upload = BodySender::new(stream, body, Reason::CANCEL);
+        upload.copy = copy;
+        upload.stalls = Arc::downgrade(&self.health.stalls);
+        let final_response = poll_fn(|cx| {
             while let Some(interim) = interim
-                && let Poll::Ready(Some(Ok(early))) = response.poll_informational(cx)
+                && let Poll::Ready(Some(Ok(interim_response))) = response.poll_informational(cx)
             {
-                interim.push(early.status(), early.into_parts().0.headers);
+                interim.push(interim_response.status(), interim_response.into_parts().0.headers);
             }
             Pin::new(&mut response).poll(cx)
         });
         let response = tokio::select! {
             biased;
-            Err(err) = upload.run() => return Err(Failure::Broken(Loss::Closed, err.to_string())),
-            response = answer => response,
+            Err(err) = upload.run() => return Err(AttemptFailure::Broken(ResponseLoss::Closed, err.to_string())),
+            response = final_response => response,
         };
         let (head, stream) = match response {
             Ok(response) => response.into_parts(),
-            Err(err) => return Err(failure(upload, &err)),
+            Err(err) => return Err(classify_stream_error(upload, &err)),
         };
-        self.health.answered.notify_waiters();
-        let slot = Arc::new(Slot { _streams: self.streams });
-        let cancel_tx = (!upload.is_over).then(|| detach(upload, slot.clone()));
+        self.health.response_received.notify_waiters();
+        let slot = Arc::new(StreamSlot { _streams: self.streams });
+        let cancel_tx = (!upload.is_over).then(|| detach_upload(upload, slot.clone()));
         let download =
-            Download { body: Receiving::new(stream, &head.headers), cancel_tx, _slot: slot };
-        Ok(Response::from_parts(head, Body::limited(download, limits)))
+            ResponseBody { body: Http2Body::new(stream, &head.headers), cancel_tx, _slot: slot };
+        Ok(Response::from_parts(head, Body::with_limits(download, limits)))
     }
 
-    fn request(&self, head: &Parts, body: &Body) -> Result<Request<()>, http::Error> {
+    fn build_http2_request(&self, head: &Parts, body: &Body) -> Result<Request<()>, http::Error> {
         let mut headers = head.headers.clone();
         // A filter may have added some.
         headers::remove_where(&mut headers, |name| name != "te" && headers::is_hop_by_hop(name));
@@ -101,7 +104,7 @@ impl Connection {
         *request.uri_mut() = Uri::builder()
             .scheme(if self.is_tls { Scheme::HTTPS } else { Scheme::HTTP })
             .authority(host.as_ref().map_or(&[][..], HeaderValue::as_bytes))
-            .path_and_query(message::target(&head.uri))
+            .path_and_query(message::request_target(&head.uri))
             .build()?;
         *request.method_mut() = head.method.clone();
         *request.version_mut() = Version::HTTP_2;
@@ -112,7 +115,7 @@ impl Connection {
 
 /// Moves the rest to a task, because the client may not read the response before it has
 /// sent everything.
-fn detach(mut upload: Sending<Body>, slot: Arc<Slot>) -> oneshot::Sender<()> {
+fn detach_upload(mut upload: BodySender<Body>, slot: Arc<StreamSlot>) -> oneshot::Sender<()> {
     let (cancel_tx, cancel_rx) = oneshot::channel();
     let name = || "an upload".to_owned();
     upload.copy = None;
@@ -123,7 +126,7 @@ fn detach(mut upload: Sending<Body>, slot: Arc<Slot>) -> oneshot::Sender<()> {
             biased;
             _ = sending.as_mut() => {}
             cancelled = cancel_rx => if cancelled.is_err() {
-                answered::finish(sending.as_mut()).await;
+                answered::finish_unless_stalled(sending.as_mut()).await;
             },
         }
         drop(slot);
@@ -131,25 +134,26 @@ fn detach(mut upload: Sending<Body>, slot: Arc<Slot>) -> oneshot::Sender<()> {
     cancel_tx
 }
 
-fn failure(upload: Sending<Body>, err: &h2::Error) -> Failure {
+fn classify_stream_error(upload: BodySender<Body>, err: &h2::Error) -> AttemptFailure {
     match err.reason().filter(|_| err.is_remote()) {
         // h2 reports a GOAWAY only to the streams above its last id.
         Some(reason) if err.is_go_away() || reason == Reason::REFUSED_STREAM => {
-            Failure::Refused(upload.rewind())
+            AttemptFailure::Refused(upload.into_whole_body())
         }
-        Some(reason) => Failure::Reset(reason),
-        None if err.is_reset() => Failure::malformed(&err.to_string()),
-        None => {
-            Failure::Broken(Loss::Closed, format!("the connection to the backend failed: {err}"))
-        }
+        Some(reason) => AttemptFailure::Reset(reason),
+        None if err.is_reset() => AttemptFailure::malformed(&err.to_string()),
+        None => AttemptFailure::Broken(
+            ResponseLoss::Closed,
+            format!("the connection to the backend failed: {err}"),
+        ),
     }
 }
 
-impl http_body::Body for Download {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         Pin::new(&mut self.body).poll_frame(cx)
     }
 
@@ -162,7 +166,7 @@ impl http_body::Body for Download {
     }
 }
 
-impl Drop for Download {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         if let Some(cancel_tx) = self.cancel_tx.take().filter(|_| !self.body.is_end_stream()) {
             let _ = cancel_tx.send(());

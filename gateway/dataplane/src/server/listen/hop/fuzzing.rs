@@ -10,9 +10,9 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio_util::io::StreamReader;
 
-use super::detect::{self, Detected};
-use super::requests::Requests;
-use crate::message::http1::Verbatim;
+use super::detect::{self, DetectedProtocol};
+use super::requests::RequestReader;
+use crate::message::http1::VerbatimHead;
 use crate::socket::Io;
 
 /// Well-formed connections, as a start for damaged ones.
@@ -26,7 +26,7 @@ pub const HOP_SAMPLES: [&str; 4] = [
 
 /// A request as the hop would forward it.
 #[derive(Debug, PartialEq)]
-struct Taken {
+struct ParsedRequest {
     method: Method,
     target: String,
     fields: Vec<u8>,
@@ -43,67 +43,79 @@ pub fn hop(data: &[u8]) -> usize {
     let Some(([mode, sizes @ ..], input)) = data.split_first_chunk::<5>() else { return 0 };
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async {
-        let whole = with_own(input, &[usize::MAX], mode % 2 == 1).await;
+        let whole = parse_with_hop_parser(input, &[usize::MAX], mode % 2 == 1).await;
         let sizes = sizes.map(|size| usize::from(size).max(1));
-        assert_eq!(whole, with_own(input, &sizes, mode % 2 == 1).await, "in pieces of {sizes:?}");
-        for (own, (method, body)) in whole.iter().zip(with_hyper(input).await) {
-            assert_eq!((&own.method, &own.body), (&method, &body));
+        assert_eq!(
+            whole,
+            parse_with_hop_parser(input, &sizes, mode % 2 == 1).await,
+            "in pieces of {sizes:?}"
+        );
+        for (request, (method, body)) in whole.iter().zip(parse_with_hyper(input).await) {
+            assert_eq!((&request.method, &request.body), (&method, &body));
         }
         // Otherwise a request would pass routes and guards as a stream.
-        assert!(whole.is_empty() || matches!(detect::http(input), Some(Detected::Http1)));
+        assert!(
+            whole.is_empty() || matches!(detect::detect_http(input), Some(DetectedProtocol::Http1))
+        );
         whole.len()
     })
 }
 
 /// Each read gets one piece of `input`. Their sizes repeat.
-async fn with_own(input: &[u8], sizes: &[usize], must_read: bool) -> Vec<Taken> {
-    let mut rest = Bytes::copy_from_slice(input);
-    let pieces = sizes.iter().cycle().map(|&size| rest.split_to(size.min(rest.len())));
+async fn parse_with_hop_parser(
+    input: &[u8],
+    sizes: &[usize],
+    must_read: bool,
+) -> Vec<ParsedRequest> {
+    let mut remaining = Bytes::copy_from_slice(input);
+    let pieces = sizes.iter().cycle().map(|&size| remaining.split_to(size.min(remaining.len())));
     let pieces = Vec::from_iter(pieces.take_while(|piece| !piece.is_empty()).map(io::Result::Ok));
     let reader = StreamReader::new(futures::stream::iter(pieces));
     let io: Box<dyn Io> = Box::new(tokio::io::join(reader, tokio::io::sink()));
-    let mut requests = Requests::new(tokio::io::split(io).0, Vec::new());
-    let mut all = Vec::new();
+    let mut requests = RequestReader::new(tokio::io::split(io).0, Vec::new());
+    let mut parsed = Vec::new();
     loop {
-        let (head, body) = match requests.take(|| must_read) {
+        let (head, body) = match requests.take_request(|| must_read) {
             Ok(Some(request)) => request,
-            Ok(None) if matches!(requests.read().await, Ok(true)) => continue,
+            Ok(None) if matches!(requests.read_more().await, Ok(true)) => continue,
             _ => {
                 // The rest goes to the server unread, so none of it may be missing.
                 assert!(
-                    input.windows(requests.input.len().max(1)).any(|it| it == requests.input)
+                    input
+                        .windows(requests.input.len().max(1))
+                        .any(|window| window == requests.input)
                         || requests.input.is_empty()
                 );
-                return all;
+                return parsed;
             }
         };
-        let reading = async { body.read().await.map_err(io::Error::other) };
+        let reading = async { body.read_to_end().await.map_err(io::Error::other) };
         let Ok(((), (body, trailers))) = tokio::try_join!(requests.finish_upload(), reading) else {
-            return all;
+            return parsed;
         };
-        let verbatim = head.extensions.get::<Verbatim>().expect("a form");
+        let verbatim = head.extensions.get::<VerbatimHead>().expect("a form");
         let mut fields = Vec::new();
-        verbatim.write(&mut fields, &head.headers, None);
+        verbatim.write_headers(&mut fields, &head.headers, None);
         let lines = fields.iter().filter(|byte| matches!(byte, b'\r' | b'\n')).count() / 2;
         assert_eq!(lines, head.headers.len() + 1, "one line for each field");
         let method = head.method;
         let target = head.uri.to_string();
-        all.push(Taken { method, target, fields, body, trailers });
+        parsed.push(ParsedRequest { method, target, fields, body, trailers });
     }
 }
 
-async fn with_hyper(input: &[u8]) -> Vec<(Method, Bytes)> {
-    let all = RefCell::new(Vec::new());
+async fn parse_with_hyper(input: &[u8]) -> Vec<(Method, Bytes)> {
+    let parsed = RefCell::new(Vec::new());
     let service = hyper::service::service_fn(async |request: Request<Incoming>| {
         let (head, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
-        all.borrow_mut().push((head.method, body));
+        parsed.borrow_mut().push((head.method, body));
         Ok::<_, hyper::Error>(Response::new(String::new()))
     });
     let io = TokioIo::new(tokio::io::join(input, tokio::io::sink()));
     let mut server = hyper::server::conn::http1::Builder::new();
     let _ = server.half_close(true).header_read_timeout(None).serve_connection(io, service).await;
-    all.into_inner()
+    parsed.into_inner()
 }
 
 #[cfg(test)]

@@ -40,13 +40,13 @@ use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::detect::Detected;
-pub(crate) use self::session::{InFlight, Session};
-use super::linger::Lingering;
+use self::detect::DetectedProtocol;
+pub(crate) use self::session::{HopSession, InFlightTraffic};
+use super::linger::LingeringStream;
 use super::{Connection, http2};
 use crate::request::Peer;
-use crate::server::tunnel::End;
-use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES};
+use crate::server::tunnel::TunnelEnd;
+use crate::socket::{Io, ResetSwitch, Socket, TLS_QUEUE_BYTES};
 use crate::table::traffic::Guards;
 use crate::table::{Destination, Dialler, MESH_HTTP, spiffe_id};
 use crate::telemetry::observer::Observer;
@@ -108,95 +108,121 @@ pub(crate) struct HopListener {
 }
 
 /// Serves a redirected connection until it ends.
-pub(super) async fn serve(
+pub(super) async fn serve_redirected_connection(
     listener: HopListener,
     mut connection: Connection,
     stream: TcpStream,
 ) -> io::Result<()> {
     // Find the address that the client has dialled, and its routes and guards.
     Arc::make_mut(&mut connection.peer).destination = Some(original_destination(&stream)?);
-    let reset = Reset::default();
-    let io = Box::new(Socket::relayed(stream, &reset, listener.side == Side::Outbound)?);
+    let reset = ResetSwitch::default();
+    let io = Box::new(Socket::for_relay(stream, &reset, listener.side == Side::Outbound)?);
     listener.hop.ready(&connection.peer).await;
-    let session = Session::new(listener, &connection, reset.clone()).inspect_err(|reason| {
+    let session = HopSession::new(listener, &connection, reset.clone()).inspect_err(|reason| {
         tracing::debug!(client = %connection.peer.address, reason, "refused");
-        reset.arm();
+        reset.reset_on_drop();
     });
     let session = Arc::new(session.map_err(io::Error::other)?);
     connection.hop_session = Some(session.clone());
 
     // Serve the connection until it ends, or until the session demands a reset.
     let peer = connection.peer.clone();
-    let shared = session.clone();
+    let task_session = session.clone();
     let name = || "a connection of a hop".to_owned();
     // A task of its own, so that no request polls the other branch.
-    let serving = Box::pin(async move { dispatch(connection, &shared, (io, Vec::new())).await });
+    let serving = Box::pin(async move {
+        detect_protocol_and_serve(connection, &task_session, (io, Vec::new())).await
+    });
     let mut serving = AbortOnDropHandle::new(tokio::spawn(guard(Work::Connection, name, serving)));
     tokio::select! {
         _ = &mut serving => {}
-        () = session.watch(&peer) => session.reset_both(),
+        () = session.wait_until_reset_needed(&peer) => session.reset_client_and_upstream(),
     }
-    session.finish();
+    session.close_private_upstreams();
     Ok(())
 }
 
 /// Detects the protocol and starts its server. After a TLS handshake it detects again, inside.
-async fn dispatch(mut connection: Connection, session: &Session, mut client: End) -> Option<()> {
+async fn detect_protocol_and_serve(
+    mut connection: Connection,
+    session: &HopSession,
+    mut client: TunnelEnd,
+) -> Option<()> {
     loop {
         let (detected, upstream) =
-            Box::pin(sniff::protocol(&connection, session, &mut client)).await?;
-        let to = session.destination(&connection.peer);
-        let is_admitted = Guards(&to.policies).admit_connection(&connection.peer.caller()).is_ok();
+            Box::pin(sniff::sniff_protocol(&connection, session, &mut client)).await?;
+        let destination = session.destination(&connection.peer);
+        let is_admitted =
+            Guards(&destination.policies).admit_connection(&connection.peer.caller()).is_ok();
         match detected {
-            Detected::Mesh(hello) => {
+            DetectedProtocol::Mesh(hello) => {
                 drop(upstream);
                 let accepted =
                     Box::pin(accept_mtls(&mut connection, session, *hello, client.0)).await;
                 let refuse = |error: &io::Error| {
-                    stream::refuse(&connection, session, &format!("mutual TLS failed: {error}"));
+                    stream::report_refusal(
+                        &connection,
+                        session,
+                        &format!("mutual TLS failed: {error}"),
+                    );
                 };
                 client = (accepted.inspect_err(refuse).ok()?, Vec::new());
                 continue;
             }
-            Detected::Http1 if is_admitted => {
-                *session.origin.own.lock() = upstream.and_then(|upstream| upstream.opened.ok());
-                Box::pin(http1::serve(&Arc::new(connection), session, client)).await;
+            DetectedProtocol::Http1 if is_admitted => {
+                *session.origin.dedicated_connection.lock() =
+                    upstream.and_then(|upstream| upstream.opened.ok());
+                Box::pin(http1::serve_http1(&Arc::new(connection), session, client)).await;
             }
-            Detected::Http2 if is_admitted => {
+            DetectedProtocol::Http2 if is_admitted => {
                 drop(upstream);
-                Box::pin(serve_http2(&Arc::new(connection), session, client)).await;
+                Box::pin(connect_and_serve_http2(&Arc::new(connection), session, client)).await;
             }
             // This also refuses the HTTP clients that are not admitted.
-            _ => Box::pin(stream::forward(&Arc::new(connection), session, client, upstream)).await,
+            _ => {
+                Box::pin(stream::relay_opaque_stream(
+                    &Arc::new(connection),
+                    session,
+                    client,
+                    upstream,
+                ))
+                .await
+            }
         }
         return Some(());
     }
 }
 
 /// Reaches a server first: a gRPC client takes the hop's settings for a sign that it is ready.
-async fn serve_http2(connection: &Arc<Connection>, session: &Session, (io, early): End) {
-    let to = session.destination(&connection.peer);
+async fn connect_and_serve_http2(
+    connection: &Arc<Connection>,
+    session: &HopSession,
+    (io, early): TunnelEnd,
+) {
+    let destination = session.destination(&connection.peer);
     let origin = &session.origin;
-    let may_pass = Guards(&to.policies).may_admit(&connection.peer.caller()).is_ok();
+    let may_pass = Guards(&destination.policies).may_admit(&connection.peer.caller()).is_ok();
     if let Some(upstream) =
-        to.only_upstream().filter(|_| may_pass && !origin.is_trunk.load(Relaxed))
+        destination.required_upstream().filter(|_| may_pass && !origin.is_trunk.load(Relaxed))
     {
-        let long = connection.shared.options.first_request_timeout;
-        let limit = if origin.is_direct { long } else { sniff::SHORT_TIMEOUT };
-        let reaching = upstream::ensure_http2(upstream, &session.dialler, origin);
-        if let Ok(Err(error)) = timeout(limit, reaching).await {
+        let long_timeout = connection.shared.options.first_request_timeout;
+        let limit = if origin.is_direct { long_timeout } else { sniff::SHORT_TIMEOUT };
+        let connecting = upstream::ensure_http2_connection(upstream, &session.dialler, origin);
+        if let Ok(Err(error)) = timeout(limit, connecting).await {
             let reason = format!("cannot reach {}: {error}", upstream.name);
-            stream::refuse(connection, session, &reason);
-            return session.reset.arm();
+            stream::report_refusal(connection, session, &reason);
+            return session.reset.reset_on_drop();
         }
     }
-    let _ = http2::serve(connection, Lingering::new(io, early.into(), connection.clone())).await;
+    let _ =
+        http2::serve_http2(connection, LingeringStream::new(io, early.into(), connection.clone()))
+            .await;
 }
 
 /// Completes a handshake of mutual TLS, which alone gives a client an identity.
 async fn accept_mtls(
     connection: &mut Connection,
-    session: &Session,
+    session: &HopSession,
     hello: Accepted,
     io: Box<dyn Io>,
 ) -> io::Result<Box<dyn Io>> {
@@ -221,7 +247,9 @@ fn original_destination(stream: &TcpStream) -> io::Result<SocketAddr> {
     let original = match local {
         SocketAddr::V4(_) => ip_original_dst(stream).map(SocketAddr::V4),
         // Without the flow label, which would make equal addresses differ.
-        SocketAddr::V6(_) => ipv6_original_dst(stream).map(|to| (*to.ip(), to.port()).into()),
+        SocketAddr::V6(_) => {
+            ipv6_original_dst(stream).map(|address| (*address.ip(), address.port()).into())
+        }
     };
     Ok(original.unwrap_or(local))
 }

@@ -26,42 +26,44 @@ use httparse::{ParserConfig, Status};
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::sync::mpsc;
 
-use crate::message::body::{Body, BodyError, Polled};
-use crate::message::http1::{Decoder, MAX_HEAD_BYTES, MAX_HOP_FIELDS, Verbatim, content_length};
+use crate::message::body::{Body, BodyError, PolledFrame};
+use crate::message::http1::{
+    BodyDecoder, MAX_HEAD_BYTES, MAX_HOP_FIELDS, VerbatimHead, parse_content_length,
+};
 use crate::message::{self, raw_target};
 use crate::socket::Io;
-use crate::upstream::Origin;
+use crate::upstream::HopClientState;
 
 const HEAD_READ_BYTES: usize = 4 << 10;
 const BODY_READ_BYTES: usize = 64 << 10;
 
-pub(super) struct Requests {
+pub(super) struct RequestReader {
     pub(super) io: ReadHalf<Box<dyn Io>>,
     pub(super) input: BytesMut,
     /// The rest of the current request's body.
-    upload: Option<(Decoder, mpsc::Sender<Piece>)>,
+    upload: Option<(BodyDecoder, mpsc::Sender<BodyPiece>)>,
 }
 
 /// A frame, and the position in the body after it.
-type Piece = (Option<Frame<Bytes>>, Decoder);
+type BodyPiece = (Option<Frame<Bytes>>, BodyDecoder);
 
 /// The input is no request that the hop could forward with the same meaning.
-pub(super) struct Unreadable;
+pub(super) struct UnparsableRequest;
 
 /// A request's body that is still arriving: its position, and the frames from `finish_upload`.
-struct Upload(Decoder, mpsc::Receiver<Piece>);
+struct StreamingBody(BodyDecoder, mpsc::Receiver<BodyPiece>);
 
-impl Requests {
+impl RequestReader {
     pub(super) fn new(io: ReadHalf<Box<dyn Io>>, early: Vec<u8>) -> Self {
         Self { io, input: Bytes::from(early).into(), upload: None }
     }
 
     /// Takes a request whose head is complete. `must_read` also takes those whose target the hop
     /// would change: whole URLs, and those with a fragment.
-    pub(super) fn take(
+    pub(super) fn take_request(
         &mut self,
         must_read: impl Fn() -> bool,
-    ) -> Result<Option<(Parts, Body)>, Unreadable> {
+    ) -> Result<Option<(Parts, Body)>, UnparsableRequest> {
         if self.input.is_empty() {
             return Ok(None);
         }
@@ -78,26 +80,28 @@ impl Requests {
         let length = match status {
             Ok(Status::Complete(length)) => length,
             Ok(Status::Partial) if input.len() < MAX_HEAD_BYTES => return Ok(None),
-            _ => return Err(Unreadable),
+            _ => return Err(UnparsableRequest),
         };
 
         // Check its target and framing, and only then consume it.
-        let is_usual =
-            parsed.path.is_some_and(|it| it.starts_with(['/', '*']) && !it.contains('#'));
-        let request = convert(&input[..length], &parsed).filter(|_| is_usual || must_read());
-        let (head, decoder) = request.ok_or(Unreadable)?;
+        let has_usual_target = parsed
+            .path
+            .is_some_and(|target| target.starts_with(['/', '*']) && !target.contains('#'));
+        let request = to_head_and_decoder(&input[..length], &parsed)
+            .filter(|_| has_usual_target || must_read());
+        let (head, decoder) = request.ok_or(UnparsableRequest)?;
         self.input.advance(length);
 
         // A body that has arrived is taken whole. Otherwise `finish_upload` streams it.
         let body = match decoder {
-            Decoder::Length(0) => Body::empty(),
-            Decoder::Length(length) if length <= self.input.len() as u64 => {
+            BodyDecoder::Length(0) => Body::empty(),
+            BodyDecoder::Length(length) if length <= self.input.len() as u64 => {
                 Body::Full(self.input.split_to(length as usize).freeze())
             }
             _ => {
                 let (piece_tx, piece_rx) = mpsc::channel(4);
                 self.upload = Some((decoder, piece_tx));
-                Body::Stream(Box::pin(Upload(decoder, piece_rx)))
+                Body::Stream(Box::pin(StreamingBody(decoder, piece_rx)))
             }
         };
         Ok(Some((head, body)))
@@ -108,9 +112,9 @@ impl Requests {
     }
 
     /// Returns `false` at the end of the stream.
-    pub(super) async fn read(&mut self) -> io::Result<bool> {
+    pub(super) async fn read_more(&mut self) -> io::Result<bool> {
         let wanted = match self.upload {
-            Some((Decoder::Length(left) | Decoder::ChunkData(left), _)) => left as usize,
+            Some((BodyDecoder::Length(left) | BodyDecoder::ChunkData(left), _)) => left as usize,
             _ => 0,
         };
         self.input.reserve(wanted.clamp(HEAD_READ_BYTES, BODY_READ_BYTES));
@@ -130,8 +134,9 @@ impl Requests {
             }
             if is_done {
                 // An idle connection keeps no large buffer.
-                (self.upload, self.input) = (None, self.input[..].into());
-            } else if !has_frame && !self.read().await? {
+                self.input = self.input[..].into();
+                self.upload = None;
+            } else if !has_frame && !self.read_more().await? {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -139,15 +144,18 @@ impl Requests {
     }
 
     /// Reads while a request is served. Returns when the client has nothing more to send.
-    pub(super) async fn watch(&mut self, origin: &Origin) -> io::Result<()> {
+    pub(super) async fn read_until_client_closes(
+        &mut self,
+        origin: &HopClientState,
+    ) -> io::Result<()> {
         // Here, because an error drops the request and its upstream connection.
-        self.read_ahead(origin).await.inspect_err(|error| propagate_error(error, origin))
+        self.read_ahead(origin).await.inspect_err(|error| pass_reset_to_server(error, origin))
     }
 
-    async fn read_ahead(&mut self, origin: &Origin) -> io::Result<()> {
+    async fn read_ahead(&mut self, origin: &HopClientState) -> io::Result<()> {
         self.finish_upload().await?;
         while self.input.len() < MAX_HEAD_BYTES {
-            if !self.read().await? {
+            if !self.read_more().await? {
                 origin.has_ended.store(self.input.trim_ascii().is_empty(), Relaxed);
                 return Ok(());
             }
@@ -157,26 +165,32 @@ impl Requests {
 }
 
 /// Passes the client's reset on to the server. An early close is no reset.
-pub(super) fn propagate_error(error: &io::Error, origin: &Origin) {
+pub(super) fn pass_reset_to_server(error: &io::Error, origin: &HopClientState) {
     if error.kind() != io::ErrorKind::UnexpectedEof {
-        origin.pass_reset();
+        origin.forward_reset();
     }
 }
 
 /// Refuses all framing about which servers disagree (RFC 9112, section 6.3).
-fn convert(raw: &[u8], parsed: &httparse::Request<'_, '_>) -> Option<(Parts, Decoder)> {
+fn to_head_and_decoder(
+    raw: &[u8],
+    parsed: &httparse::Request<'_, '_>,
+) -> Option<(Parts, BodyDecoder)> {
     let (mut head, ()) = Request::new(()).into_parts();
     head.method = parsed.method?.parse().ok().filter(|method| method != Method::CONNECT)?;
     head.version = if parsed.version? == 1 { Version::HTTP_11 } else { Version::HTTP_10 };
     let mut target = Vec::with_capacity(parsed.path?.len());
-    raw_target::mask(parsed.path?.as_bytes(), &mut target);
+    raw_target::mask_request_line(parsed.path?.as_bytes(), &mut target);
     head.uri = http::Uri::from_maybe_shared(Bytes::from(target)).ok()?;
-    raw_target::unmask(&mut head);
-    let (verbatim, mut headers) = Verbatim::read(raw, head.version, parsed.headers)?;
-    let decoder = match content_length(&mut headers).ok()? {
-        length if !headers.contains_key(TRANSFER_ENCODING) => Decoder::Length(length.unwrap_or(0)),
+    raw_target::unmask_target(&mut head);
+    let (verbatim, mut headers) =
+        VerbatimHead::from_parsed_fields(raw, head.version, parsed.headers)?;
+    let decoder = match parse_content_length(&mut headers).ok()? {
+        length if !headers.contains_key(TRANSFER_ENCODING) => {
+            BodyDecoder::Length(length.unwrap_or(0))
+        }
         None if head.version == Version::HTTP_11 && message::is_chunked(&headers) => {
-            Decoder::ChunkSize
+            BodyDecoder::ChunkSize
         }
         _ => return None,
     };
@@ -185,16 +199,16 @@ fn convert(raw: &[u8], parsed: &httparse::Request<'_, '_>) -> Option<(Parts, Dec
     Some((head, decoder))
 }
 
-impl http_body::Body for Upload {
+impl http_body::Body for StreamingBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         if self.0.is_done() {
             return Poll::Ready(None);
         }
-        let (frame, position) = ready!(self.1.poll_recv(cx)).ok_or(BodyError::Broken)?;
-        self.0 = position;
+        let (frame, decoder) = ready!(self.1.poll_recv(cx)).ok_or(BodyError::Broken)?;
+        self.0 = decoder;
         Poll::Ready(frame.map(Ok))
     }
 

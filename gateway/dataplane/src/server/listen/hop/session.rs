@@ -22,11 +22,11 @@ use tokio::time::sleep;
 
 use super::{Hop, HopListener, Side, stream};
 use crate::request::Peer;
-use crate::server::admitted::Admitted;
+use crate::server::admitted::AdmittedRequest;
 use crate::server::listen::Connection;
-use crate::socket::Reset;
+use crate::socket::ResetSwitch;
 use crate::table::{Destination, Dialler};
-use crate::upstream::{Origin, pool};
+use crate::upstream::{HopClientState, pool};
 
 /// Time for the connections of an ended pod to close by themselves. The agent waits a little
 /// longer before it takes the pod's network.
@@ -36,23 +36,23 @@ const RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A check may wait for an authentication service.
 const PARALLEL_CHECKS: usize = 64;
 
-pub(crate) struct Session {
+pub(crate) struct HopSession {
     pub(crate) hop: Arc<dyn Hop>,
     pub(crate) dialler: Dialler,
-    pub(crate) origin: Arc<Origin>,
+    pub(crate) origin: Arc<HopClientState>,
     pub(super) side: Side,
     /// Makes the client's socket end with a reset.
-    pub(super) reset: Reset,
+    pub(super) reset: ResetSwitch,
     /// No endpoint is left that could serve another request.
     pub(super) lacks_endpoints: AtomicBool,
-    cached: Mutex<Cached>,
-    in_flight: Mutex<Vec<Weak<InFlight>>>,
+    cached: Mutex<CachedDestination>,
+    in_flight: Mutex<Vec<Weak<InFlightTraffic>>>,
     /// Makes [`Self::watch`] authorize the entries of `in_flight` again.
     recheck: Notify,
 }
 
 /// The hop's last answer about this connection. It is asked again after each change.
-struct Cached {
+struct CachedDestination {
     changes: watch::Receiver<()>,
     /// The last one, if the pod has ended.
     destination: Arc<Destination>,
@@ -61,31 +61,43 @@ struct Cached {
 
 /// A stream or request that has passed the guards. Until it is dropped, it is authorized again
 /// after each change.
-pub(crate) struct InFlight {
+pub(crate) struct InFlightTraffic {
     connection: Arc<Connection>,
     /// `None` for a stream.
-    request: Option<tokio::sync::Mutex<Box<Admitted>>>,
+    request: Option<tokio::sync::Mutex<Box<AdmittedRequest>>>,
     abort: Option<AbortHandle>,
 }
 
-impl Session {
+impl HopSession {
     /// Fails if the hop refuses the connection.
     pub(super) fn new(
         HopListener { side, hop, mut changes }: HopListener,
         connection: &Connection,
-        reset: Reset,
+        reset: ResetSwitch,
     ) -> Result<Self, String> {
         changes.mark_unchanged();
         let peer = &connection.peer;
         let closing = connection.stop.clone();
-        let cached = Cached { changes, destination: hop.destination(peer)?, has_pod_ended: false };
+        let cached = CachedDestination {
+            changes,
+            destination: hop.destination(peer)?,
+            has_pod_ended: false,
+        };
         let is_direct = side != Side::Outbound || hop.is_direct(peer);
         // A dialler of its own keeps other clients off its pooled connections.
         let dialler = if is_direct { Dialler::new(hop.dialler(peer)) } else { hop.dialler(peer) };
-        let origin = Arc::new(Origin::new(is_direct, closing));
-        let (lacks_endpoints, in_flight, recheck) = Default::default();
-        let cached = Mutex::new(cached);
-        Ok(Self { hop, dialler, origin, side, reset, lacks_endpoints, cached, in_flight, recheck })
+        let origin = Arc::new(HopClientState::new(is_direct, closing));
+        Ok(Self {
+            hop,
+            dialler,
+            origin,
+            side,
+            reset,
+            lacks_endpoints: AtomicBool::new(false),
+            cached: Mutex::new(cached),
+            in_flight: Mutex::default(),
+            recheck: Notify::new(),
+        })
     }
 
     pub(crate) fn is_inbound(&self) -> bool {
@@ -107,36 +119,39 @@ impl Session {
 
     /// Whether the client meets the loss of its server as it would without a hop. A route answers
     /// with a status instead, as the Gateway API demands.
-    pub(crate) fn passes_losses(&self, peer: &Peer) -> bool {
+    pub(crate) fn passes_on_server_failures(&self, peer: &Peer) -> bool {
         self.destination(peer).routes.is_none()
     }
 
     /// Registers a request, or else the connection's stream, so that changed guards check it again.
-    pub(crate) fn track(
+    pub(crate) fn track_in_flight(
         &self,
         connection: &Arc<Connection>,
-        request: Option<Box<Admitted>>,
+        request: Option<Box<AdmittedRequest>>,
         abort: Option<AbortHandle>,
-    ) -> Arc<InFlight> {
+    ) -> Arc<InFlightTraffic> {
         // The guards may have changed while the request waited for its authentication.
         let newest = self.destination(&connection.peer);
-        let passed = request.as_ref().map(|it| it.routed.gateway_policies.iter().map(Arc::as_ptr));
-        if passed.is_some_and(|passed| passed.ne(newest.policies.iter().map(Arc::as_ptr))) {
-            self.recheck.notify_one();
+        if let Some(admitted) = &request {
+            let checked_policies = admitted.routed.gateway_policies.iter().map(Arc::as_ptr);
+            let newest_policies = newest.policies.iter().map(Arc::as_ptr);
+            if checked_policies.ne(newest_policies) {
+                self.recheck.notify_one();
+            }
         }
         let request = request.map(tokio::sync::Mutex::new);
-        let entry = Arc::new(InFlight { connection: connection.clone(), request, abort });
-        let mut all = self.in_flight.lock();
+        let entry = Arc::new(InFlightTraffic { connection: connection.clone(), request, abort });
+        let mut entries = self.in_flight.lock();
         // Drop finished entries only when the list would have to grow.
-        if all.len() == all.capacity() {
-            all.retain(|entry| entry.strong_count() > 0);
+        if entries.len() == entries.capacity() {
+            entries.retain(|entry| entry.strong_count() > 0);
         }
-        all.push(Arc::downgrade(&entry));
+        entries.push(Arc::downgrade(&entry));
         entry
     }
 
     /// Notes that a tracked request has switched protocols.
-    pub(super) async fn mark_tunnel(&self, entry: &InFlight) {
+    pub(super) async fn mark_as_tunnel(&self, entry: &InFlightTraffic) {
         if let Some(request) = &entry.request {
             request.lock().await.is_tunnel = true;
             self.recheck.notify_one();
@@ -144,15 +159,17 @@ impl Session {
     }
 
     /// Follows the hop's changes. Returns when the connection has to be reset.
-    pub(super) async fn watch(&self, peer: &Peer) {
+    pub(super) async fn wait_until_reset_needed(&self, peer: &Peer) {
         let mut changes = self.cached.lock().changes.clone();
         loop {
             // If the pod has ended, drain the connection and then reset it.
-            let to = self.destination(peer);
+            let destination = self.destination(peer);
             if self.cached.lock().has_pod_ended {
                 self.origin.closing.cancel();
                 sleep(DRAIN_TIMEOUT).await;
-                if self.is_inbound() && self.tracked().iter().any(|entry| entry.request.is_some()) {
+                if self.is_inbound()
+                    && self.open_in_flight_entries().iter().any(|entry| entry.request.is_some())
+                {
                     sleep(RESPONSE_DRAIN_TIMEOUT).await;
                 }
                 return;
@@ -162,17 +179,18 @@ impl Session {
                 return;
             }
             // Wait for the next change. Close gracefully if no endpoint is left.
-            let deserted = async {
-                let upstream =
-                    to.only_upstream().filter(|_| !self.lacks_endpoints.load(Relaxed))?;
-                upstream.endpoints.deserted(&self.origin.last_endpoint).await;
+            let no_endpoint_left = async {
+                let upstream = destination
+                    .required_upstream()
+                    .filter(|_| !self.lacks_endpoints.load(Relaxed))?;
+                upstream.endpoints.wait_until_none_usable(&self.origin.last_endpoint).await;
                 Some(())
             };
             // Every arm is cancel-safe.
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = self.recheck.notified() => {}
-                Some(()) = deserted => {
+                Some(()) = no_endpoint_left => {
                     self.lacks_endpoints.store(true, Relaxed);
                     self.origin.closing.cancel();
                 }
@@ -181,43 +199,56 @@ impl Session {
     }
 
     /// Lets the client's connection and its upstream connections end with a reset.
-    pub(super) fn reset_both(&self) {
-        self.reset.arm();
-        self.origin.pass_reset();
+    pub(super) fn reset_client_and_upstream(&self) {
+        self.reset.reset_on_drop();
+        self.origin.forward_reset();
     }
 
     /// Closes the upstream connections that no other client can use.
-    pub(super) fn finish(&self) {
+    pub(super) fn close_private_upstreams(&self) {
         self.origin.closing.cancel();
         // Pooled connections and requests refer to the origin, and would keep this one open.
-        self.origin.own.lock().take();
+        self.origin.dedicated_connection.lock().take();
         if self.origin.is_direct || self.cached.lock().has_pod_ended {
-            pool::forget(&self.dialler);
+            pool::remove_connections_of(&self.dialler);
         }
     }
 
-    fn tracked(&self) -> Vec<Arc<InFlight>> {
+    fn open_in_flight_entries(&self) -> Vec<Arc<InFlightTraffic>> {
         self.in_flight.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Returns `true` if the guards refuse anything that only the connection's end can stop.
     async fn reauthorize_all(&self) -> bool {
-        let verdicts = futures::stream::iter(self.tracked()).map(|entry| self.reauthorize(entry));
+        let verdicts = futures::stream::iter(self.open_in_flight_entries())
+            .map(|entry| self.reauthorize(entry));
         verdicts.buffer_unordered(PARALLEL_CHECKS).any(ready).await
     }
 
     /// As [`Self::reauthorize_all`], for one stream or request. An HTTP/2 request ends alone.
-    async fn reauthorize(&self, entry: Arc<InFlight>) -> bool {
-        let InFlight { connection, request, abort } = &*entry;
+    async fn reauthorize(&self, entry: Arc<InFlightTraffic>) -> bool {
+        let InFlightTraffic { connection, request, abort } = &*entry;
         let verdict = match request {
-            Some(request) => request.lock().await.check(connection).await.map_err(|it| it.reason),
-            None => stream::admit(connection, self).map_err(|error| error.to_string()),
+            Some(request) => request
+                .lock()
+                .await
+                .check_against_newest_table(connection)
+                .await
+                .map_err(|refusal| refusal.reason),
+            None => stream::check_opaque_stream_allowed(connection, self)
+                .map_err(|error| error.to_string()),
         };
         // A request may have ended meanwhile.
         let Some(reason) = verdict.err().filter(|_| Arc::strong_count(&entry) > 1) else {
             return false;
         };
-        stream::refuse(connection, self, &reason);
-        abort.as_ref().map(AbortHandle::abort).is_none()
+        stream::report_refusal(connection, self, &reason);
+        match abort {
+            Some(abort) => {
+                abort.abort();
+                false
+            }
+            None => true,
+        }
     }
 }

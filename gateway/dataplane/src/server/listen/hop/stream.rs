@@ -8,47 +8,57 @@ use std::sync::Arc;
 
 use tokio::io::AsyncReadExt;
 
-use super::Session;
+use super::HopSession;
 use crate::server::listen::Connection;
-use crate::server::tunnel::{self, End};
+use crate::server::tunnel::{self, TunnelEnd};
 use crate::table::traffic::Guards;
 use crate::table::{AppProtocol, Destination, Source};
 use crate::telemetry::observer::{Flow, Totals};
-use crate::upstream::balance::{self, Chosen};
-use crate::upstream::{self, Opened};
+use crate::upstream::balance::{self, ChosenEndpoint};
+use crate::upstream::{self, OpenedStream};
 
 /// The connection to an endpoint, or the reason why there is none.
 pub(super) struct UpstreamConnection {
-    pub(super) opened: io::Result<Opened>,
+    pub(super) opened: io::Result<OpenedStream>,
     source: Source,
-    endpoint: Option<Chosen>,
+    endpoint: Option<ChosenEndpoint>,
 }
 
 /// Checks the guards, picks a backend by weight, and connects to one of its endpoints.
-pub(super) async fn dial(connection: &Connection, session: &Session) -> UpstreamConnection {
-    let to = session.destination(&connection.peer);
+pub(super) async fn connect_upstream(
+    connection: &Connection,
+    session: &HopSession,
+) -> UpstreamConnection {
+    let destination = session.destination(&connection.peer);
     let mut endpoint = None;
-    let (source, backends) = match &to.stream {
+    let (source, backends) = match &destination.stream {
         Some(route) => (&route.source, &route.backends),
-        None => (&to.route.source, &to.route.backends),
+        None => (&destination.route.source, &destination.route.backends),
     };
     let connecting = async {
-        admit(connection, session)?;
+        check_opaque_stream_allowed(connection, session)?;
         let backend = balance::by_weight(backends)
             .ok_or_else(|| io::Error::other("the route has no backend"))?;
-        let upstream = backend.upstream.as_ref().map_err(|why| io::Error::other(why.as_str()))?;
+        let upstream =
+            backend.upstream.as_ref().map_err(|reason| io::Error::other(reason.as_str()))?;
         let client = connection.client();
-        let policies = [&to.route.policies[..], &to.policies[..]].concat();
-        upstream::stream::connect(upstream, &policies, client, &session.dialler, &mut endpoint)
-            .await
+        let policies = [&destination.route.policies[..], &destination.policies[..]].concat();
+        upstream::stream::connect_to_upstream(
+            upstream,
+            &policies,
+            client,
+            &session.dialler,
+            &mut endpoint,
+        )
+        .await
     };
     UpstreamConnection { opened: Box::pin(connecting).await, source: source.clone(), endpoint }
 }
 
 impl UpstreamConnection {
     /// Continues a connection that has carried requests.
-    pub(super) fn after_requests(opened: Opened, to: &Destination) -> Self {
-        Self { opened: Ok(opened), source: to.route.source.clone(), endpoint: None }
+    pub(super) fn from_http_connection(opened: OpenedStream, destination: &Destination) -> Self {
+        Self { opened: Ok(opened), source: destination.route.source.clone(), endpoint: None }
     }
 
     /// Waits for the server's first bytes; cancel-safe. Returns `false` if none can come.
@@ -67,39 +77,48 @@ impl UpstreamConnection {
 }
 
 /// Relays in both directions. A refused client gets a reset.
-pub(super) async fn forward(
+pub(super) async fn relay_opaque_stream(
     connection: &Arc<Connection>,
-    session: &Session,
-    client: End,
+    session: &HopSession,
+    client: TunnelEnd,
     upstream: Option<UpstreamConnection>,
 ) {
-    session.reset.arm();
+    session.reset.reset_on_drop();
     let UpstreamConnection { opened, source, endpoint } = match upstream {
         Some(upstream) => upstream,
-        None => dial(connection, session).await,
+        None => connect_upstream(connection, session).await,
     };
     let address = endpoint.as_ref().map(|endpoint| endpoint.address.clone());
-    let address = address.or(opened.as_ref().ok().map(Opened::address));
-    let opened = admit(connection, session).and(opened);
+    let address = address.or(opened.as_ref().ok().map(OpenedStream::address));
+    let opened = check_opaque_stream_allowed(connection, session).and(opened);
     let flow = Flow { peer: &connection.peer, route: Some(&source), endpoint: address.as_ref() };
-    let totals = observe(session, flow, opened.as_ref().err().map(ToString::to_string).as_deref());
+    let totals =
+        report_stream(session, flow, opened.as_ref().err().map(ToString::to_string).as_deref());
     let Ok(server) = opened else { return };
-    server.reset.arm();
-    let _in_flight = session.track(connection, None, None);
-    tunnel::relay(&totals, [client, (server.io, server.early)], &mut 0, pending()).await;
+    server.reset.reset_on_drop();
+    let _in_flight = session.track_in_flight(connection, None, None);
+    tunnel::relay_both_directions(&totals, [client, (server.io, server.early)], &mut 0, pending())
+        .await;
 }
 
 /// Records a refusal.
-pub(super) fn refuse(connection: &Connection, session: &Session, reason: &str) {
-    observe(session, Flow { peer: &connection.peer, route: None, endpoint: None }, Some(reason));
+pub(super) fn report_refusal(connection: &Connection, session: &HopSession, reason: &str) {
+    report_stream(
+        session,
+        Flow { peer: &connection.peer, route: None, endpoint: None },
+        Some(reason),
+    );
 }
 
 /// Checks whether the newest guards let this client send bytes that the hop does not parse.
-pub(super) fn admit(connection: &Connection, session: &Session) -> io::Result<()> {
-    let to = session.destination(&connection.peer);
-    let guards = Guards(&to.policies);
+pub(super) fn check_opaque_stream_allowed(
+    connection: &Connection,
+    session: &HopSession,
+) -> io::Result<()> {
+    let destination = session.destination(&connection.peer);
+    let guards = Guards(&destination.policies);
     guards.admit_stream(&connection.peer.caller()).map_err(io::Error::other)?;
-    if to.speaks == AppProtocol::Http && guards.judges_requests() {
+    if destination.speaks == AppProtocol::Http && guards.judges_requests() {
         return Err(io::Error::other(
             "the port is declared as HTTP, and its policies judge each request",
         ));
@@ -107,7 +126,7 @@ pub(super) fn admit(connection: &Connection, session: &Session) -> io::Result<()
     Ok(())
 }
 
-fn observe(session: &Session, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals> {
+fn report_stream(session: &HopSession, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals> {
     if let Some(reason) = refusal {
         tracing::debug!(client = %flow.peer.address, to = ?flow.peer.destination, reason, "refused");
     }

@@ -15,14 +15,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::request::Parts;
-use rule::Http;
+use rule::HttpRequestView;
 pub use rule::{Attribute, Field, Rule};
 use serde_json::Value;
 
 use super::{Access, Traffic};
 use crate::message::path;
 use crate::table::Policy;
-use crate::table::template::Name;
+use crate::table::template::TemplateVariable;
 
 /// The treatment of clients without a certificate of the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,16 +89,21 @@ impl<'a> Guards<'a> {
 
     /// Whether some clients are refused. Limits do not count.
     pub fn restricts(self) -> bool {
-        self.is_strict() || self.0.iter().any(|policy| policy.is_guard() || uses_identity(policy))
+        self.is_strict()
+            || self.0.iter().any(|policy| policy.restricts_access() || sets_identity_header(policy))
     }
 
     /// Whether requests of one connection may fare differently, so that none may pass in a tunnel.
     pub fn judges_requests(self) -> bool {
-        // The application trusts the headers that a template sets.
-        let edits = |it: &Arc<Traffic>| !it.request.is_empty() || it.has_fixed_response();
-        self.uses(Attribute::needs_http)
-            || self.0.iter().flat_map(|policy| &policy.traffic).any(edits)
-            || self.0.iter().any(|it| it.counts_or_authenticates() || it.max_body_bytes.is_some())
+        // The application trusts the headers that a request template sets, so no request may
+        // bypass the template.
+        let edits_requests =
+            |traffic: &Arc<Traffic>| !traffic.request.is_empty() || traffic.has_fixed_response();
+        self.uses_attribute(Attribute::needs_http)
+            || self.0.iter().flat_map(|policy| &policy.traffic).any(edits_requests)
+            || self.0.iter().any(|policy| {
+                policy.has_limits_or_authentication() || policy.max_body_bytes.is_some()
+            })
     }
 
     /// Checks the mode, which needs no knowledge of the protocol.
@@ -111,18 +116,19 @@ impl<'a> Guards<'a> {
 
     /// Checks a connection without HTTP.
     pub fn admit_stream(self, caller: &Caller<'_>) -> Result<(), Denial> {
-        self.admit_client(caller)?;
+        self.check_mode_and_address(caller)?;
         // The application may still find a request in bytes that are none for the proxy.
-        let hides = |traffic: &Traffic| traffic.authenticates() || traffic.has_fixed_response();
+        let must_see_requests =
+            |traffic: &Traffic| traffic.authenticates() || traffic.has_fixed_response();
         for policy in self.0 {
             if policy.basic_auth.is_some()
-                || uses_identity(policy)
-                || policy.traffic.as_deref().is_some_and(hides)
+                || sets_identity_header(policy)
+                || policy.traffic.as_deref().is_some_and(must_see_requests)
             {
                 return Err(Denial::NeedsHttp(policy.name.clone()));
             }
         }
-        self.apply_rules(caller, None)
+        self.check_rules(caller, None)
     }
 
     /// Checks a request, apart from its credentials and limits. `claims` are those of a
@@ -133,92 +139,116 @@ impl<'a> Guards<'a> {
         head: &Parts,
         claims: &Value,
     ) -> Result<(), Denial> {
-        self.admit_client(caller)?;
-        self.authorize(caller, head, claims)
+        self.check_mode_and_address(caller)?;
+        self.authorize_request(caller, head, claims)
     }
 
     /// Checks whether some request of a client could pass. For explanations only.
     pub fn may_admit(self, caller: &Caller<'_>) -> Result<(), Denial> {
-        self.admit_client(caller)?;
-        self.decide(&|rule| rule.holds(caller, None, false), &|rule| rule.holds(caller, None, true))
+        self.check_mode_and_address(caller)?;
+        let denies = |rule: &Rule| rule.matches_call(caller, None, false);
+        let allows = |rule: &Rule| rule.matches_call(caller, None, true);
+        self.check_deny_then_allow(&denies, &allows)
     }
 
     /// Whether a policy checks passwords, keys or tokens.
     pub fn asks_for_credentials(self) -> bool {
-        self.0.iter().any(|it| {
-            it.basic_auth.is_some() || it.traffic.as_deref().is_some_and(Traffic::authenticates)
+        self.0.iter().any(|policy| {
+            policy.basic_auth.is_some()
+                || policy.traffic.as_deref().is_some_and(Traffic::authenticates)
         })
     }
 
     /// The application gets the path as it was sent, so each way to read it has to pass.
-    pub(crate) fn authorize(
+    pub(crate) fn authorize_request(
         self,
         caller: &Caller<'_>,
         head: &Parts,
         claims: &Value,
     ) -> Result<(), Denial> {
-        let judge = |path: &str| self.apply_rules(caller, Some(&Http { head, path, claims }));
-        let sent = head.uri.path();
-        let is_rooted = sent.starts_with('/') || sent == "*";
-        if (is_rooted && path::is_plain(sent)) || !self.uses(|it| *it == Attribute::Path) {
-            return judge(sent);
+        let check_path =
+            |path: &str| self.check_rules(caller, Some(&HttpRequestView { head, path, claims }));
+        let sent_path = head.uri.path();
+        let is_rooted = sent_path.starts_with('/') || sent_path == "*";
+        if (is_rooted && path::is_unambiguous(sent_path))
+            || !self.uses_attribute(|attribute| *attribute == Attribute::Path)
+        {
+            return check_path(sent_path);
         }
-        let readings = path::readings(sent).filter(|_| is_rooted).ok_or(Denial::AmbiguousPath)?;
-        readings.iter().try_for_each(|reading| judge(reading))
+        let readings = path::possible_interpretations(sent_path)
+            .filter(|_| is_rooted)
+            .ok_or(Denial::AmbiguousPath)?;
+        readings.iter().try_for_each(|reading| check_path(reading))
     }
 
     /// Whether a rule has an attribute that passes the test.
-    pub(crate) fn uses(self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
+    pub(crate) fn uses_attribute(self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
         self.authorizations()
-            .flat_map(|(_, own)| own.deny.iter().chain(own.allow.iter().flatten()))
-            .any(|rule| rule.uses(test))
+            .flat_map(|(_, authorization)| {
+                authorization.deny.iter().chain(authorization.allow.iter().flatten())
+            })
+            .any(|rule| rule.uses_attribute(test))
     }
 
-    fn admit_client(self, caller: &Caller<'_>) -> Result<(), Denial> {
+    fn check_mode_and_address(self, caller: &Caller<'_>) -> Result<(), Denial> {
         self.admit_connection(caller)?;
         let address = caller.address.to_canonical();
-        let checked = self.0.iter().try_for_each(|policy| policy.check_client(address));
+        let checked = self.0.iter().try_for_each(|policy| policy.check_client_address(address));
         checked.map_err(|refusal| Denial::Excluded(refusal.reason))
     }
 
-    fn apply_rules(self, caller: &Caller<'_>, http: Option<&Http<'_>>) -> Result<(), Denial> {
-        self.decide(&|rule| rule.denies(caller, http), &|rule| rule.allows(caller, http))
+    fn check_rules(
+        self,
+        caller: &Caller<'_>,
+        http: Option<&HttpRequestView<'_>>,
+    ) -> Result<(), Denial> {
+        let denies = |rule: &Rule| rule.matches_as_deny_rule(caller, http);
+        let allows = |rule: &Rule| rule.matches_as_allow_rule(caller, http);
+        self.check_deny_then_allow(&denies, &allows)
     }
 
-    fn decide(
+    fn check_deny_then_allow(
         self,
         denies: &dyn Fn(&Rule) -> bool,
         allows: &dyn Fn(&Rule) -> bool,
     ) -> Result<(), Denial> {
-        for (policy, own) in self.authorizations() {
-            if let Some(index) = own.deny.iter().position(denies) {
+        for (policy, authorization) in self.authorizations() {
+            if let Some(index) = authorization.deny.iter().position(denies) {
                 return Err(Denial::Denied(policy.name.clone(), index + 1));
             }
         }
-        let lists = || self.authorizations().filter_map(|(of, it)| Some((of, it.allow.as_ref()?)));
-        let mut rules = lists().flat_map(|(_, rules)| rules);
-        if lists().next().is_none() || rules.any(allows) {
+        let allow_lists = || {
+            self.authorizations()
+                .filter_map(|(policy, authorization)| Some((policy, authorization.allow.as_ref()?)))
+        };
+        let mut allow_rules = allow_lists().flat_map(|(_, rules)| rules);
+        if allow_lists().next().is_none() || allow_rules.any(allows) {
             return Ok(());
         }
-        Err(Denial::NotAllowed(lists().map(|(policy, _)| policy.name.clone()).collect()))
+        Err(Denial::NotAllowed(allow_lists().map(|(policy, _)| policy.name.clone()).collect()))
     }
 
     fn strict_policy(self) -> Option<&'a Policy> {
-        let (policy, mode) = self.accesses().find_map(|(of, it)| Some((of, it.mutual_tls?)))?;
+        let (policy, mode) = self
+            .access_settings()
+            .find_map(|(policy, access)| Some((policy, access.mutual_tls?)))?;
         (mode == MutualTls::Strict).then_some(policy)
     }
 
     fn authorizations(self) -> impl Iterator<Item = (&'a Policy, &'a Authorization)> {
-        self.accesses().filter_map(|(policy, it)| Some((policy, it.authorization.as_ref()?)))
+        self.access_settings()
+            .filter_map(|(policy, access)| Some((policy, access.authorization.as_ref()?)))
     }
 
-    fn accesses(self) -> impl Iterator<Item = (&'a Policy, &'a Access)> {
+    fn access_settings(self) -> impl Iterator<Item = (&'a Policy, &'a Access)> {
         self.0.iter().filter_map(|policy| Some((&**policy, &policy.traffic.as_ref()?.access)))
     }
 }
 
 /// Whether a policy names the client in a header. In unread bytes, the client could name another.
-fn uses_identity(policy: &Policy) -> bool {
-    let headers = policy.traffic.iter().flat_map(|it| &it.request.headers);
-    headers.flat_map(|(_, value)| value.names()).any(|name| *name == Name::Identity)
+fn sets_identity_header(policy: &Policy) -> bool {
+    let headers = policy.traffic.iter().flat_map(|traffic| &traffic.request.headers);
+    headers
+        .flat_map(|(_, value)| value.all_variables())
+        .any(|name| *name == TemplateVariable::Identity)
 }

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 use super::Caller;
-use super::wildcard::Wildcard;
+use super::wildcard::WildcardPattern;
 use crate::message::{self, headers};
 use crate::table::{ConfigResult, parse_range};
 
@@ -62,11 +62,11 @@ pub struct Field {
     attribute: Attribute,
     ranges: Vec<IpNet>,
     ports: Vec<u16>,
-    texts: Vec<Wildcard>,
+    texts: Vec<WildcardPattern>,
 }
 
 /// A request with one reading of its path.
-pub(super) struct Http<'a> {
+pub(super) struct HttpRequestView<'a> {
     pub(super) head: &'a Parts,
     pub(super) path: &'a str,
     pub(super) claims: &'a Value,
@@ -102,44 +102,55 @@ impl Rule {
                         .push(parse_range(value).map_err(|_| is_not("an address or CIDR range"))?);
                 }
                 Attribute::Port => ports.push(value.parse().map_err(|_| is_not("a port number"))?),
-                Attribute::Path => texts.extend(Wildcard::paths(value)?),
+                Attribute::Path => texts.extend(WildcardPattern::parse_path_patterns(value)?),
                 Attribute::Method | Attribute::Host => {
-                    texts.push(Wildcard::new(&value.to_ascii_lowercase()));
+                    texts.push(WildcardPattern::new(&value.to_ascii_lowercase()));
                 }
-                _ => texts.push(Wildcard::new(value)),
+                _ => texts.push(WildcardPattern::new(value)),
             }
         }
         Ok(Self::Field(Field { attribute, ranges, ports, texts }))
     }
 
-    pub(super) fn denies(&self, caller: &Caller<'_>, http: Option<&Http<'_>>) -> bool {
-        self.holds(caller, http, true)
+    pub(super) fn matches_as_deny_rule(
+        &self,
+        caller: &Caller<'_>,
+        http: Option<&HttpRequestView<'_>>,
+    ) -> bool {
+        self.matches_call(caller, http, true)
     }
 
-    pub(super) fn allows(&self, caller: &Caller<'_>, http: Option<&Http<'_>>) -> bool {
-        (http.is_some() || !self.uses(Attribute::needs_http)) && self.holds(caller, http, false)
+    pub(super) fn matches_as_allow_rule(
+        &self,
+        caller: &Caller<'_>,
+        http: Option<&HttpRequestView<'_>>,
+    ) -> bool {
+        (http.is_some() || !self.uses_attribute(Attribute::needs_http))
+            && self.matches_call(caller, http, false)
     }
 
-    pub(super) fn uses(&self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
+    pub(super) fn uses_attribute(&self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
         match self {
-            Self::All(parts) | Self::Any(parts) => parts.iter().any(|part| part.uses(test)),
-            Self::Not(part) => part.uses(test),
+            Self::All(parts) | Self::Any(parts) => {
+                parts.iter().any(|part| part.uses_attribute(test))
+            }
+            Self::Not(part) => part.uses_attribute(test),
             Self::Field(field) => test(&field.attribute),
         }
     }
 
     /// `in_doubt` is the result for an attribute that is unknown or ambiguous.
-    pub(super) fn holds(
+    pub(super) fn matches_call(
         &self,
         caller: &Caller<'_>,
-        http: Option<&Http<'_>>,
+        http: Option<&HttpRequestView<'_>>,
         in_doubt: bool,
     ) -> bool {
         match self {
-            Self::All(parts) => parts.iter().all(|part| part.holds(caller, http, in_doubt)),
-            Self::Any(parts) => parts.iter().any(|part| part.holds(caller, http, in_doubt)),
-            Self::Not(part) => !part.holds(caller, http, !in_doubt),
-            Self::Field(field) => field.holds(caller, http).unwrap_or(in_doubt),
+            Self::All(parts) => parts.iter().all(|part| part.matches_call(caller, http, in_doubt)),
+            Self::Any(parts) => parts.iter().any(|part| part.matches_call(caller, http, in_doubt)),
+            Self::Not(part) => !part.matches_call(caller, http, !in_doubt),
+            Self::Field(field) => field.try_match_call(caller, http).unwrap_or(in_doubt),
         }
     }
 }
@@ -157,67 +168,82 @@ impl Attribute {
 
 impl Field {
     /// Returns `None` in doubt.
-    fn holds(&self, caller: &Caller<'_>, http: Option<&Http<'_>>) -> Option<bool> {
+    fn try_match_call(
+        &self,
+        caller: &Caller<'_>,
+        http: Option<&HttpRequestView<'_>>,
+    ) -> Option<bool> {
         let principal = caller.identity.and_then(|id| id.strip_prefix("spiffe://"));
         let account = || principal?.split_once("/ns/")?.1.split_once("/sa/");
-        let covers = |ip: IpAddr| self.ranges.iter().any(|it| it.contains(&ip.to_canonical()));
+        let is_in_ranges =
+            |ip: IpAddr| self.ranges.iter().any(|range| range.contains(&ip.to_canonical()));
         Some(match &self.attribute {
-            Attribute::Principal => principal.is_some_and(|principal| self.has(principal)),
-            Attribute::Namespace => account().is_some_and(|(namespace, _)| self.has(namespace)),
-            Attribute::ServiceAccount => {
-                account().is_some_and(|(namespace, name)| self.has(&[namespace, name].join("/")))
+            Attribute::Principal => principal.is_some_and(|principal| self.matches_text(principal)),
+            Attribute::Namespace => {
+                account().is_some_and(|(namespace, _)| self.matches_text(namespace))
             }
-            Attribute::SourceAddress => covers(caller.address),
-            Attribute::DestinationAddress => covers(caller.destination?.ip()),
+            Attribute::ServiceAccount => account()
+                .is_some_and(|(namespace, name)| self.matches_text(&[namespace, name].join("/"))),
+            Attribute::SourceAddress => is_in_ranges(caller.address),
+            Attribute::DestinationAddress => is_in_ranges(caller.destination?.ip()),
             Attribute::Port => self.ports.contains(&caller.destination?.port()),
-            Attribute::Method => self.has(&http?.head.method.as_str().to_ascii_lowercase()),
-            Attribute::Path => self.has(http?.path),
-            Attribute::Host => self.has_host(http?.head)?,
-            Attribute::Header(name) => self.has_header(http?.head, name)?,
+            Attribute::Method => {
+                self.matches_text(&http?.head.method.as_str().to_ascii_lowercase())
+            }
+            Attribute::Path => self.matches_text(http?.path),
+            Attribute::Host => self.matches_host(http?.head)?,
+            Attribute::Header(name) => self.matches_header(http?.head, name)?,
             Attribute::TokenPrincipal => {
                 let names = http?.claims["iss"].as_str().zip(http?.claims["sub"].as_str());
-                names.is_some_and(|(issuer, subject)| self.has(&[issuer, subject].join("/")))
+                names.is_some_and(|(issuer, subject)| {
+                    self.matches_text(&[issuer, subject].join("/"))
+                })
             }
-            Attribute::Claim(keys) => self.has_claim(http?.claims, keys),
+            Attribute::Claim(keys) => self.matches_claim(http?.claims, keys),
         })
     }
 
-    fn has(&self, text: &str) -> bool {
+    fn matches_text(&self, text: &str) -> bool {
         self.texts.iter().any(|wildcard| wildcard.matches(text))
     }
 
-    fn has_host(&self, head: &Parts) -> Option<bool> {
+    fn matches_host(&self, head: &Parts) -> Option<bool> {
         let in_target = head.uri.authority().map(|authority| authority.as_str().as_bytes());
-        let all = head.headers.get_all(HOST).iter().map(|host| host.as_bytes()).chain(in_target);
-        agreed(all.map(|authority| {
+        let authorities =
+            head.headers.get_all(HOST).iter().map(|host| host.as_bytes()).chain(in_target);
+        unanimous_result(authorities.map(|authority| {
             let authority = String::from_utf8_lossy(authority).to_ascii_lowercase();
             let with_port = authority.rsplit_once(':').filter(|_| !authority.ends_with(']'));
             let host = with_port.map_or(&*authority, |(host, _)| host);
-            self.has(&authority) || self.has(host.trim_end_matches('.'))
+            self.matches_text(&authority) || self.matches_text(host.trim_end_matches('.'))
         }))
     }
 
     /// An application may read any line of a repeated header, and may take `_` for `-`.
-    fn has_header(&self, head: &Parts, name: &HeaderName) -> Option<bool> {
+    fn matches_header(&self, head: &Parts, name: &HeaderName) -> Option<bool> {
         let lines = head.headers.iter().filter(|(other, _)| {
-            headers::dashed(other.as_str()).eq(headers::dashed(name.as_str()))
+            headers::underscores_to_dashes(other.as_str())
+                .eq(headers::underscores_to_dashes(name.as_str()))
         });
-        let results = lines.map(|(_, value)| self.has(&String::from_utf8_lossy(value.as_bytes())));
-        agreed(results.chain((!head.headers.contains_key(name)).then_some(false)))
+        let results =
+            lines.map(|(_, value)| self.matches_text(&String::from_utf8_lossy(value.as_bytes())));
+        unanimous_result(results.chain((!head.headers.contains_key(name)).then_some(false)))
     }
 
-    fn has_claim(&self, claims: &Value, keys: &[String]) -> bool {
-        let has = |value: &Value| !value.is_null() && self.has(&message::json_text(value));
-        match keys.iter().fold(claims, |value, key| message::json_field(value, key)) {
+    fn matches_claim(&self, claims: &Value, keys: &[String]) -> bool {
+        let matches_value = |value: &Value| {
+            !value.is_null() && self.matches_text(&message::json_to_plain_text(value))
+        };
+        match keys.iter().fold(claims, |value, key| message::json_value_at_path(value, key)) {
             Value::String(scopes) if keys == ["scope"] || keys == ["scp"] => {
-                scopes.split(' ').any(|scope| self.has(scope))
+                scopes.split(' ').any(|scope| self.matches_text(scope))
             }
-            Value::Array(values) => values.iter().any(has),
-            value => has(value),
+            Value::Array(values) => values.iter().any(matches_value),
+            value => matches_value(value),
         }
     }
 }
 
-fn agreed(mut results: impl Iterator<Item = bool>) -> Option<bool> {
+fn unanimous_result(mut results: impl Iterator<Item = bool>) -> Option<bool> {
     results.next().filter(|&first| results.all(|other| other == first))
 }

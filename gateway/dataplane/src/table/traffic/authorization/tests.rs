@@ -5,16 +5,18 @@ use serde_json::json;
 use super::*;
 use crate::table::traffic::translate;
 
-fn policies(specs: &[&str]) -> Vec<Arc<Policy>> {
+fn policies_from_yaml(specs: &[&str]) -> Vec<Arc<Policy>> {
     let policy = |spec| translate("shop", "p", &serde_yaml::from_str(spec).unwrap(), &|_, _| None);
     specs.iter().copied().map(policy).map(Arc::new).collect()
 }
 
 /// Judges `NAMESPACE/ACCOUNT` or `plain`, followed for HTTP by method, target and `header=value`s.
-fn judge(specs: &[&str], call: &str) -> Result<(), Denial> {
-    let policies = policies(specs);
+fn authorize_call(specs: &[&str], call: &str) -> Result<(), Denial> {
+    let policies = policies_from_yaml(specs);
     let words = Vec::from_iter(call.split(' '));
-    let id = words[0].split_once('/').map(|(of, name)| format!("spiffe://t/ns/{of}/sa/{name}"));
+    let id = words[0]
+        .split_once('/')
+        .map(|(namespace, name)| format!("spiffe://t/ns/{namespace}/sa/{name}"));
     let address = "::ffff:10.0.0.1".parse().unwrap();
     let destination = "10.0.0.2:80".parse().ok();
     let caller = Caller { identity: id.as_deref(), address, destination };
@@ -55,7 +57,7 @@ fn rules_match_or_miss_or_are_in_doubt() {
         let groups = [(matching, [true, false]), (missing, [false, true]), (doubtful, [false; 2])];
         for (calls, expected) in groups {
             for call in calls.split_terminator(',') {
-                let passes = specs.each_ref().map(|spec| judge(&[spec], call).is_ok());
+                let passes = specs.each_ref().map(|spec| authorize_call(&[spec], call).is_ok());
                 assert_eq!(passes, expected, "{rule}: {call}");
             }
         }
@@ -79,18 +81,18 @@ fn policies_combine_and_name_their_reason() {
         ([all, "jwt: {jwksURL: 'http://keys.test/'}"], Err(Denial::NeedsHttp(name()))),
         ([all, "rateLimits: [{requests: 1, per: 1s}]"], Ok(())),
     ] {
-        assert_eq!(judge(&specs, "plain"), expected, "{specs:?}");
+        assert_eq!(authorize_call(&specs, "plain"), expected, "{specs:?}");
     }
-    assert_eq!(judge(&[strict], "a/b"), Ok(()));
+    assert_eq!(authorize_call(&[strict], "a/b"), Ok(()));
 }
 
 #[test]
 fn no_unread_bytes_reach_an_application_that_is_told_the_identity() {
-    for (value, is_guard) in [("URI=$client_identity", true), ("$request_id", false)] {
+    for (value, restricts_access) in [("URI=$client_identity", true), ("$request_id", false)] {
         let spec = format!("request: {{headers: {{X-Caller: {value}}}}}");
-        assert_eq!(judge(&[&spec], "a/b GET /"), Ok(()));
-        assert_eq!(judge(&[&spec], "a/b").is_err(), is_guard, "{value}");
-        assert_eq!(Guards(&policies(&[&spec])).restricts(), is_guard, "{value}");
+        assert_eq!(authorize_call(&[&spec], "a/b GET /"), Ok(()));
+        assert_eq!(authorize_call(&[&spec], "a/b").is_err(), restricts_access, "{value}");
+        assert_eq!(Guards(&policies_from_yaml(&[&spec])).restricts(), restricts_access, "{value}");
     }
 }
 
@@ -104,7 +106,8 @@ fn a_rule_that_cannot_match_closes_the_port() {
         "addresses: [web]",
         "serviceAccounts: [cluster.local/ns/a/sa/b]",
     ] {
-        let verdict = judge(&[&format!("authorization: {{deny: [{{{rule}}}]}}")], "a/b GET /");
+        let verdict =
+            authorize_call(&[&format!("authorization: {{deny: [{{{rule}}}]}}")], "a/b GET /");
         assert!(matches!(verdict, Err(Denial::Excluded(_))), "{rule}");
     }
 }

@@ -5,15 +5,16 @@
 use serde_json::Value;
 
 use super::{Attribute, Authorization, Rule};
-use crate::message::json_text;
-use crate::table::traffic::translate::{field, header, items};
+use crate::message::json_to_plain_text;
+use crate::table::traffic::translate::{array_items, editable_header_name, optional_field};
 use crate::table::{ConfigResult, Within as _, invalid};
 
 impl Authorization {
-    pub(crate) fn read(namespace: &str, spec: &Value) -> ConfigResult<Self> {
-        let rules = |list: &Value| items(list).map(|spec| rule(namespace, spec)).collect();
-        let deny = field(spec, "deny", rules)?;
-        let allow = field(spec, "allow", rules)?;
+    pub(crate) fn from_spec(namespace: &str, spec: &Value) -> ConfigResult<Self> {
+        let rules =
+            |list: &Value| array_items(list).map(|spec| parse_rule(namespace, spec)).collect();
+        let deny = optional_field(spec, "deny", rules)?;
+        let allow = optional_field(spec, "allow", rules)?;
         if deny.is_none() && allow.is_none() {
             return Err("set allow or deny".into());
         }
@@ -21,8 +22,8 @@ impl Authorization {
     }
 }
 
-fn rule(namespace: &str, spec: &Value) -> ConfigResult<Rule> {
-    all(spec, &|name, value| {
+fn parse_rule(namespace: &str, spec: &Value) -> ConfigResult<Rule> {
+    require_all_fields(spec, &|name, value| {
         let attribute = match name {
             "serviceAccounts" => Attribute::ServiceAccount,
             "namespaces" => Attribute::Namespace,
@@ -32,30 +33,43 @@ fn rule(namespace: &str, spec: &Value) -> ConfigResult<Rule> {
             "paths" => Attribute::Path,
             "hosts" => Attribute::Host,
             "headers" => {
-                return all(value, &|key, it| {
-                    one_of(namespace, Attribute::Header(header(key)?), it)
+                return require_all_fields(value, &|key, list| {
+                    parse_accepted_values(
+                        namespace,
+                        Attribute::Header(editable_header_name(key)?),
+                        list,
+                    )
                 });
             }
             "claims" => {
                 let claim = |key: &str| Attribute::Claim(vec![key.to_owned()]);
-                return all(value, &|key, list| one_of(namespace, claim(key), list));
+                return require_all_fields(value, &|key, list| {
+                    parse_accepted_values(namespace, claim(key), list)
+                });
             }
-            "except" => return Ok(Rule::Not(Box::new(rule(namespace, value)?))),
+            "except" => return Ok(Rule::Not(Box::new(parse_rule(namespace, value)?))),
             _ => return Err("a rule has no such field".into()),
         };
-        one_of(namespace, attribute, value)
+        parse_accepted_values(namespace, attribute, value)
     })
 }
 
 /// Joins the rules for the fields of an object.
-fn all(object: &Value, part: &dyn Fn(&str, &Value) -> ConfigResult<Rule>) -> ConfigResult<Rule> {
+fn require_all_fields(
+    object: &Value,
+    parse_field: &dyn Fn(&str, &Value) -> ConfigResult<Rule>,
+) -> ConfigResult<Rule> {
     let fields = object.as_object().ok_or("expected an object")?.iter();
-    let parts = fields.map(|(name, it)| part(name, it).within(name));
+    let parts = fields.map(|(name, value)| parse_field(name, value).within(name));
     parts.collect::<Result<_, _>>().map(Rule::All)
 }
 
-fn one_of(namespace: &str, attribute: Attribute, list: &Value) -> ConfigResult<Rule> {
-    let mut values = Vec::from_iter(items(list).map(json_text));
+fn parse_accepted_values(
+    namespace: &str,
+    attribute: Attribute,
+    list: &Value,
+) -> ConfigResult<Rule> {
+    let mut values = Vec::from_iter(array_items(list).map(json_to_plain_text));
     if values.is_empty() {
         return Err("list at least one value".into());
     }
@@ -63,14 +77,14 @@ fn one_of(namespace: &str, attribute: Attribute, list: &Value) -> ConfigResult<R
         if attribute == Attribute::ServiceAccount && !value.contains('/') {
             *value = format!("{namespace}/{value}");
         }
-        if let Some(expected) = mistake(&attribute, value) {
+        if let Some(expected) = violated_requirement(&attribute, value) {
             return Err(invalid!("{value:?} must {expected}"));
         }
     }
     Rule::one_of(attribute, &values)
 }
 
-fn mistake(attribute: &Attribute, value: &str) -> Option<&'static str> {
+fn violated_requirement(attribute: &Attribute, value: &str) -> Option<&'static str> {
     let literal = value.strip_prefix('*').or(value.strip_suffix('*')).unwrap_or(value);
     match attribute {
         Attribute::ServiceAccount if value.matches(['/', ':']).count() > 1 => {

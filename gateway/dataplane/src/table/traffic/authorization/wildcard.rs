@@ -4,11 +4,11 @@ use percent_encoding::percent_decode_str;
 
 use crate::table::{ConfigResult, invalid};
 
-const ONE: &str = "{*}";
-const MANY: &str = "{**}";
+const ONE_SEGMENT: &str = "{*}";
+const MANY_SEGMENTS: &str = "{**}";
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Wildcard {
+pub(super) enum WildcardPattern {
     Exact(String),
     Prefix(String),
     Suffix(String),
@@ -18,7 +18,7 @@ pub(super) enum Wildcard {
     Template(String),
 }
 
-impl Wildcard {
+impl WildcardPattern {
     pub(super) fn new(text: &str) -> Self {
         match (text.strip_prefix('*'), text.strip_suffix('*')) {
             (Some(""), _) => Self::Present,
@@ -29,13 +29,16 @@ impl Wildcard {
     }
 
     /// Parses a path. One with percent escapes also matches in its decoded form.
-    pub(super) fn paths(text: &str) -> ConfigResult<Vec<Self>> {
-        let is_template = text.contains(ONE) || text.contains(MANY);
-        let is_valid = |it: &str| [ONE, MANY].contains(&it) || !it.contains(['*', '{', '}']);
-        let goes_on = text.split_once(MANY).is_some_and(|(_, rest)| rest.contains('*'));
-        if is_template && (goes_on || !text.split('/').all(is_valid)) {
+    pub(super) fn parse_path_patterns(text: &str) -> ConfigResult<Vec<Self>> {
+        let is_template = text.contains(ONE_SEGMENT) || text.contains(MANY_SEGMENTS);
+        let is_valid_segment = |segment: &str| {
+            [ONE_SEGMENT, MANY_SEGMENTS].contains(&segment) || !segment.contains(['*', '{', '}'])
+        };
+        let has_wildcard_after_many =
+            text.split_once(MANY_SEGMENTS).is_some_and(|(_, rest)| rest.contains('*'));
+        if is_template && (has_wildcard_after_many || !text.split('/').all(is_valid_segment)) {
             return Err(invalid!(
-                "in {text:?}, each wildcard must be a whole segment, and none may follow {MANY}"
+                "in {text:?}, each wildcard must be a whole segment, and none may follow {MANY_SEGMENTS}"
             ));
         }
         let written = if is_template { Self::Template(text.to_owned()) } else { Self::new(text) };
@@ -54,17 +57,19 @@ impl Wildcard {
             Self::Prefix(prefix) => text.starts_with(prefix),
             Self::Suffix(suffix) => text.ends_with(suffix),
             Self::Present => !text.is_empty(),
-            Self::Template(template) => match template.split_once(MANY) {
-                Some((start, end)) => after(start, text).is_some_and(|rest| rest.ends_with(end)),
-                None => after(template, text) == Some(""),
+            Self::Template(template) => match template.split_once(MANY_SEGMENTS) {
+                Some((start, end)) => {
+                    strip_template_prefix(start, text).is_some_and(|rest| rest.ends_with(end))
+                }
+                None => strip_template_prefix(template, text) == Some(""),
             },
         }
     }
 }
 
 /// Returns the rest of a path that starts with a template without `{**}`.
-fn after<'a>(template: &str, path: &'a str) -> Option<&'a str> {
-    let mut literals = template.split(ONE);
+fn strip_template_prefix<'a>(template: &str, path: &'a str) -> Option<&'a str> {
+    let mut literals = template.split(ONE_SEGMENT);
     let rest = path.strip_prefix(literals.next()?)?;
     literals.try_fold(rest, |rest, literal| {
         let (segment, rest) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -87,12 +92,12 @@ mod tests {
             ("/a/{**}/", "/a/b/ /a// /a/b/c/", "/a/ /a/b"),
             ("/{*}/b/{**}", "/a/b/ /a/b/c/d", "/a/b /a/a/b/"),
         ] {
-            let all = Wildcard::paths(text).unwrap();
-            let matches = |path| all.iter().any(|one| one.matches(path));
+            let patterns = WildcardPattern::parse_path_patterns(text).unwrap();
+            let matches = |path| patterns.iter().any(|pattern| pattern.matches(path));
             assert!(matching.split(' ').all(matches) && !others.split(' ').any(matches), "{text}");
         }
         for text in ["/{**}/{*}", "/*/{*}", "/{*}.txt"] {
-            assert!(Wildcard::paths(text).is_err(), "{text}");
+            assert!(WildcardPattern::parse_path_patterns(text).is_err(), "{text}");
         }
     }
 }
